@@ -9,7 +9,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..tools.scripts import Scripts
+    from flwr_gossip.tools.scripts import Scripts
+
     from .mod import gossip_mod
 
 __all__ = ["Scripts", "gossip_mod"]

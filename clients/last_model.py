@@ -13,14 +13,15 @@ from pathlib import Path
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from ..server_free.arrays.models import Model, content_digest, short
-from ..server_free.errors import one_line
-from ..server_free.flower_internals import message_with
-from ..server_free.peers.client.connect import PeerClient
-from ..server_free.peers.late_models import AwaitedModel, awaited_path
-from ..server_free.requests import EvaluationRequest, Request, SegmentRequest
-from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
-from ..server_free.support.logs import log
+from flwr_gossip.server_free.arrays.models import Model, content_digest, short
+from flwr_gossip.server_free.errors import one_line
+from flwr_gossip.server_free.flower_internals import message_with
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.late_models import AwaitedModel, awaited_path
+from flwr_gossip.server_free.requests import EvaluationRequest, Request, SegmentRequest
+from flwr_gossip.server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
+from flwr_gossip.server_free.support.logs import log
+
 from .assembly import open_session
 from .lease import if_server_is_silent
 from .outcomes import Metrics, Work

@@ -10,9 +10,10 @@ from dataclasses import replace
 import numpy as np
 from flwr.app import ArrayRecord
 
-from ..server_free.algorithms import State, Tensors
-from ..server_free.flower_internals import from_record, to_record
-from ..server_free.messages import RECORD
+from flwr_gossip.server_free.algorithms import State, Tensors
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import RECORD
+
 from .exchange import HalfStep
 from .user.records import join, record_of, split, state_key
 from .user.user_code import UserCode

@@ -12,14 +12,15 @@ from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 from msgspec import Struct
 from msgspec.structs import replace
 
-from ..server_free.algorithms.weights_only import ClientAlgorithm
-from ..server_free.arrays.layouts import ArrayLayout
-from ..server_free.arrays.models import Model
-from ..server_free.arrays.weighting import examples_in, is_examples
-from ..server_free.errors import ModelError, PlanError
-from ..server_free.flower_internals import from_record
-from ..server_free.messages import Findings
-from ..server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.algorithms.weights_only import ClientAlgorithm
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.weighting import examples_in, is_examples
+from flwr_gossip.server_free.errors import ModelError, PlanError
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import Findings
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+
 from .exchange import HalfStep, frozen_arrays
 from .instructions import Instructions
 from .outcomes import Fault, Metrics, TrainingOutcome, TrainReply

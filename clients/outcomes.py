@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import msgspec
 from flwr.app import Error, RecordDict
 
-from ..server_free.arrays.layouts import ArrayLayout, Names
-from ..server_free.arrays.models import Signature
-from ..server_free.backoff import Backoff
-from ..server_free.messages import (
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names
+from flwr_gossip.server_free.arrays.models import Signature
+from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.messages import (
     Findings,
     MeanParts,
     MissingModel,
@@ -28,10 +28,11 @@ from ..server_free.messages import (
     ReplyForm,
     StaleModel,
 )
-from ..server_free.peers.types import Traffic
-from ..server_free.plans import Plan
-from ..server_free.reachability import Probed
-from ..server_free.sections.secure_sums import SumReport
+from flwr_gossip.server_free.peers.types import Traffic
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reachability import Probed
+from flwr_gossip.server_free.sections.secure_sums import SumReport
+
 from .exchange import Published
 
 Metrics = dict[str, Any]

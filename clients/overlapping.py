@@ -19,8 +19,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from ..server_free.algorithms.overlap import START
-from ..server_free.arrays.models import Model
+from flwr_gossip.server_free.algorithms.overlap import START
+from flwr_gossip.server_free.arrays.models import Model
+
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_training import Start, half_step

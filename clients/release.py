@@ -8,14 +8,20 @@ from pathlib import Path
 
 from flwr.app import Context
 
-from ..server_free.arrays.models import with_metadata
-from ..server_free.peers.client.connect import connect, describe
-from ..server_free.peers.late_models import RELEASE, awaited_path, final_metadata, release_id
-from ..server_free.peers.types import CLEARED, EXPIRING, RELEASED
-from ..server_free.reports import EvaluationFacts, Report
-from ..server_free.requests import EvaluationRequest
-from ..server_free.runs.saved_models import has_whole_model
-from ..server_free.support.logs import log
+from flwr_gossip.server_free.arrays.models import with_metadata
+from flwr_gossip.server_free.peers.client.connect import connect, describe
+from flwr_gossip.server_free.peers.late_models import (
+    RELEASE,
+    awaited_path,
+    final_metadata,
+    release_id,
+)
+from flwr_gossip.server_free.peers.types import CLEARED, EXPIRING, RELEASED
+from flwr_gossip.server_free.reports import EvaluationFacts, Report
+from flwr_gossip.server_free.requests import EvaluationRequest
+from flwr_gossip.server_free.runs.saved_models import has_whole_model
+from flwr_gossip.server_free.support.logs import log
+
 from .session import context_of, own_peer
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..server_free.messages import BUDGET_RECORD, PRIVATE_RECORD, RECORD
+from flwr_gossip.server_free.messages import BUDGET_RECORD, PRIVATE_RECORD, RECORD
 
 _PREFIX = f"{RECORD}.attempt."
 

@@ -12,9 +12,10 @@ from typing import Any, NamedTuple, Protocol
 
 from flwr.app import Context, Message, RecordDict
 
-from ..server_free.arrays.models import Model
-from ..server_free.messages import Stamp
-from ..server_free.requests import EvaluationRequest, SegmentRequest
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.messages import Stamp
+from flwr_gossip.server_free.requests import EvaluationRequest, SegmentRequest
+
 from .outcomes import (
     EvaluationOutcome,
     Noise,

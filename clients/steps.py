@@ -9,12 +9,19 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
-from ..server_free.algorithms import State
-from ..server_free.arrays.layouts import ArrayLayout
-from ..server_free.arrays.models import Model
-from ..server_free.messages import HAS_FAILED, MIXER_FAILED, OTHER_SHAPES, SITS_OUT, Findings
-from ..server_free.peers.types import SegmentEnded
-from ..server_free.sections.secure_sums import SUM_SKIPPED
+from flwr_gossip.server_free.algorithms import State
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.messages import (
+    HAS_FAILED,
+    MIXER_FAILED,
+    OTHER_SHAPES,
+    SITS_OUT,
+    Findings,
+)
+from flwr_gossip.server_free.peers.types import SegmentEnded
+from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
+
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_arrays import keep_local, with_local

@@ -14,7 +14,7 @@ from .strategy import Decentralized as _Decentralized
 from .teleportation import Teleportation
 
 if TYPE_CHECKING:
-    from ..addons.serverless.function import serverless
+    from flwr_gossip.addons.serverless.function import serverless
 
 # The adapter builds on Gossip and Teleportation, so they cannot import it.
 _Decentralized._adapter = staticmethod(_adapt)
@@ -35,7 +35,7 @@ __all__ = [
 def __getattr__(name: str) -> object:
     if name != "serverless":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from ..addons.serverless.function import serverless
+    from flwr_gossip.addons.serverless.function import serverless
 
     return serverless
 

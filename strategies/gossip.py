@@ -40,14 +40,15 @@ from logging import WARNING
 from pathlib import Path
 from typing import Any, Literal, Unpack
 
-from ..server_free.arrays.mixing import kept_parts
-from ..server_free.arrays.weighting import EXAMPLES
-from ..server_free.errors import PlanError
-from ..server_free.options import refuse
-from ..server_free.plans import Plan
-from ..server_free.schedules import AllActive, Chosen
-from ..server_free.support.logs import log
-from ..server_free.topologies import Topology
+from flwr_gossip.server_free.arrays.mixing import kept_parts
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.options import refuse
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive, Chosen
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies import Topology
+
 from .loop.contract import overrides
 from .records.run_log import warn_of_unused_topology
 from .settings import (

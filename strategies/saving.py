@@ -11,13 +11,14 @@ from flwr.app import ArrayRecord, Context
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
-from ..server_free.flower_internals import from_record, is_simulation
-from ..server_free.runs.frames import own_cells
-from ..server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
-from ..server_free.runs.rows import EvaluationRow, RoundRow, Row, ServerEvaluationRow
-from ..server_free.runs.server_config import RUN_FOLDER, server_run_config
-from ..server_free.runs.writer import default_folder
-from ..server_free.support.logs import log
+from flwr_gossip.server_free.flower_internals import from_record, is_simulation
+from flwr_gossip.server_free.runs.frames import own_cells
+from flwr_gossip.server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
+from flwr_gossip.server_free.runs.rows import EvaluationRow, RoundRow, Row, ServerEvaluationRow
+from flwr_gossip.server_free.runs.server_config import RUN_FOLDER, server_run_config
+from flwr_gossip.server_free.runs.writer import default_folder
+from flwr_gossip.server_free.support.logs import log
+
 from .results import METRICS, GossipResult, storable
 
 

@@ -12,7 +12,8 @@ from typing import Protocol
 
 from flwr.app import Message, MetricRecord, RecordDict
 
-from ..server_free.messages import MissingModel
+from flwr_gossip.server_free.messages import MissingModel
+
 from .nodes.interims import EndedRounds
 from .nodes.messenger import Answers
 from .values.order import Order

@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Collection, Mapping, Sequence
 
-from ..server_free.runs.metric_names import metric_kind
+from flwr_gossip.server_free.runs.metric_names import metric_kind
 
 LOSSES = ("loss", "eval_loss", "eval-loss", "test_loss", "val_loss")
 

@@ -39,18 +39,6 @@ def within(name: str, package: str) -> bool:
     return name == package or name.startswith(f"{package}.")
 
 
-def absolute_imports(source: str) -> list[str]:
-    """Return the imports of this package that are not relative."""
-    tree = parse(source)
-    imports = [n for n in statements(tree) if isinstance(n, ast.Import | ast.ImportFrom)]
-    return [
-        ast.unparse(node)
-        for node in imports
-        if not getattr(node, "level", 0)
-        and any(within(name, "flwr_gossip") for name in imported_names(node, "", False))
-    ]
-
-
 def unsafe(source: str) -> list[str]:
     """Return the asserts, the imports of unpicklers and the draws from shared random state."""
     tree = parse(source)
@@ -135,11 +123,6 @@ def test_no_import_statement_names_an_internal_of_flower() -> None:
 
 
 @pytest.mark.slow
-def test_imports_inside_the_package_are_relative() -> None:
-    assert found_in_files(lambda source, *_: absolute_imports(source)) == {}
-
-
-@pytest.mark.slow
 def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
     # num_active="sampled" draws its seed from the generator with which Flower samples.
     seed = {"flwr_gossip.strategies.bridge.kept_strategy": ["random.getrandbits(31)"]}
@@ -153,7 +136,7 @@ def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     sources = {module_name(path): (ROOT / path).read_text() for path in FILES}
     # Add-ons, tools and the clock build on the core, so these import one only if it is asked for.
-    lazy = re.compile(r"(?m)^( +)from (\.\.addons|\.\.tools|\.runtimes\.simulated_time).*")
+    lazy = re.compile(r"(?m)^( +)from (flwr_gossip\.(addons|tools)|\.runtimes\.simulated_time).*")
     for side in ("flwr_gossip.strategies", "flwr_gossip.clients"):
         for name in (side, f"{side}.assembly"):
             sources[name] = lazy.sub(r"\1pass", sources[name])
@@ -204,10 +187,3 @@ def test_the_scan_finds_what_is_unsafe(line: str) -> None:
 
 def test_the_scan_lets_a_seeded_generator_in_a_function_pass() -> None:
     assert unsafe("def f(seed):\n    return np.random.default_rng(seed).normal()") == []
-
-
-@pytest.mark.parametrize(
-    "line", ["import flwr_gossip", "from flwr_gossip.server_free import plans"]
-)
-def test_the_scan_finds_an_absolute_import(line: str) -> None:
-    assert absolute_imports(line) == [line]

@@ -325,7 +325,9 @@ def bound_names(tree: ast.Module) -> set[str]:
     """Return the public names that a package's ``__init__`` defines or takes from its modules."""
     names: set[str] = set()
     for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and node.level:
+        if isinstance(node, ast.ImportFrom) and (
+            node.level or node.module.startswith("flwr_gossip")
+        ):
             names |= {alias.asname or alias.name for alias in node.names}
     for node in tree.body:
         if isinstance(node, ast.FunctionDef | ast.ClassDef):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...tools.cli.app import app
+from flwr_gossip.tools.cli.app import app
 
 __all__ = ["app"]
 

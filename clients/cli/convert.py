@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...tools.convert.command import convert_app
-from ...tools.convert.planning import plan_conversion
+from flwr_gossip.tools.convert.command import convert_app
+from flwr_gossip.tools.convert.planning import plan_conversion
 
 __all__ = ["convert_app", "plan_conversion"]

@@ -9,10 +9,11 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from msgspec import Struct
 
-from ...server_free.arrays.layouts import Names
-from ...server_free.arrays.models import Model
-from ...server_free.messages import Findings, MissingModel, StaleModel
-from ...server_free.peers.types import Traffic
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.messages import Findings, MissingModel, StaleModel
+from flwr_gossip.server_free.peers.types import Traffic
+
 from .fetcher import Latest
 from .notes import NO_NOTES, NOTHING_HEARD, Heard, Notes
 

@@ -15,16 +15,17 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
-from ...server_free.arrays.checksums import quick_digest
-from ...server_free.arrays.models import Model
-from ...server_free.arrays.roles import Roles
-from ...server_free.compression import Base, NoBase
-from ...server_free.errors import WireError
-from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.client.interface import Publication
-from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
-from ...server_free.plans import VACANT, Plan
-from ...server_free.support.logs import brief
+from flwr_gossip.server_free.arrays.checksums import quick_digest
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.compression import Base, NoBase
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.support.logs import brief
+
 from .fetcher import without_waiting
 from .model_parts import ModelParts, in_models
 from .omissions import sent_bytes

@@ -9,14 +9,21 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from ...server_free.arrays.models import Model
-from ...server_free.errors import PeerError
-from ...server_free.messages import FROM_SCRATCH, NO_ANSWER, Arrived, MissingModel, Replacement
-from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
-from ...server_free.plans import Plan, Source, further_away
-from ...server_free.schedules import AllActive
-from ...server_free.topologies.live import is_given_sequence
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.messages import (
+    FROM_SCRATCH,
+    NO_ANSWER,
+    Arrived,
+    MissingModel,
+    Replacement,
+)
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
+from flwr_gossip.server_free.plans import Plan, Source, further_away
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.topologies.live import is_given_sequence
+
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
 from .notes import NOTHING_HEARD, Heard

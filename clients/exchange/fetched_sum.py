@@ -7,12 +7,13 @@ from collections.abc import Iterable
 import numpy as np
 from msgspec import Struct
 
-from ...server_free.arrays.mixing import Array, Mixture, RobustMixture
-from ...server_free.arrays.weighting import WeightedMixture
-from ...server_free.messages import ExchangeOptions
-from ...server_free.peers.types import Missing, ModelId
-from ...server_free.plans import Source
-from ..user.records import shown
+from flwr_gossip.clients.user.records import shown
+from flwr_gossip.server_free.arrays.mixing import Array, Mixture, RobustMixture
+from flwr_gossip.server_free.arrays.weighting import WeightedMixture
+from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.peers.types import Missing, ModelId
+from flwr_gossip.server_free.plans import Source
+
 from .fallback import NotArrived
 from .notes import Heard, Notes
 from .validator import Unusable, ValidModel

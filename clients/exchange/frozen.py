@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from ...server_free.arrays.models import Model, same_bits
-from ...server_free.arrays.roles import Roles
+from flwr_gossip.server_free.arrays.models import Model, same_bits
+from flwr_gossip.server_free.arrays.roles import Roles
+
 from .validator import ValidModel
 
 _LAST_BITS = 8

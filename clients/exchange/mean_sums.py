@@ -15,12 +15,13 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ...server_free.arrays import mean_trees
-from ...server_free.arrays.models import Model, Signature
-from ...server_free.arrays.trees import MOST_IN_CELL, NOBODY, Cell
-from ...server_free.messages import ExchangeOptions, MeanParts, MeanTeam
-from ...server_free.peers.types import Kind, Missing, ModelId
-from ...server_free.plans import VACANT, Source
+from flwr_gossip.server_free.arrays import mean_trees
+from flwr_gossip.server_free.arrays.models import Model, Signature
+from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL, NOBODY, Cell
+from flwr_gossip.server_free.messages import ExchangeOptions, MeanParts, MeanTeam
+from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
+from flwr_gossip.server_free.plans import VACANT, Source
+
 from . import ties
 from .fetched_sum import Sum, mean_examples, new_mixture
 from .frozen import only_rounded

@@ -13,12 +13,12 @@ from dataclasses import dataclass, replace
 
 from msgspec import Struct
 
-from ...server_free.arrays import parts, trees
-from ...server_free.arrays.models import Signature, signature_bytes
-from ...server_free.arrays.parts import Cuttings, Part, cutting_in
-from ...server_free.messages import ExchangeOptions, Sharing
-from ...server_free.peers.types import Kind, ModelId, Traffic
-from ...server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.arrays import parts, trees
+from flwr_gossip.server_free.arrays.models import Signature, signature_bytes
+from flwr_gossip.server_free.arrays.parts import Cuttings, Part, cutting_in
+from flwr_gossip.server_free.messages import ExchangeOptions, Sharing
+from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
+from flwr_gossip.server_free.plans import VACANT, Plan
 
 _BASE = 1 << 20
 """More than any slot. The id of a sum packs its attempt, level, cell and part into one number."""

@@ -14,14 +14,15 @@ from functools import cached_property
 import msgspec
 from msgspec.structs import replace
 
-from ...server_free.algorithms.algorithm import START
-from ...server_free.arrays.layouts import Names, check_names
-from ...server_free.arrays.models import Model, Signature, metadata_of, with_metadata
-from ...server_free.arrays.weighting import EXAMPLES, is_examples
-from ...server_free.errors import PlanError, WireError
-from ...server_free.messages import MissingModel
-from ...server_free.peers.types import FAILED, MAX_REASON, ModelId
-from ...server_free.support.logs import brief
+from flwr_gossip.server_free.algorithms.algorithm import START
+from flwr_gossip.server_free.arrays.layouts import Names, check_names
+from flwr_gossip.server_free.arrays.models import Model, Signature, metadata_of, with_metadata
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES, is_examples
+from flwr_gossip.server_free.errors import PlanError, WireError
+from flwr_gossip.server_free.messages import MissingModel
+from flwr_gossip.server_free.peers.types import FAILED, MAX_REASON, ModelId
+from flwr_gossip.server_free.support.logs import brief
+
 from .ties import MOST_TIES, Ties
 
 ABSENT = "absent"

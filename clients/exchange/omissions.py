@@ -32,8 +32,9 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ...server_free.algorithms import Algorithm
-from ...server_free.arrays.models import (
+from flwr_gossip.clients.user.records import plain
+from flwr_gossip.server_free.algorithms import Algorithm
+from flwr_gossip.server_free.arrays.models import (
     MIN_SHARED_BYTES,
     SEPARATOR,
     Model,
@@ -46,14 +47,18 @@ from ...server_free.arrays.models import (
     signature_bytes,
     with_metadata,
 )
-from ...server_free.arrays.roles import Array, Roles
-from ...server_free.arrays.serialization import encoded_bytes
-from ...server_free.errors import PeerError, WireError
-from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations, Publication
-from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
-from ...server_free.support.logs import brief
-from ..user.records import plain
+from flwr_gossip.server_free.arrays.roles import Array, Roles
+from flwr_gossip.server_free.arrays.serialization import encoded_bytes
+from flwr_gossip.server_free.errors import PeerError, WireError
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import (
+    NO_DESTINATIONS,
+    Destinations,
+    Publication,
+)
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.support.logs import brief
+
 from .model_parts import ModelParts
 
 OMITTED = "omitted"

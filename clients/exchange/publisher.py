@@ -9,15 +9,16 @@ from typing import NamedTuple
 import numpy as np
 from msgspec import Struct, structs
 
-from ...server_free.algorithms import State
-from ...server_free.algorithms.weights_only import for_clients
-from ...server_free.arrays.models import Model
-from ...server_free.arrays.roles import Roles
-from ...server_free.compression import Base
-from ...server_free.peers.client.interface import Publication
-from ...server_free.peers.types import Kind, ModelId
-from ...server_free.plans import VACANT, Plan
-from ..user.records import join, split
+from flwr_gossip.clients.user.records import join, split
+from flwr_gossip.server_free.algorithms import State
+from flwr_gossip.server_free.algorithms.weights_only import for_clients
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.compression import Base
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import Kind, ModelId
+from flwr_gossip.server_free.plans import VACANT, Plan
+
 from .averaging import Published, SentModel
 from .bases import Bases
 from .fetcher import Latest

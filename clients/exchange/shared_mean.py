@@ -20,13 +20,14 @@ from typing import Any
 import numpy as np
 from msgspec import Struct
 
-from ...server_free.arrays.mixing import Mixture, sums_in_turn
-from ...server_free.arrays.models import Model, same_bits, signature_bytes
-from ...server_free.compression import Compressor
-from ...server_free.messages import MOST_READERS, Arrived, ExchangeOptions, Replacement
-from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
-from ...server_free.plans import VACANT, Plan, Source
+from flwr_gossip.server_free.arrays.mixing import Mixture, sums_in_turn
+from flwr_gossip.server_free.arrays.models import Model, same_bits, signature_bytes
+from flwr_gossip.server_free.compression import Compressor
+from flwr_gossip.server_free.messages import MOST_READERS, Arrived, ExchangeOptions, Replacement
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
+from flwr_gossip.server_free.plans import VACANT, Plan, Source
+
 from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from .fetched_sum import Sum, new_mixture

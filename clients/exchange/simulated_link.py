@@ -6,11 +6,19 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ...server_free.arrays.models import Model, metadata_of
-from ...server_free.messages import WITHHELD, Arrived
-from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations
-from ...server_free.peers.types import FAILED, INITIAL, FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.arrays.models import Model, metadata_of
+from flwr_gossip.server_free.messages import WITHHELD, Arrived
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import NO_DESTINATIONS, Destinations
+from flwr_gossip.server_free.peers.types import (
+    FAILED,
+    INITIAL,
+    FetchTimeouts,
+    Kind,
+    Missing,
+    ModelId,
+)
+
 from .validator import not_trained
 
 

@@ -12,12 +12,8 @@ from itertools import islice
 
 import numpy as np
 
-from ...server_free.arrays.models import (
-    Model,
-    Signature,
-    signature_bytes,
-)
-from ...server_free.arrays.parts import MIN_PART_BYTES, Array
+from flwr_gossip.server_free.arrays.models import Model, Signature, signature_bytes
+from flwr_gossip.server_free.arrays.parts import MIN_PART_BYTES, Array
 
 MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
 

@@ -18,21 +18,22 @@ from typing import Any
 
 import numpy as np
 
-from ...server_free import rules
-from ...server_free.arrays.models import Model
-from ...server_free.errors import ModelError, PlanError
-from ...server_free.messages import (
+from flwr_gossip.clients.user.user_code import UserCode
+from flwr_gossip.server_free import rules
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import ModelError, PlanError
+from flwr_gossip.server_free.messages import (
     MAX_METRIC_NAME,
     MIXER_FAILED,
     MOST_MIXER_METRICS,
     OTHER_MODELS,
     Replacement,
 )
-from ...server_free.peers.types import FAILED, Missing, ModelId
-from ...server_free.plans import Source, in_turn
-from ...server_free.support.logs import log
-from ...server_free.support.tracebacks import place_of
-from ..user.user_code import UserCode
+from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
+from flwr_gossip.server_free.plans import Source, in_turn
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tracebacks import place_of
+
 from .averaging import Averaging, Company, Mixed, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
 from .notes import NOTHING_HEARD, Notes

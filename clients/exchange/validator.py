@@ -8,11 +8,12 @@ from dataclasses import dataclass
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from ...server_free.arrays import models
-from ...server_free.arrays.models import Model, Signature, TensorSpec
-from ...server_free.arrays.roles import BY_NAME, Roles
-from ...server_free.arrays.weighting import EXAMPLES, MAX_EXAMPLES
-from ...server_free.compression import (
+from flwr_gossip.clients.user.records import split, travels_alone
+from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays.models import Model, Signature, TensorSpec
+from flwr_gossip.server_free.arrays.roles import BY_NAME, Roles
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES, MAX_EXAMPLES
+from flwr_gossip.server_free.compression import (
     Base,
     Compressor,
     Direct,
@@ -21,12 +22,12 @@ from ...server_free.compression import (
     claimed_signature,
     is_compressed,
 )
-from ...server_free.compression.encoding import rounded_names
-from ...server_free.errors import ModelError, WireError
-from ...server_free.peers.types import FAILED, Kind, Missing, ModelId
-from ...server_free.sections.ordered_models import ModelAtNodes
-from ...server_free.support.logs import brief
-from ..user.records import split, travels_alone
+from flwr_gossip.server_free.compression.encoding import rounded_names
+from flwr_gossip.server_free.errors import ModelError, WireError
+from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
+from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes
+from flwr_gossip.server_free.support.logs import brief
+
 from . import ties
 from .notes import NOTHING_HEARD, Heard, Notes
 

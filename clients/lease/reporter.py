@@ -11,14 +11,15 @@ from typing import TYPE_CHECKING
 
 from flwr.app import Metadata
 
-from ...server_free.requests import SegmentRequest
-from ..outcomes import RoundOutcome, Usage
-from ..reports import interim_report
-from ..seams import RoundSaver
+from flwr_gossip.clients.outcomes import RoundOutcome, Usage
+from flwr_gossip.clients.reports import interim_report
+from flwr_gossip.clients.seams import RoundSaver
+from flwr_gossip.server_free.requests import SegmentRequest
+
 from .serving import has_lease, send_interim
 
 if TYPE_CHECKING:
-    from ..session import Session
+    from flwr_gossip.clients.session import Session
 
 INTERVAL_S, LONGEST_INTERVAL_S = 0.1, 1.0
 """Bounds of the least time between two reports, which is a tenth of the segment's time so far.

@@ -12,23 +12,18 @@ from typing import TYPE_CHECKING
 from flwr.app import ConfigRecord, Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
-from ...server_free.errors import GossipError, PeerError, one_line
-from ...server_free.flower_internals import (
-    message_with,
-    pack,
-    unpack,
-    without_lifespan,
-)
-from ...server_free.lease_messages import Ending, LeaseReply, LeaseRequest
-from ...server_free.messages import INITIAL_RECORD
-from ...server_free.peers.client.connect import describe
-from ...server_free.peers.client.spares import keep_connections
-from ...server_free.support.garbage import frozen_imports
-from ...server_free.support.logs import log
-from ..user.withheld_errors import error_reply, screened
+from flwr_gossip.clients.user.withheld_errors import error_reply, screened
+from flwr_gossip.server_free.errors import GossipError, PeerError, one_line
+from flwr_gossip.server_free.flower_internals import message_with, pack, unpack, without_lifespan
+from flwr_gossip.server_free.lease_messages import Ending, LeaseReply, LeaseRequest
+from flwr_gossip.server_free.messages import INITIAL_RECORD
+from flwr_gossip.server_free.peers.client.connect import describe
+from flwr_gossip.server_free.peers.client.spares import keep_connections
+from flwr_gossip.server_free.support.garbage import frozen_imports
+from flwr_gossip.server_free.support.logs import log
 
 if TYPE_CHECKING:
-    from ...server_free.peers.orders.inbox import OrderInbox
+    from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 
 _LOOK_S = 0.5
 """Seconds between two looks at how long the ServerApp has been silent."""
@@ -109,7 +104,9 @@ def serve_lease(
 
     The initial arrays are taken out of ``attached``, the content of the lease's own message.
     """
-    from ...server_free.peers.orders.inbox import OrderInbox  # runs in one process need no gRPC
+    from flwr_gossip.server_free.peers.orders.inbox import (
+        OrderInbox,  # runs in one process need no gRPC
+    )
 
     info = describe(local, timeout_s=request.return_s)
     if (info.address, info.certificate) != (request.address, request.certificate):
@@ -139,7 +136,7 @@ class _Lease:
     _paused_at: float = -math.inf
 
     def serve(self) -> LeaseReply:
-        from ...server_free.peers.orders.inbox import LeaseEnded
+        from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded
 
         inbox = self.inbox
         ending: Ending

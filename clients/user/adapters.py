@@ -15,10 +15,11 @@ import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from msgspec import Struct
 
-from ...server_free.arrays.layouts import ArrayLayout, Names
-from ...server_free.arrays.models import Model
-from ...server_free.errors import ModError
-from ...server_free.flower_internals import (
+from flwr_gossip.clients.outcomes import Metrics, Noise, TrainReply
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import ModError
+from flwr_gossip.server_free.flower_internals import (
     ClientAppCallable,
     Placement,
     filled,
@@ -26,9 +27,9 @@ from ...server_free.flower_internals import (
     metrics_of,
     to_record,
 )
-from ...server_free.messages import OLD_METRICS, OLD_RESULT, Findings, PlainRecords
-from ...server_free.requests import RunSetup
-from ..outcomes import Metrics, Noise, TrainReply
+from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT, Findings, PlainRecords
+from flwr_gossip.server_free.requests import RunSetup
+
 from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order
 from .withheld_errors import reply_text, screened

@@ -16,11 +16,12 @@ from typing import Any
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-from ...server_free.arrays.layouts import ArrayLayout
-from ...server_free.arrays.models import Model
-from ...server_free.messages import FIRST_REPLY_RECORD, OTHER_SHAPES
-from ..exchange import Exchange, Mixed
-from ..outcomes import Fault, Noise, Progress, TrainReply, Work
+from flwr_gossip.clients.exchange import Exchange, Mixed
+from flwr_gossip.clients.outcomes import Fault, Noise, Progress, TrainReply, Work
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.messages import FIRST_REPLY_RECORD, OTHER_SHAPES
+
 from .records import record_of
 
 NO_START = "no model has arrived, and the initial arrays have other shapes than the trained ones."

@@ -11,12 +11,13 @@ from dataclasses import dataclass, replace
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 
-from ...server_free.arrays.models import Model, same_bits
-from ...server_free.arrays.roles import Roles
-from ...server_free.errors import ModelError, ModError
-from ...server_free.flower_internals import from_record, to_record
-from ...server_free.messages import PRIVATE_RECORD
-from ...server_free.requests import RunSetup
+from flwr_gossip.server_free.arrays.models import Model, same_bits
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.errors import ModelError, ModError
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import PRIVATE_RECORD
+from flwr_gossip.server_free.requests import RunSetup
+
 from .records import record_of, state_key
 
 

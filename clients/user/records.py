@@ -15,9 +15,9 @@ from typing import TypeVar
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
-from ...server_free.arrays.models import SEPARATOR, Model, signature
-from ...server_free.flower_internals import from_record
-from ...server_free.messages import RECORD, PlainRecords, ReplyForm
+from flwr_gossip.server_free.arrays.models import SEPARATOR, Model, signature
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import RECORD, PlainRecords, ReplyForm
 
 R = TypeVar("R", ArrayRecord, ConfigRecord, MetricRecord)
 

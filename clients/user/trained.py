@@ -36,10 +36,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.arrays.layouts import ArrayLayout, Names
-from ...server_free.arrays.models import Model, Signature, check_dtypes, difference, signature
-from ...server_free.errors import ModelError, ModError
-from ...server_free.messages import Findings
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names
+from flwr_gossip.server_free.arrays.models import (
+    Model,
+    Signature,
+    check_dtypes,
+    difference,
+    signature,
+)
+from flwr_gossip.server_free.errors import ModelError, ModError
+from flwr_gossip.server_free.messages import Findings
 
 Places = dict[str, str]
 """The name of a returned array -> that of the initial array whose place it takes."""

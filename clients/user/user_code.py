@@ -11,12 +11,13 @@ from typing import Any
 
 from flwr.app import ConfigRecord, Context, Message, MessageType, Metadata, RecordDict
 
-from ...server_free.arrays.layouts import ArrayLayout
-from ...server_free.arrays.models import Model
-from ...server_free.flower_internals import ClientAppCallable, filled, message_with
-from ...server_free.requests import RunSetup
-from ...server_free.support.garbage import collector
-from ..outcomes import EvaluationOutcome, Fault
+from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.flower_internals import ClientAppCallable, filled, message_with
+from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.support.garbage import collector
+
 from .adapters import Adapter, checked_reply
 from .private_layers import PrivateLayers
 from .records import free_content

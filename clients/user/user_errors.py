@@ -12,12 +12,13 @@ from traceback import walk_tb
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ...server_free.errors import GossipError, ModelError
-from ...server_free.messages import MIXER_FAILED
-from ...server_free.requests import RunSetup
-from ...server_free.support.logs import log
-from ...server_free.support.tracebacks import last_frame, short_traceback, with_place
-from ..outcomes import Fault
+from flwr_gossip.clients.outcomes import Fault
+from flwr_gossip.server_free.errors import GossipError, ModelError
+from flwr_gossip.server_free.messages import MIXER_FAILED
+from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tracebacks import last_frame, short_traceback, with_place
+
 from .withheld_errors import withheld_error
 
 

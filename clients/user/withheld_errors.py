@@ -10,11 +10,11 @@ from logging import ERROR
 
 from flwr.app import Error, Message
 
-from ...server_free.approved_site import is_approving
-from ...server_free.errors import GossipError, causes
-from ...server_free.flower_internals import ErrorCode
-from ...server_free.support.logs import log
-from ...server_free.support.tracebacks import is_from_user_code
+from flwr_gossip.server_free.approved_site import is_approving
+from flwr_gossip.server_free.errors import GossipError, causes
+from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tracebacks import is_from_user_code
 
 _KEPT = "(its text is only in the site's log)"
 _PHRASES = (

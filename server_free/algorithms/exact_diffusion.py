@@ -21,9 +21,10 @@ from typing import ClassVar
 
 import numpy as np
 
-from ..errors import PlanError
-from ..support.validation import check_number
-from ..topologies import Topology, lazy
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_number
+from flwr_gossip.server_free.topologies import Topology, lazy
+
 from .algorithm import Algorithm, State, Vector
 
 LOWEST_EIGENVALUE = -1 / 3

@@ -29,8 +29,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from ..support.validation import check_number
-from ..topologies import Topology
+from flwr_gossip.server_free.support.validation import check_number
+from flwr_gossip.server_free.topologies import Topology
+
 from .algorithm import Algorithm, State, Vector, elementwise, zero_where
 from .dsgd import DSGD
 

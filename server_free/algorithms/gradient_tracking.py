@@ -18,7 +18,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from ..support.validation import check_number
+from flwr_gossip.server_free.support.validation import check_number
+
 from .algorithm import Algorithm, State, Vector
 
 

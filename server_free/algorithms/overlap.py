@@ -50,9 +50,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from ..errors import PlanError
-from ..support.logs import log
-from ..topologies import Topology, resized
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies import Topology, resized
+
 from .algorithm import State, Vector, elementwise
 from .momentum import Momentum
 

@@ -30,8 +30,9 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ..topologies import Topology
-from ..topologies.explicit import has_way_back, rows_of
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.server_free.topologies.explicit import has_way_back, rows_of
+
 from .algorithm import Algorithm, State, Vector, zero_where
 
 _STRIDE = 64

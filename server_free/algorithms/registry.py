@@ -10,10 +10,11 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ..errors import PlanError
-from ..rules import imported
-from ..support.logs import log
-from ..support.tracebacks import with_place
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.rules import imported
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tracebacks import with_place
+
 from .algorithm import Algorithm, State, Vector
 from .dsgd import DSGD
 from .exact_diffusion import ExactDiffusion

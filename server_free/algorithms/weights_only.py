@@ -8,10 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..arrays.mixing import mix
-from ..arrays.models import Model, same_bits
-from ..arrays.roles import Array, Role, Roles
-from ..messages import Finding, Findings
+from flwr_gossip.server_free.arrays.mixing import mix
+from flwr_gossip.server_free.arrays.models import Model, same_bits
+from flwr_gossip.server_free.arrays.roles import Array, Role, Roles
+from flwr_gossip.server_free.messages import Finding, Findings
+
 from .algorithm import Algorithm, State, Tensors
 from .dsgd import DSGD
 from .overlap import START, is_partly_pruned

@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from ..errors import WireError
+from flwr_gossip.server_free.errors import WireError
+
 from .models import TensorSpec
 from .serialization import tensor_bytes, tensor_offsets
 

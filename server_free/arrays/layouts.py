@@ -14,7 +14,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..support.logs import brief
+from flwr_gossip.server_free.support.logs import brief
+
 from .models import SEPARATOR, Model, Signature, signature_bytes
 from .roles import checksum
 from .serialization import DTYPES, MAX_DIMENSIONS

@@ -25,7 +25,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ..plans import VACANT, Plan
+from flwr_gossip.server_free.plans import VACANT, Plan
+
 from . import parts, trees
 
 

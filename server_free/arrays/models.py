@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import ModelError
+from flwr_gossip.server_free.errors import ModelError
 
 Model = Mapping[str, NDArray[np.generic]]
 """Tensor name -> array of any shape (0-d and empty included) and of a bool or numeric dtype."""

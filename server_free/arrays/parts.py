@@ -38,7 +38,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..plans import Plan, has_repeats
+from flwr_gossip.server_free.plans import Plan, has_repeats
+
 from . import trees
 from .models import Model, Signature, TensorSpec, signature_bytes
 

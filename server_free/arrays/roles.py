@@ -44,7 +44,8 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import ModelError, PlanError
+from flwr_gossip.server_free.errors import ModelError, PlanError
+
 from .models import SEPARATOR, Model, check_finite, same_bits
 from .serialization import crc32
 

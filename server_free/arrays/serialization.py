@@ -16,7 +16,8 @@ import numpy as np
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from ..errors import ModelError, WireError
+from flwr_gossip.server_free.errors import ModelError, WireError
+
 from .models import Model, ReadOnlyModel, TensorSpec, metadata_of, read_only, signature
 
 try:

@@ -9,7 +9,7 @@ from inspect import Parameter, signature
 from numbers import Integral
 from typing import Any, TypeVar, cast
 
-from ..messages import MissingModel
+from flwr_gossip.server_free.messages import MissingModel
 
 F = TypeVar("F", bound=Callable[..., Any])
 C = TypeVar("C", bound=type[Any])

@@ -11,8 +11,8 @@ from warnings import warn
 import msgspec
 import numpy as np
 
-from ..errors import PlanError
-from ..files import to_json
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import to_json
 
 T = TypeVar("T")
 

@@ -15,7 +15,8 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ..support.rng import Words
+from flwr_gossip.server_free.support.rng import Words
+
 from .half import Array, pieces, sixteen_bits
 
 BLOCK = 256

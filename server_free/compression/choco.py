@@ -30,8 +30,9 @@ from typing import ClassVar
 
 import numpy as np
 
-from ..arrays.models import Model, same_bits
-from ..arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from flwr_gossip.server_free.arrays.models import Model, same_bits
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+
 from .compressor import Base, Compressor, Encoded
 from .encoding import NoBase, compress, decompress, is_compressed
 from .half import Array

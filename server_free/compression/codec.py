@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
 
-from ..arrays.models import Model
-from ..arrays.roles import BY_NAME, Roles
-from ..compat.members import OldCodec
-from ..errors import PlanError
-from ..support.logs import log, size_text
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import BY_NAME, Roles
+from flwr_gossip.server_free.compat.members import OldCodec
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import log, size_text
+
 from .choco import Choco
 from .compressor import Compressor
 from .direct import Direct

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple
 
-from ..arrays.models import Model, ReadOnlyModel, metadata_of
-from ..arrays.roles import ALL_WEIGHTS, Array, Handling, Roles
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, metadata_of
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Array, Handling, Roles
+
 from .encoding import decompress, is_compressed
 from .quantizers import Quantizer
 

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import WireError
+from flwr_gossip.server_free.errors import WireError
 
 _library: Any
 try:

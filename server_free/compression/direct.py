@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from ..arrays.models import LazyModel, Model
-from ..arrays.roles import ALL_WEIGHTS, Handling
+from flwr_gossip.server_free.arrays.models import LazyModel, Model
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Handling
+
 from .compressor import Base, Compressor, Encoded
 from .encoding import coding_words, compress, decompress
 

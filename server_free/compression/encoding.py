@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..arrays.models import (
+from flwr_gossip.server_free.arrays.models import (
     Model,
     ReadOnlyModel,
     TensorSpec,
@@ -32,11 +32,12 @@ from ..arrays.models import (
     signature,
     with_metadata,
 )
-from ..arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
-from ..arrays.serialization import MAX_DIMENSIONS
-from ..errors import ModelError, WireError
-from ..files import to_json
-from ..support.rng import Words, random_words
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from flwr_gossip.server_free.arrays.serialization import MAX_DIMENSIONS
+from flwr_gossip.server_free.errors import ModelError, WireError
+from flwr_gossip.server_free.files import to_json
+from flwr_gossip.server_free.support.rng import Words, random_words
+
 from .deflate import deflate, inflate
 from .half import WORD
 from .quantizers import Quantizer, get_quantizer

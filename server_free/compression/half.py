@@ -14,7 +14,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ..support.rng import Words
+from flwr_gossip.server_free.support.rng import Words
 
 Array = NDArray[np.generic]
 

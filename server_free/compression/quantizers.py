@@ -6,8 +6,9 @@ from typing import ClassVar, Protocol
 
 import numpy as np
 
-from ..errors import WireError
-from ..support.rng import Words
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.support.rng import Words
+
 from .block_int8 import BlockInt4, BlockInt8
 from .half import Array, BFloat16, Float16
 from .tapered import Tapered

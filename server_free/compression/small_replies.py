@@ -17,8 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ..arrays.models import Model
-from ..arrays.roles import Array
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import Array
+
 from .block_int8 import BLOCK, in_blocks, peaks_of
 
 _MARGIN = 4

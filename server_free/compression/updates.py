@@ -34,8 +34,9 @@ from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
-from ..arrays.models import LazyModel, Model, same_bits, with_metadata
-from ..arrays.roles import ALL_WEIGHTS, Handling
+from flwr_gossip.server_free.arrays.models import LazyModel, Model, same_bits, with_metadata
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Handling
+
 from .compressor import BASE, Base, Compressor, Encoded
 from .encoding import coding_words, compress, decompress
 from .small_replies import rounded_directly

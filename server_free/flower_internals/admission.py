@@ -20,8 +20,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from flwr.app import UserConfig
 
-from ..errors import FlowerVersionError
-from ..support.versions import TESTED_FLOWER, flower_version, untested_flower
+from flwr_gossip.server_free.errors import FlowerVersionError
+from flwr_gossip.server_free.support.versions import TESTED_FLOWER, flower_version, untested_flower
+
 from .lookup import module_at
 
 FUNCTION, SERVER_APP = "_pull_and_store_message", "flwr-serverapp"

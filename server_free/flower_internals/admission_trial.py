@@ -15,9 +15,10 @@ from typing import Any
 
 from flwr.app import Metadata, RecordDict
 
-from ..errors import FlowerVersionError, one_line
-from ..support.logs import LOGGER
-from ..support.versions import flower_version
+from flwr_gossip.server_free.errors import FlowerVersionError, one_line
+from flwr_gossip.server_free.support.logs import LOGGER
+from flwr_gossip.server_free.support.versions import flower_version
+
 from . import admission
 from .lookup import require
 from .mods import message_with

@@ -9,8 +9,9 @@ from __future__ import annotations
 import msgspec
 from flwr.app import Array, ArrayRecord, RecordDict
 
-from ..errors import WireError
-from ..support.logs import brief
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.support.logs import brief
+
 from .packed_records import RecordHeads, read_head, read_records, split_records, with_head
 
 JOINED = "flwr-gossip.joined"

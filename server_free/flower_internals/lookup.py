@@ -12,9 +12,9 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ..errors import FlowerVersionError
-from ..support.logs import log
-from ..support.versions import TESTED_FLOWER, flower_version, plugin_version
+from flwr_gossip.server_free.errors import FlowerVersionError
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.versions import TESTED_FLOWER, flower_version, plugin_version
 
 # Flower moves its old API into flwr.compat piece by piece, and keeps the names of the modules.
 _OLD_TYPES = ("flwr.common", "flwr.compat.common.typing")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from threading import get_ident
 
-from ..support.logs import LOGGER
+from flwr_gossip.server_free.support.logs import LOGGER
 
 _SETTINGS = ("summary", "log_strategy_start_info")
 """The functions that log the settings of a strategy."""

@@ -17,8 +17,9 @@ from flwr.app import (
     Metadata,
 )
 
-from ..errors import WireError
-from ..support.logs import brief
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.support.logs import brief
+
 from .packed_records import RecordHeads, read_head, read_records, split_records, with_head
 
 _FIELDS = tuple(signature(Metadata).parameters)

@@ -8,7 +8,7 @@ from typing import Any
 
 from flwr.app import UserConfig
 
-from ..support.validation import CONFIG_PAIR
+from flwr_gossip.server_free.support.validation import CONFIG_PAIR
 
 
 def flatten_dict(table: Mapping[str, Any], prefix: str = "") -> UserConfig:

@@ -16,9 +16,16 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from ..errors import CheckpointError, GossipError, PeerError, PlanError, RunError
-from ..support.logs import brief
-from ..support.versions import plugin_version
+from flwr_gossip.server_free.errors import (
+    CheckpointError,
+    GossipError,
+    PeerError,
+    PlanError,
+    RunError,
+)
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.versions import plugin_version
+
 from . import fields, run_folders, stores
 
 T = TypeVar("T")

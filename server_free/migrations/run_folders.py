@@ -6,8 +6,9 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from ..arrays.models import content_digest
-from ..files import to_json
+from flwr_gossip.server_free.arrays.models import content_digest
+from flwr_gossip.server_free.files import to_json
+
 from .fields import MISSING_FIELDS, Json
 
 SavedModel = tuple[Path, dict[str, str]]

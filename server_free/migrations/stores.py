@@ -7,8 +7,9 @@ from base64 import b64encode
 
 import msgspec
 
-from ..arrays.models import TensorSpec
-from ..arrays.serialization import Chunk, EncodedModel, decode, encode
+from flwr_gossip.server_free.arrays.models import TensorSpec
+from flwr_gossip.server_free.arrays.serialization import Chunk, EncodedModel, decode, encode
+
 from .fields import Json
 
 ModelFile = tuple[Json, tuple[Chunk, ...]]

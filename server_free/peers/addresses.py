@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from ..errors import PeerError
+from flwr_gossip.server_free.errors import PeerError
 
 if TYPE_CHECKING:
-    from ..messages import JoinReply
+    from flwr_gossip.server_free.messages import JoinReply
 
 MAX_UNIX_PATH_BYTES = 107 if sys.platform == "linux" else 103
 """Linux has room for 108 bytes, macOS and the BSDs for 104, including the terminating zero."""

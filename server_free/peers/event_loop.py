@@ -19,7 +19,8 @@ from typing import Any, ClassVar, TypeVar
 
 import grpc
 
-from ..errors import PeerError
+from flwr_gossip.server_free.errors import PeerError
+
 from .tunnel.connection import cancel
 
 T = TypeVar("T")

@@ -16,11 +16,12 @@ from functools import lru_cache, partial
 from queue import Empty, SimpleQueue
 from typing import Self
 
-from ..arrays.models import Model
-from ..arrays.serialization import SharedModel
-from ..errors import PeerError, PeerUnreachable
-from ..reachability import Unreachable
-from ..support.versions import plugin_version
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.serialization import SharedModel
+from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
+from flwr_gossip.server_free.reachability import Unreachable
+from flwr_gossip.server_free.support.versions import plugin_version
+
 from .auth import fingerprint
 from .client.deadlines import FetchDeadline
 from .client.interface import NO_DESTINATIONS, Destinations, PeerClient

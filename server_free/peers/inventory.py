@@ -9,7 +9,8 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from ..arrays.models import Model
+from flwr_gossip.server_free.arrays.models import Model
+
 from .types import Kind, ModelId
 
 

@@ -40,12 +40,18 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from ..arrays.models import Model, content_digest, metadata_of, short
-from ..errors import PeerError, one_line
-from ..files import to_json, write_whole
-from ..migrations.formats import AWAITED_MODEL
-from ..runs.saved_models import ModelInfo, files_with, has_whole_model, save_model
-from ..support.logs import log, printable
+from flwr_gossip.server_free.arrays.models import Model, content_digest, metadata_of, short
+from flwr_gossip.server_free.errors import PeerError, one_line
+from flwr_gossip.server_free.files import to_json, write_whole
+from flwr_gossip.server_free.migrations.formats import AWAITED_MODEL
+from flwr_gossip.server_free.runs.saved_models import (
+    ModelInfo,
+    files_with,
+    has_whole_model,
+    save_model,
+)
+from flwr_gossip.server_free.support.logs import log, printable
+
 from .client.connect import PeerClient, connect
 from .types import RELEASED, FetchTimeouts, Kind, Missing, ModelId, RunContext, final_id
 

@@ -23,7 +23,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from ..files import flower_home, private_folder, write_whole
+from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
+
 from .types import TlsFiles
 
 KEY_FILE = "own-key.pem"

@@ -28,10 +28,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from ..errors import PeerError
-from ..files import FolderLock, private_folder, to_json, write_whole
-from ..migrations.formats import SITE_CLAIM
-from ..support.logs import log
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.files import FolderLock, private_folder, to_json, write_whole
+from flwr_gossip.server_free.migrations.formats import SITE_CLAIM
+from flwr_gossip.server_free.support.logs import log
 
 SITE = "site.json"
 

@@ -16,11 +16,12 @@ from contextlib import suppress
 from itertools import product
 from pathlib import Path
 
-from ..arrays.excerpts import Excerpt
-from ..arrays.model_files import tensor_ranges
-from ..arrays.models import Model, TensorSpec
-from ..arrays.serialization import CHUNK_BYTES, raw_bytes
-from ..errors import WireError
+from flwr_gossip.server_free.arrays.excerpts import Excerpt
+from flwr_gossip.server_free.arrays.model_files import tensor_ranges
+from flwr_gossip.server_free.arrays.models import Model, TensorSpec
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES, raw_bytes
+from flwr_gossip.server_free.errors import WireError
+
 from .shared_memory import ChunksInFile, Descriptor
 from .types import Kind
 

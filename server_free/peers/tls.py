@@ -34,7 +34,8 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from ..support.logs import log
+from flwr_gossip.server_free.support.logs import log
+
 from .addresses import parse_host_port
 from .own_keys import name_of
 from .types import TlsFiles

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
-from ..arrays.serialization import ModelBuffer
-from ..errors import PeerError
-from ..membership import NO_MEMBERS, Membership
-from ..reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.arrays.serialization import ModelBuffer
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.membership import NO_MEMBERS, Membership
+from flwr_gossip.server_free.reachability import RelayAccess, Relayed
 
 WIRE_VERSION = 18
 """Version of the protocol between peers; peers with different versions refuse each other."""

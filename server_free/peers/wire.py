@@ -18,10 +18,17 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import DecodeError, Message
 
-from ..arrays.models import TensorSpec
-from ..arrays.serialization import CHUNK_BYTES, MAX_DIMENSIONS, Chunk, EncodedModel, check_specs
-from ..errors import WireError
-from ..support.logs import brief
+from flwr_gossip.server_free.arrays.models import TensorSpec
+from flwr_gossip.server_free.arrays.serialization import (
+    CHUNK_BYTES,
+    MAX_DIMENSIONS,
+    Chunk,
+    EncodedModel,
+    check_specs,
+)
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.support.logs import brief
+
 from . import peer_pb2 as pb
 from .auth import NONCE_BYTES, fingerprint, make_nonce, make_token
 from .lasting import answering_each

@@ -18,8 +18,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ..support.logs import counted, node_list, printable, size_text, time_text
-from ..support.names import capitalized, names_in, naming, node_name, with_names
+from flwr_gossip.server_free.support.logs import counted, node_list, printable, size_text, time_text
+from flwr_gossip.server_free.support.names import (
+    capitalized,
+    names_in,
+    naming,
+    node_name,
+    with_names,
+)
+
 from .events import Event
 from .log_table import MAIN, find_metric, metric_text, metric_texts, weighted
 from .metric_names import is_loss

@@ -8,8 +8,8 @@ from typing import Literal, get_args
 
 import msgspec
 
-from ..support.logs import brief
-from ..support.names import current_names
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.names import current_names
 
 OfSum = Literal["group", "retry", "skip", "evaluation skip"]
 Kind = Literal["start", "resume", "outage", "pause", "absence", "return", "join", "removal"] | OfSum

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import msgspec
 
-from ..support.logs import counted, node_list
-from ..support.names import capitalized
+from flwr_gossip.server_free.support.logs import counted, node_list
+from flwr_gossip.server_free.support.names import capitalized
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 

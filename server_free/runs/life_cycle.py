@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ..arrays.models import Model
-from ..errors import one_line
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import one_line
+
 from .reader import RunConfig
 from .rows import EndRow, Row
 from .writer import RunFolder, RunWriter, claim

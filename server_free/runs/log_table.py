@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from logging import INFO
 from typing import Any
 
-from ..support.logs import brief, log, time_text
+from flwr_gossip.server_free.support.logs import brief, log, time_text
+
 from .metric_names import is_loss
 
 Cells = dict[str, str]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from ..files import write_whole
-from ..support.logs import time_text
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.support.logs import time_text
 
 PENDING = "pending.json"
 

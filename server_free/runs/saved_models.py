@@ -28,11 +28,12 @@ from typing import Any
 
 import numpy as np
 
-from ..arrays.models import Model
-from ..errors import RunError
-from ..files import flower_home, private_folder, write_whole
-from ..migrations.formats import SAVED_MODEL
-from ..support.logs import log, size_text
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
+from flwr_gossip.server_free.migrations.formats import SAVED_MODEL
+from flwr_gossip.server_free.support.logs import log, size_text
+
 from .reader import MODEL
 
 FORMAT_KEY = "flwr-gossip-format"

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from ..arrays.models import Model, num_bytes
-from ..support.versions import plugin_version
+from flwr_gossip.server_free.arrays.models import Model, num_bytes
+from flwr_gossip.server_free.support.versions import plugin_version
+
 from .reader import RunConfig
 from .writer import now, recorded_settings
 

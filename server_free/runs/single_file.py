@@ -20,11 +20,12 @@ from typing import Any
 
 import msgspec
 
-from ..errors import PlanError, RunError
-from ..files import read_text
-from ..messages import Count
-from ..migrations.formats import RUN_ROWS
-from ..support.logs import listed, log
+from flwr_gossip.server_free.errors import PlanError, RunError
+from flwr_gossip.server_free.files import read_text
+from flwr_gossip.server_free.messages import Count
+from flwr_gossip.server_free.migrations.formats import RUN_ROWS
+from flwr_gossip.server_free.support.logs import listed, log
+
 from .reader import Run, RunConfig, sorted_rows
 from .rows import SegmentRow, parse_row
 

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ..errors import RunError
+from flwr_gossip.server_free.errors import RunError
+
 from .rows import EvaluationRow, RoundRow, Row, SegmentRow, ServerEvaluationRow
 
 EVENTS = "tensorboard"

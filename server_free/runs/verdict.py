@@ -28,9 +28,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..plans import Plan
-from ..support.logs import counted, listed, node_list, numbered
-from ..support.names import capitalized, naming, node_name
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.support.logs import counted, listed, node_list, numbered
+from flwr_gossip.server_free.support.names import capitalized, naming, node_name
 
 FEW_ROUNDS = 3
 """So many rounds may lack a model without a word in the verdict, unless they are most of a run."""

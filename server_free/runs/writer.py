@@ -13,10 +13,11 @@ from logging import WARNING
 from pathlib import Path
 from typing import Any, TextIO
 
-from ..arrays.models import Model, content_digest
-from ..errors import RunError, one_line
-from ..files import LOCK_FILE, FolderInUse, FolderLock, write_whole
-from ..support.logs import log
+from flwr_gossip.server_free.arrays.models import Model, content_digest
+from flwr_gossip.server_free.errors import RunError, one_line
+from flwr_gossip.server_free.files import LOCK_FILE, FolderInUse, FolderLock, write_whole
+from flwr_gossip.server_free.support.logs import log
+
 from .reader import CONFIG, METRICS, MODEL, RunConfig
 from .rows import EndRow, Row, to_line
 from .saved_models import ModelInfo, write_model

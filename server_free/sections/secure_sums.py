@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from ..arrays.weighting import MAX_EXAMPLES
+from flwr_gossip.server_free.arrays.weighting import MAX_EXAMPLES
 
 MOST_MEMBERS = 1 << 12
 

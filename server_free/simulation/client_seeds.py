@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from logging import WARNING
 from typing import Any
 
-from ..support.logs import log
+from flwr_gossip.server_free.support.logs import log
 
 _MOST_STATES = 100_000
 _SEPARATED = (

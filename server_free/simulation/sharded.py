@@ -34,17 +34,18 @@ import ray
 from flwr.app import Message, UserConfig
 from flwr.clientapp import ClientApp
 
-from ..arrays.models import Model, ReadOnlyModel, metadata_of, signature
-from ..arrays.serialization import ModelBuffer, SharedModel, encoded_bytes
-from ..errors import PlanError, one_line
-from ..flower_internals import unavailable
-from ..peers.in_process_peer import InProcessPeer, new_address
-from ..peers.server.mailbox import Mailbox
-from ..peers.types import Answer, ModelId, NotComing, NotReady, Ready
-from ..support.child_imports import without_shadowing
-from ..support.logs import WaitLog, brief, log
-from ..support.offline_ray import offline_ray
-from ..support.platforms import machine_bytes
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, metadata_of, signature
+from flwr_gossip.server_free.arrays.serialization import ModelBuffer, SharedModel, encoded_bytes
+from flwr_gossip.server_free.errors import PlanError, one_line
+from flwr_gossip.server_free.flower_internals import unavailable
+from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer, new_address
+from flwr_gossip.server_free.peers.server.mailbox import Mailbox
+from flwr_gossip.server_free.peers.types import Answer, ModelId, NotComing, NotReady, Ready
+from flwr_gossip.server_free.support.child_imports import without_shadowing
+from flwr_gossip.server_free.support.logs import WaitLog, brief, log
+from flwr_gossip.server_free.support.offline_ray import offline_ray
+from flwr_gossip.server_free.support.platforms import machine_bytes
+
 from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.networks import Network
 

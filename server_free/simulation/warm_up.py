@@ -14,7 +14,7 @@ from typing import NamedTuple, TypeVar
 
 from flwr.app import Message
 
-from ..support.logs import log
+from flwr_gossip.server_free.support.logs import log
 
 K = TypeVar("K")
 

@@ -12,8 +12,8 @@ from io import BytesIO
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..errors import PlanError
-from ..files import FOR_ALL, write_whole
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import FOR_ALL, write_whole
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -14,7 +14,8 @@ from collections.abc import Callable, Iterator
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .validation import as_int
 
 Words = Callable[[int], NDArray[np.uint64]]

@@ -39,7 +39,8 @@ from itertools import chain, islice, product
 from math import isnan, nan
 from os import PathLike
 
-from ..errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .logs import brief, warn_once
 
 SEPARATORS = (",", ";", "\t", "|", " ")

@@ -8,7 +8,7 @@ import traceback
 from pathlib import Path
 from types import FunctionType, ModuleType
 
-from ..errors import one_line
+from flwr_gossip.server_free.errors import one_line
 
 _MAX_FRAMES = 3
 _FRAMEWORKS = frozenset({"flwr", "flwr_gossip"})

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ..errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
 
 MAX_NODES = 10_000_000
 """The most nodes for anything that needs memory for each. Formulas, such as a ring, need none."""

@@ -14,11 +14,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
-from ..algorithms import ExactDiffusion
-from ..errors import PlanError
-from ..support.logs import counted, time_text
-from ..support.validation import check_int, check_size
-from ..topologies import from_spec
+from flwr_gossip.server_free.algorithms import ExactDiffusion
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import counted, time_text
+from flwr_gossip.server_free.support.validation import check_int, check_size
+from flwr_gossip.server_free.topologies import from_spec
+
 from .calibration import fit_gamma
 from .candidates import Candidate, Excluded, Scenario, possible, predicted
 

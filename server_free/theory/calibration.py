@@ -16,8 +16,9 @@ from math import exp, isfinite, log
 
 import numpy as np
 
-from ..errors import PlanError
-from ..topologies import Topology
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.topologies import Topology
+
 from .neighbors import effective_neighbors
 from .variances import Mode, Vector, noise_variance
 

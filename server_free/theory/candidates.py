@@ -27,13 +27,14 @@ from math import ceil, inf, isqrt, log, log1p
 from statistics import fmean
 from typing import Literal, NamedTuple
 
-from ..arrays import parts, trees
-from ..arrays.trees import edges
-from ..errors import PlanError
-from ..plans import Plan
-from ..schedules import AllActive
-from ..support.validation import check_int, check_number
-from ..topologies import Topology, from_spec
+from flwr_gossip.server_free.arrays import parts, trees
+from flwr_gossip.server_free.arrays.trees import edges
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.validation import check_int, check_number
+from flwr_gossip.server_free.topologies import Topology, from_spec
+
 from .neighbors import effective_neighbors
 from .quadratics import best_learning_rate, best_rate
 from .tuning import Tuned, rounds_to_reach

@@ -23,9 +23,10 @@ from typing import TypedDict, Unpack
 
 import numpy as np
 
-from ..errors import PlanError
-from ..support.validation import check_int, check_number
-from ..topologies import Topology
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_int, check_number
+from flwr_gossip.server_free.topologies import Topology
+
 from .responses import Response, response
 from .variances import Counts, Vector
 

@@ -16,9 +16,10 @@ from math import ceil, pi, sqrt
 
 import numpy as np
 
-from ..compat.arguments import old_arguments
-from ..errors import PlanError
-from ..topologies import Topology
+from flwr_gossip.server_free.compat.arguments import old_arguments
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.topologies import Topology
+
 from .variances import Estimate, Mode, Variance, check_gamma, noise_variance
 
 

@@ -7,10 +7,11 @@ from math import ceil, log, sqrt
 
 import numpy as np
 
-from ..compat.arguments import old_form
-from ..errors import PlanError
-from ..support.validation import check_number
-from ..topologies import Topology
+from flwr_gossip.server_free.compat.arguments import old_form
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_number
+from flwr_gossip.server_free.topologies import Topology
+
 from . import neighbors, quadratics, variances
 from .variances import DENSE_LIMIT, Estimate, Matrix, Mode, Variance
 

@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import PlanError
-from ..support.logs import counted
-from ..support.pictures import color_of, new_figure
-from ..topologies import Topology, from_spec
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import counted
+from flwr_gossip.server_free.support.pictures import color_of, new_figure
+from flwr_gossip.server_free.topologies import Topology, from_spec
+
 from .neighbors import effective_neighbors, effective_neighbors_limit
 from .variances import Mode, noise_variance
 

@@ -22,10 +22,11 @@ from __future__ import annotations
 
 from math import exp, log, sqrt
 
-from ..compat.arguments import old_arguments
-from ..errors import PlanError
-from ..support.validation import check_number
-from ..topologies import Topology
+from flwr_gossip.server_free.compat.arguments import old_arguments
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_number
+from flwr_gossip.server_free.topologies import Topology
+
 from .variances import Variance, noise_variance
 
 _GRID = 48

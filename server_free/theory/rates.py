@@ -18,9 +18,10 @@ import warnings
 from collections.abc import Callable, Iterable
 from math import cbrt, inf, sqrt
 
-from ..errors import PlanError
-from ..support.validation import check_int, check_number
-from ..topologies import Topology
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_int, check_number
+from flwr_gossip.server_free.topologies import Topology
+
 from . import spectra
 from .tuning import candidate_topologies
 

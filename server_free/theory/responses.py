@@ -24,9 +24,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ..errors import PlanError
-from ..topologies import Topology
-from ..topologies.base import Modes
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.server_free.topologies.base import Modes
+
 from .variances import Counts, Numbers, Vector, all_modes, matrices, recursion
 
 if TYPE_CHECKING:

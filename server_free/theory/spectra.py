@@ -13,8 +13,9 @@ from typing import Any
 
 import numpy as np
 
-from ..errors import PlanError
-from ..topologies import Topology
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.topologies import Topology
+
 from .variances import Vector, all_modes, matrices
 
 _DENSE = 2_000

@@ -15,9 +15,10 @@ from typing import Unpack
 
 import numpy as np
 
-from ..errors import PlanError
-from ..support.validation import check_int, check_number
-from ..topologies import Topology, from_spec
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_int, check_number
+from flwr_gossip.server_free.topologies import Topology, from_spec
+
 from .moments import Problem, Quadratics, check_learning_rate
 from .responses import response
 

@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from ..compat.arguments import old_arguments, old_variance
-from ..errors import PlanError
-from ..topologies import Topology
-from ..topologies.base import Modes
+from flwr_gossip.server_free.compat.arguments import old_arguments, old_variance
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.server_free.topologies.base import Modes
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array

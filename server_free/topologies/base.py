@@ -18,9 +18,9 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from ..compat.members import OldModes, with_later_fields
-from ..errors import PlanError
-from ..support.validation import check_int, check_size
+from flwr_gossip.server_free.compat.members import OldModes, with_later_fields
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_int, check_size
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array

@@ -12,7 +12,8 @@ from collections.abc import Callable
 from itertools import accumulate
 from math import isqrt, prod
 
-from ..support.validation import check_int
+from flwr_gossip.server_free.support.validation import check_int
+
 from .base import Topology, Weights, built_in, cayley, check_num_nodes
 
 Factors = tuple[int, ...]

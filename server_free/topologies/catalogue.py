@@ -9,8 +9,9 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from ..errors import PlanError
-from ..support.validation import check_int
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_int
+
 from .base import (
     Modes,
     Shift,

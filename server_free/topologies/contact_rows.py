@@ -17,10 +17,18 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import PlanError
-from ..files import read_saved_text
-from ..support.logs import brief
-from ..support.tables import ERROR_CELL, MAX_HEADER_LENGTH, Row, Table, column_key, is_number
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.tables import (
+    ERROR_CELL,
+    MAX_HEADER_LENGTH,
+    Row,
+    Table,
+    column_key,
+    is_number,
+)
+
 from .graph_files import MAX_BYTES, in_order
 
 DeviceId = int | float | str

@@ -20,9 +20,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import PlanError
-from ..migrations.formats import TOPOLOGY
-from ..support.validation import check_number, check_size
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.migrations.formats import TOPOLOGY
+from flwr_gossip.server_free.support.validation import check_number, check_size
+
 from .base import Topology, built_in, check_num_nodes, undirected
 from .contact_rows import Trace, numbered, read_file, read_rows
 

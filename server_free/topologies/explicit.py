@@ -20,10 +20,11 @@ import msgspec
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ..errors import PlanError
-from ..migrations.formats import TOPOLOGY
-from ..support.logs import log
-from ..support.validation import check_size
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.migrations.formats import TOPOLOGY
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.validation import check_size
+
 from .base import (
     TOLERANCE,
     Sums,

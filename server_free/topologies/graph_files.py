@@ -15,10 +15,10 @@ import re
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
-from ..errors import PlanError
-from ..files import read_saved_text
-from ..support.logs import brief, listed
-from ..support.tables import ERROR_CELL, Row, Table, is_number, parse_number
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 
 if TYPE_CHECKING:
     import networkx as nx

@@ -9,7 +9,8 @@ from dataclasses import replace
 from functools import cache, lru_cache, partial
 from math import lcm
 
-from ..errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .base import Topology, Weights
 from .explicit import balanced, connected_parts
 from .specs import LAZY, from_spec

@@ -23,9 +23,18 @@ from math import log
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import PlanError
-from ..support.rng import Words, check_seed, iter_words, randbelow, random_words, shuffled, uniforms
-from ..support.validation import as_int, check_int
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.rng import (
+    Words,
+    check_seed,
+    iter_words,
+    randbelow,
+    random_words,
+    shuffled,
+    uniforms,
+)
+from flwr_gossip.server_free.support.validation import as_int, check_int
+
 from .base import Modes, Topology, Weights, built_in, check_graph_size, undirected
 from .explicit import connected_parts
 

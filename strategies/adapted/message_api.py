@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-from ..bridge.message_api import MessageApiStrategy  # noqa: F401
+from flwr_gossip.strategies.bridge.message_api import MessageApiStrategy  # noqa: F401

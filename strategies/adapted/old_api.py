@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-from ..bridge.old_api import OldApiStrategy, facade_of  # noqa: F401
+from flwr_gossip.strategies.bridge.old_api import OldApiStrategy, facade_of  # noqa: F401

@@ -6,11 +6,12 @@ from typing import Any
 
 from flwr.serverapp.strategy import Strategy
 
-from ...server_free.errors import PlanError
-from ...server_free.flower_internals import is_flowers
-from ...server_free.topologies import Topology
-from ..settings import Options
-from ..strategy import Decentralized
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import is_flowers
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.strategies.settings import Options
+from flwr_gossip.strategies.strategy import Decentralized
+
 from .facade import Facade
 from .message_api import MessageApiStrategy
 

@@ -13,19 +13,20 @@ from typing import Any
 from flwr.app import ConfigRecord, MetricRecord
 from flwr.serverapp import Grid
 
-from ...server_free.errors import GossipError, PlanError
-from ...server_free.flower_internals import QuietRounds
-from ...server_free.plans import VACANT
-from ...server_free.schedules import AllActive, Teleport
-from ...server_free.support.logs import counted, log, size_text, warn_once
-from ..assembly import RunKind, open_run, secure_rounds, secure_sampling
-from ..control.grid import Hooks, intercepting
-from ..loop.segments import SegmentLoop
-from ..loop.stop_requests import stop_requests
-from ..loop.training_run import TrainingRun
-from ..planning.resting import refilled
-from ..results import GossipResult
-from ..values.outcome import MetricChange, ProgressChange
+from flwr_gossip.server_free.errors import GossipError, PlanError
+from flwr_gossip.server_free.flower_internals import QuietRounds
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.support.logs import counted, log, size_text, warn_once
+from flwr_gossip.strategies.assembly import RunKind, open_run, secure_rounds, secure_sampling
+from flwr_gossip.strategies.control.grid import Hooks, intercepting
+from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.loop.stop_requests import stop_requests
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.planning.resting import refilled
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.values.outcome import MetricChange, ProgressChange
+
 from .arrays.deferred import content_in
 from .arrays.stand_ins import Method, own_methods, sealed_arrays_in_flower
 from .planned_rounds import PlannedRounds, policy_for

@@ -6,11 +6,12 @@ from logging import WARNING
 from typing import Any
 from weakref import WeakSet
 
-from ...server_free.support.logs import log
-from ...server_free.topologies import Topology
-from ..assembly import serverless_run
-from ..settings import Options
-from ..strategy import Decentralized
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.strategies.assembly import serverless_run
+from flwr_gossip.strategies.settings import Options
+from flwr_gossip.strategies.strategy import Decentralized
+
 from .kept_strategy import KeptStrategy
 from .project_strategy import ProjectStrategy
 from .traits import Setting

@@ -15,14 +15,15 @@ from typing import Any, NoReturn
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg, FedProx, Result, Strategy
 
-from ...server_free.errors import PlanError
-from ...server_free.flower_internals import content_of, record_with
-from ...server_free.flower_internals.polling import start_without_polling
-from ...server_free.support.logs import log
-from ..loop.evaluating import EvaluateFn
-from ..loop.start_arguments import OnRound, ShouldStop
-from ..results import METRICS, GossipResult
-from ..values.outcome import Change, MetricChange, merged
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import content_of, record_with
+from flwr_gossip.server_free.flower_internals.polling import start_without_polling
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.loop.evaluating import EvaluateFn
+from flwr_gossip.strategies.loop.start_arguments import OnRound, ShouldStop
+from flwr_gossip.strategies.results import METRICS, GossipResult
+from flwr_gossip.strategies.values.outcome import Change, MetricChange, merged
+
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
 from .facade import Facade

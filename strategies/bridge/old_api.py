@@ -19,8 +19,8 @@ from unittest.mock import patch
 from flwr.app import ArrayRecord, ConfigRecord, MessageType, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
-from ...server_free.errors import GossipError, PlanError, RosterError
-from ...server_free.flower_internals import (
+from flwr_gossip.server_free.errors import GossipError, PlanError, RosterError
+from flwr_gossip.server_free.flower_internals import (
     OldCaller,
     WorkflowCaller,
     content_of,
@@ -32,19 +32,20 @@ from ...server_free.flower_internals import (
     record_with,
     start_grid,
 )
-from ...server_free.flower_internals.record_contents import OWN_BYTES, WatchedValues
-from ...server_free.messages import OLD_METRICS, OLD_RESULT
-from ...server_free.needs_server import SECAGG_WORKFLOW
-from ...server_free.support.logs import listed, log
-from ...server_free.topologies import Topology
-from ..control.grid import Hooks, intercepting
-from ..control.superlink import joining_first_model
-from ..loop.training_run import Checkpointer
-from ..results import GossipResult
-from ..settings import Options
-from ..strategy import Decentralized
-from ..values.order import Header
-from ..values.outcome import MetricChange
+from flwr_gossip.server_free.flower_internals.record_contents import OWN_BYTES, WatchedValues
+from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT
+from flwr_gossip.server_free.needs_server import SECAGG_WORKFLOW
+from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.strategies.control.grid import Hooks, intercepting
+from flwr_gossip.strategies.control.superlink import joining_first_model
+from flwr_gossip.strategies.loop.training_run import Checkpointer
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.settings import Options
+from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.strategies.values.order import Header
+from flwr_gossip.strategies.values.outcome import MetricChange
+
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
 from .facade import Facade

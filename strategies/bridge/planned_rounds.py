@@ -17,23 +17,29 @@ from typing import Any, NoReturn
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
-from ...server_free.arrays.weighting import EQUAL
-from ...server_free.errors import PeerError
-from ...server_free.flower_internals import metrics_of
-from ...server_free.messages import ReplyForm
-from ...server_free.plans import Plan, holders, with_turn
-from ...server_free.schedules import AllActive, Chosen
-from ...server_free.support.logs import log, warn_once
-from ..loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes, evaluation_order
-from ..loop.fetching import mix_again
-from ..loop.preparation import readmit
-from ..loop.segments import SegmentLoop
-from ..loop.start_arguments import StartArguments
-from ..loop.training_run import TrainingRun
-from ..planning.mean_model import is_between_averages, may_evaluate_mean
-from ..planning.resting import refilled
-from ..values.order import Policy, UserRecords
-from ..values.outcome import ProgressChange
+from flwr_gossip.server_free.arrays.weighting import EQUAL
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.flower_internals import metrics_of
+from flwr_gossip.server_free.messages import ReplyForm
+from flwr_gossip.server_free.plans import Plan, holders, with_turn
+from flwr_gossip.server_free.schedules import AllActive, Chosen
+from flwr_gossip.server_free.support.logs import log, warn_once
+from flwr_gossip.strategies.loop.evaluating import (
+    Evaluated,
+    add_evaluation,
+    evaluate_at_nodes,
+    evaluation_order,
+)
+from flwr_gossip.strategies.loop.fetching import mix_again
+from flwr_gossip.strategies.loop.preparation import readmit
+from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.loop.start_arguments import StartArguments
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.planning.mean_model import is_between_averages, may_evaluate_mean
+from flwr_gossip.strategies.planning.resting import refilled
+from flwr_gossip.strategies.values.order import Policy, UserRecords
+from flwr_gossip.strategies.values.outcome import ProgressChange
+
 from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
 from .arrays.sealed import TrainedModels, Weights
 from .project_strategy import ProjectStrategy

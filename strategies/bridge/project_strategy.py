@@ -9,21 +9,22 @@ from typing import Any, cast
 
 from flwr.app import Message, MetricRecord, RecordDict
 
-from ...server_free.algorithms.algorithm import Algorithm
-from ...server_free.arrays.layouts import DROP
-from ...server_free.errors import PlanError
-from ...server_free.options import obstacle_to_averages
-from ...server_free.plans import Plan, num_first_nodes
-from ...server_free.reports import Report
-from ...server_free.schedules import Chosen, Schedule
-from ...server_free.sections.secure_sums import OwnAggregation
-from ..loop.segments import SegmentLoop
-from ..loop.start_arguments import StartArguments
-from ..nodes.replies import ByRound
-from ..nodes.roster import Roster
-from ..results import GossipResult
-from ..settings import Options
-from ..strategy import Decentralized
+from flwr_gossip.server_free.algorithms.algorithm import Algorithm
+from flwr_gossip.server_free.arrays.layouts import DROP
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.options import obstacle_to_averages
+from flwr_gossip.server_free.plans import Plan, num_first_nodes
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.schedules import Chosen, Schedule
+from flwr_gossip.server_free.sections.secure_sums import OwnAggregation
+from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.loop.start_arguments import StartArguments
+from flwr_gossip.strategies.nodes.replies import ByRound
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.settings import Options
+from flwr_gossip.strategies.strategy import Decentralized
+
 from .refusals import Refusals
 from .rounds import Rounds
 from .traits import Traits

@@ -10,8 +10,8 @@ from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import NoReturn
 
-from ...server_free.errors import PlanError
-from ...server_free.needs_server import INSTEAD
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.needs_server import INSTEAD
 
 READS = "reads the arrays of a single node"
 

@@ -8,8 +8,9 @@ from typing import Any, Protocol
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..nodes.roster import Roster
-from ..values.order import Header, UserRecords
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.values.order import Header, UserRecords
+
 from .arrays.sealed import SealedTensor, TrainedModels
 
 _NO_REPLY = "the node has failed or is absent; the log says why"

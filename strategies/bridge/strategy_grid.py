@@ -12,17 +12,18 @@ from uuid import uuid4
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import (
+from flwr_gossip.server_free.flower_internals import (
     ErrorCode,
     content_of,
     find_function,
     set_message_id,
     unavailable,
 )
-from ...server_free.flower_internals.polling import OWN_POLLING
-from ...server_free.support.logs import warn_once
-from ...server_free.support.patching import wrapped
-from ..values.order import Header
+from flwr_gossip.server_free.flower_internals.polling import OWN_POLLING
+from flwr_gossip.server_free.support.logs import warn_once
+from flwr_gossip.server_free.support.patching import wrapped
+from flwr_gossip.strategies.values.order import Header
+
 from .arrays.deferred import Deferred
 from .arrays.sealed import SealedRecord
 from .arrays.stand_ins import Method

@@ -19,8 +19,9 @@ from typing import Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import is_flowers_handler, is_refusal
-from ...server_free.support.logs import log
+from flwr_gossip.server_free.flower_internals import is_flowers_handler, is_refusal
+from flwr_gossip.server_free.support.logs import log
+
 from .channel import Channel, is_own_grid
 from .grid import using
 

@@ -9,7 +9,8 @@ from typing import Any
 
 from flwr.app import Message
 
-from ..nodes.joining import OFFLINE
+from flwr_gossip.strategies.nodes.joining import OFFLINE
+
 from .channel import Channel, is_own_grid
 from .machine.control import Control
 

@@ -19,7 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ...server_free.support.patching import entered
+from flwr_gossip.server_free.support.patching import entered
+
 from .channel import Channel
 from .superlink import lowest_channel
 

@@ -15,16 +15,17 @@ from random import SystemRandom
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, RecordDict
 from msgspec.structs import replace
 
-from ...server_free.errors import GossipError
-from ...server_free.files import to_json
-from ...server_free.flower_internals import ErrorCode, unavailable, unpack
-from ...server_free.lease_messages import LAST_REPLY, LeaseReply, LeaseRequest
-from ...server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
-from ...server_free.peers.orders.lines import Lines
-from ...server_free.peers.orders.ways import PeerAddress
-from ...server_free.support.logs import log
-from ..nodes.joining import join_request
-from ..nodes.pending_messages import PendingMessages
+from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.files import to_json
+from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable, unpack
+from flwr_gossip.server_free.lease_messages import LAST_REPLY, LeaseReply, LeaseRequest
+from flwr_gossip.server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
+from flwr_gossip.server_free.peers.orders.lines import Lines
+from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.nodes.joining import join_request
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+
 from .channel import Channel
 from .flowers_way import FlowersWay, is_from_node
 from .machine import actions

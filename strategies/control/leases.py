@@ -12,14 +12,15 @@ from typing import Any
 
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from ...server_free.flower_internals import message_with, pack, set_message_id
-from ...server_free.messages import INITIAL_RECORD, RECORD
-from ...server_free.peers.addresses import parse_host_port
-from ...server_free.peers.orders.lines import Lines
-from ...server_free.peers.tunnel.tickets import Token
-from ...server_free.runs.events import Event
-from ...server_free.support.logs import WaitLog, listed
-from ...server_free.support.platforms import machine_bytes
+from flwr_gossip.server_free.flower_internals import message_with, pack, set_message_id
+from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
+from flwr_gossip.server_free.peers.addresses import parse_host_port
+from flwr_gossip.server_free.peers.orders.lines import Lines
+from flwr_gossip.server_free.peers.tunnel.tickets import Token
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.support.logs import WaitLog, listed
+from flwr_gossip.server_free.support.platforms import machine_bytes
+
 from .channel import Channel, Heard
 from .grid import Stopwatch
 from .lease_manager import LeaseManager

@@ -10,8 +10,8 @@ from uuid import uuid4
 
 from flwr.app import Error, Message, RecordDict
 
-from ...server_free.errors import WireError
-from ...server_free.flower_internals import ErrorCode, set_message_id, unpack_reply
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.flower_internals import ErrorCode, set_message_id, unpack_reply
 
 MAX_INTERIM_BYTES = 256 << 20
 """Limits the unread interim replies to one message, of which a node can send any number."""

@@ -10,12 +10,13 @@ from unittest.mock import patch
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message
 from flwr.serverapp import Grid
 
-from ...server_free.errors import ModError, WireError
-from ...server_free.flower_internals import REFUSES, ErrorCode, message_with, refuses_app
-from ...server_free.flower_internals.joined_arrays import JOINED, joined, separated
-from ...server_free.invited import invited_name
-from ...server_free.messages import RECORD
-from ...server_free.support.logs import listed
+from flwr_gossip.server_free.errors import ModError, WireError
+from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode, message_with, refuses_app
+from flwr_gossip.server_free.flower_internals.joined_arrays import JOINED, joined, separated
+from flwr_gossip.server_free.invited import invited_name
+from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.support.logs import listed
+
 from .channel import Channel, is_own_grid
 
 

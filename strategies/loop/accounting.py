@@ -7,21 +7,21 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ...server_free.arrays.layouts import Names
-from ...server_free.messages import MissingModel
-from ...server_free.plans import Plan
-from ...server_free.reports import Report
-from ...server_free.requests import SegmentRequest
-from ...server_free.runs.rows import Metrics
-from ..nodes.large_records import warn_of_large_records
-from ..nodes.messenger import Answers
-from ..nodes.roster import Roster
-from ..planning.mean_model import is_reusable
-from ..records.chronicle import absences
-from ..runtimes.runtime import Runtime
-from ..seams import AddOn
-from ..values.order import Order, SegmentOrder
-from ..values.outcome import (
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.messages import MissingModel
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.requests import SegmentRequest
+from flwr_gossip.server_free.runs.rows import Metrics
+from flwr_gossip.strategies.nodes.large_records import warn_of_large_records
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.planning.mean_model import is_reusable
+from flwr_gossip.strategies.records.chronicle import absences
+from flwr_gossip.strategies.runtimes.runtime import Runtime
+from flwr_gossip.strategies.seams import AddOn
+from flwr_gossip.strategies.values.order import Order, SegmentOrder
+from flwr_gossip.strategies.values.outcome import (
     CostChange,
     MixingChange,
     ModelChange,
@@ -30,8 +30,9 @@ from ..values.outcome import (
     Outcome,
     ProgressChange,
 )
-from ..values.spec import RunSpec
-from ..values.state import RunState
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
+
 from .agreement import check_one_mean, with_outvoted
 from .observed_arrays import ObservedArrays
 

@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.arrays.layouts import ArrayLayout
-from ...server_free.arrays.mixing import mix
-from ...server_free.arrays.models import Model, content_digest
-from ...server_free.arrays.sketches import estimate
-from ...server_free.flower_internals import to_record
-from ...server_free.messages import MeanParts
-from ...server_free.requests import SegmentRequest
-from ..nodes.messenger import Answers
-from ..values.initial import InitialModel
-from ..values.order import Order, SegmentOrder
-from ..values.outcome import ServedModel
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.mixing import mix
+from flwr_gossip.server_free.arrays.models import Model, content_digest
+from flwr_gossip.server_free.arrays.sketches import estimate
+from flwr_gossip.server_free.flower_internals import to_record
+from flwr_gossip.server_free.messages import MeanParts
+from flwr_gossip.server_free.requests import SegmentRequest
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.order import Order, SegmentOrder
+from flwr_gossip.strategies.values.outcome import ServedModel
 
 
 @dataclass(frozen=True, slots=True)

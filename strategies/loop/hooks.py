@@ -39,10 +39,11 @@ from dataclasses import dataclass, field
 
 from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 
-from ...server_free.errors import PlanError
-from ...server_free.support.logs import warn_once
-from ..planning.resting import refilled
-from ..values.order import EvaluationOrder, SegmentOrder, UserRecords
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import warn_once
+from flwr_gossip.strategies.planning.resting import refilled
+from flwr_gossip.strategies.values.order import EvaluationOrder, SegmentOrder, UserRecords
+
 from .contract import SegmentStrategy, overrides, reads_trainings
 from .start_arguments import StartArguments
 from .training_run import TrainingRun

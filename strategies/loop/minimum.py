@@ -15,12 +15,20 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
-from ...server_free.runs.events import Event
-from ...server_free.support.logs import WaitLog, counted, log, node_list, rounds_text, time_text
-from ..control.grid import Stopwatch
-from ..nodes.messenger import Answers
-from ..records.chronicle import absences
-from ..values.outcome import NewEvents
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.support.logs import (
+    WaitLog,
+    counted,
+    log,
+    node_list,
+    rounds_text,
+    time_text,
+)
+from flwr_gossip.strategies.control.grid import Stopwatch
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.records.chronicle import absences
+from flwr_gossip.strategies.values.outcome import NewEvents
+
 from .preparation import readmit
 from .training_run import TrainingRun
 

@@ -26,12 +26,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
 
-from ...server_free.arrays.layouts import ArrayLayout, Names, left_out
-from ...server_free.arrays.models import Signature
-from ...server_free.arrays.roles import Role, Roles
-from ...server_free.messages import Finding
-from ...server_free.reports import Report
-from ...server_free.support.logs import listed, log, node_list
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names, left_out
+from flwr_gossip.server_free.arrays.models import Signature
+from flwr_gossip.server_free.arrays.roles import Role, Roles
+from flwr_gossip.server_free.messages import Finding
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.support.logs import listed, log, node_list
 
 _ROUNDED = (
     "Integer arrays are averaged and rounded, which loses small changes: {names}. To keep those, "

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ..records.chronicle import roster_changes
-from ..values.order import Policy, Task
-from ..values.outcome import Members, NewEvents, NodeChange, ProgressChange
+from flwr_gossip.strategies.records.chronicle import roster_changes
+from flwr_gossip.strategies.values.order import Policy, Task
+from flwr_gossip.strategies.values.outcome import Members, NewEvents, NodeChange, ProgressChange
+
 from .training_run import TrainingRun
 
 

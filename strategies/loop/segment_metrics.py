@@ -5,11 +5,17 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, field
 
-from ...server_free.arrays.sketches import estimate
-from ..nodes.interims import EndedRounds
-from ..nodes.messenger import Answers
-from ..values.order import SegmentOrder
-from ..values.outcome import MetricChange, MixingChange, NodeChange, ProgressChange
+from flwr_gossip.server_free.arrays.sketches import estimate
+from flwr_gossip.strategies.nodes.interims import EndedRounds
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.values.order import SegmentOrder
+from flwr_gossip.strategies.values.outcome import (
+    MetricChange,
+    MixingChange,
+    NodeChange,
+    ProgressChange,
+)
+
 from .contract import SegmentStrategy, reads_trainings
 from .evaluating import Evaluated, add_evaluation, evaluated_within
 from .training_run import TrainingRun

@@ -12,22 +12,22 @@ from logging import DEBUG, INFO, WARNING
 
 from msgspec import structs
 
-from ...server_free.algorithms.registry import warn_of_bias
-from ...server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
-from ...server_free.messages import FROM_SCRATCH, MIXER_FAILED
-from ...server_free.plans import holders
-from ...server_free.runs.verdict import Verdict
-from ...server_free.support.logs import listed, log, warn_once
-from ..nodes.interims import EndedRounds
-from ..nodes.messenger import Answers
-from ..planning.cutting import next_cutting
-from ..planning.initial_model import is_needed_after
-from ..planning.mean_model import held_slots, is_shared
-from ..planning.resting import warn_of_resting, with_only
-from ..records.provenance import Provenance
-from ..results import METRICS
-from ..values.order import Policy, SegmentOrder, Task, UserRecords
-from ..values.outcome import (
+from flwr_gossip.server_free.algorithms.registry import warn_of_bias
+from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
+from flwr_gossip.server_free.messages import FROM_SCRATCH, MIXER_FAILED
+from flwr_gossip.server_free.plans import holders
+from flwr_gossip.server_free.runs.verdict import Verdict
+from flwr_gossip.server_free.support.logs import listed, log, warn_once
+from flwr_gossip.strategies.nodes.interims import EndedRounds
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.planning.cutting import next_cutting
+from flwr_gossip.strategies.planning.initial_model import is_needed_after
+from flwr_gossip.strategies.planning.mean_model import held_slots, is_shared
+from flwr_gossip.strategies.planning.resting import warn_of_resting, with_only
+from flwr_gossip.strategies.records.provenance import Provenance
+from flwr_gossip.strategies.results import METRICS
+from flwr_gossip.strategies.values.order import Policy, SegmentOrder, Task, UserRecords
+from flwr_gossip.strategies.values.outcome import (
     CostChange,
     MetricChange,
     ModelChange,
@@ -35,6 +35,7 @@ from ..values.outcome import (
     ProgressChange,
     SegmentEnd,
 )
+
 from .contract import SegmentStrategy
 from .evaluating import (
     Evaluated,

@@ -11,21 +11,22 @@ from flwr.app import ConfigRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
-from ...server_free.plans import Plan
-from ...server_free.runs.events import Event
-from ...server_free.schedules import SMALLEST_GROUP
-from ..nodes.connections import Connections
-from ..nodes.joining import FailedJoins, absent_sites, assemble
-from ..nodes.roster import Roster
-from ..records.recording import Recording
-from ..records.run_log import RunLog
-from ..results import GossipResult
-from ..runtimes.deployment import lease_known_nodes
-from ..settings import DEFAULT_JOIN_S, Settings
-from ..values.initial import InitialModel
-from ..values.outcome import Change
-from ..values.spec import RunSpec
-from ..values.state import RunState
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.strategies.nodes.connections import Connections
+from flwr_gossip.strategies.nodes.joining import FailedJoins, absent_sites, assemble
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.records.recording import Recording
+from flwr_gossip.strategies.records.run_log import RunLog
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.runtimes.deployment import lease_known_nodes
+from flwr_gossip.strategies.settings import DEFAULT_JOIN_S, Settings
+from flwr_gossip.strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.outcome import Change
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
+
 from .contract import SegmentStrategy
 from .evaluating import EvaluateFn
 from .training_run import Checkpointer

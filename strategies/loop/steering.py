@@ -12,22 +12,23 @@ from dataclasses import dataclass, field, replace
 from logging import WARNING
 from math import isclose
 
-from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.decisions import Decision, checked_row
-from ...server_free.errors import PlanError
-from ...server_free.flower_internals import metrics_of
-from ...server_free.plans import VACANT, Plan
-from ...server_free.rules import NodeStatus, Round
-from ...server_free.schedules import AllActive, checked_active
-from ...server_free.support.logs import log, warn_once
-from ...server_free.support.validation import as_int
-from ...server_free.topologies.base import Weights
-from ...server_free.topologies.explicit import connected_parts
-from ...server_free.topologies.live import is_given_sequence
-from ..nodes.messenger import Answers
-from ..planning.mean_model import is_shared
-from ..planning.resting import PlannedWeights, own_rows, rows_around
-from ..values.outcome import NodeChange
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.decisions import Decision, checked_row
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import metrics_of
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.rules import NodeStatus, Round
+from flwr_gossip.server_free.schedules import AllActive, checked_active
+from flwr_gossip.server_free.support.logs import log, warn_once
+from flwr_gossip.server_free.support.validation import as_int
+from flwr_gossip.server_free.topologies.base import Weights
+from flwr_gossip.server_free.topologies.explicit import connected_parts
+from flwr_gossip.server_free.topologies.live import is_given_sequence
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.planning.mean_model import is_shared
+from flwr_gossip.strategies.planning.resting import PlannedWeights, own_rows, rows_around
+from flwr_gossip.strategies.values.outcome import NodeChange
+
 from .training_run import TrainingRun
 
 ConfigureRound = Callable[[int, Round, Mapping[int, NodeStatus]], Round]

@@ -20,12 +20,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from logging import WARNING
 from pathlib import Path
 
-from ...server_free.runs.reader import STOP
-from ...server_free.support.logs import log
-from ...server_free.support.patching import entered
-from ..control.flower_stop import FlowerStop
-from ..runtimes.runtime import Runtime
-from ..seams import supervisions
+from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.patching import entered
+from flwr_gossip.strategies.control.flower_stop import FlowerStop
+from flwr_gossip.strategies.runtimes.runtime import Runtime
+from flwr_gossip.strategies.seams import supervisions
 
 
 @contextmanager

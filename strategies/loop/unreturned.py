@@ -18,14 +18,14 @@ order is carried out once more without them.
 
 from __future__ import annotations
 
-from ...server_free.arrays.layouts import left_out
-from ...server_free.plans import VACANT
-from ..nodes.interims import EndedRounds
-from ..nodes.messenger import Answers
-from ..nodes.roster import Roster
-from ..values.order import EvaluationOrder, Order, SegmentOrder
-from ..values.spec import RunSpec
-from ..values.state import RunState
+from flwr_gossip.server_free.arrays.layouts import left_out
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.strategies.nodes.interims import EndedRounds
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.values.order import EvaluationOrder, Order, SegmentOrder
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
 
 TRAINING = "training"
 EVALUATION = "evaluation"

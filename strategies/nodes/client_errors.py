@@ -10,10 +10,10 @@ import re
 
 from flwr.app import Error
 
-from ...server_free.errors import ModError
-from ...server_free.flower_internals import REFUSES, ErrorCode
-from ...server_free.needs_server import why_unsupported
-from ...server_free.support.logs import brief
+from flwr_gossip.server_free.errors import ModError
+from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode
+from flwr_gossip.server_free.needs_server import why_unsupported
+from flwr_gossip.server_free.support.logs import brief
 
 _MAX_REASON = 400
 _WRAPPED = re.compile(r"<class '(?:[\w.]+\.)?(\w+)'>:<'(.*)'>", re.DOTALL)

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 from typing import Any
 
-from ...server_free.errors import PeerUnreachable
-from ...server_free.reachability import (
+from flwr_gossip.server_free.errors import PeerUnreachable
+from flwr_gossip.server_free.reachability import (
     MAX_TARGETS,
     NO_WAY,
     USE_A_RELAY,
@@ -19,7 +19,7 @@ from ...server_free.reachability import (
     choose_relays,
     pairs_table,
 )
-from ...server_free.support.logs import log
+from flwr_gossip.server_free.support.logs import log
 
 UNREACHABLE_MODES = ("report", "refuse", "forward")
 

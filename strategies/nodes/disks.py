@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ...server_free.invited import note_error
-from ...server_free.messages import MAX_TEXT
-from ...server_free.reports import Report
-from ...server_free.support.logs import brief, warn_once
-from ...server_free.support.names import node_name
+from flwr_gossip.server_free.invited import note_error
+from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.support.logs import brief, warn_once
+from flwr_gossip.server_free.support.names import node_name
+
 from .joining import Member
 
 _STORE = (

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...server_free.arrays.models import Signature, TensorSpec
-from ...server_free.errors import ModelError
-from ...server_free.reports import Report
-from ...server_free.requests import SegmentRequest, WorkRequest
-from ...server_free.support.logs import brief, listed, node_list
-from ...server_free.support.names import node_name
+from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.support.logs import brief, listed, node_list
+from flwr_gossip.server_free.support.names import node_name
 
 _MOST_GROUPS = 4
 

@@ -14,10 +14,11 @@ from logging import INFO
 from math import inf
 from statistics import median_low
 
-from ...server_free.invited import note_status
-from ...server_free.reports import Report
-from ...server_free.support.logs import DEADLINE_ADVICE, node_list, time_text, warn_once
-from ...server_free.support.names import node_name
+from flwr_gossip.server_free.invited import note_status
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, node_list, time_text, warn_once
+from flwr_gossip.server_free.support.names import node_name
+
 from .disks import DiskLog
 from .joining import Member
 

@@ -16,15 +16,16 @@ from typing import Any, TypeVar
 from flwr.app import Message
 from numpy.typing import NDArray
 
-from ...server_free import outages
-from ...server_free.errors import PlanError
-from ...server_free.messages import RECORD, read
-from ...server_free.plans import Plan
-from ...server_free.quorum import PauseState
-from ...server_free.reports import PauseReport, Report
-from ...server_free.requests import WorkRequest
-from ...server_free.sections.secure_sums import SumReport
-from ...server_free.support.names import node_name
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.messages import RECORD, read
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.quorum import PauseState
+from flwr_gossip.server_free.reports import PauseReport, Report
+from flwr_gossip.server_free.requests import WorkRequest
+from flwr_gossip.server_free.sections.secure_sums import SumReport
+from flwr_gossip.server_free.support.names import node_name
+
 from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
 
 T = TypeVar("T")

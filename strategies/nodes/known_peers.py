@@ -16,8 +16,8 @@ from pathlib import Path
 
 import msgspec
 
-from ...server_free.files import flower_home, to_json, write_whole
-from ...server_free.messages import JoinReply
+from flwr_gossip.server_free.files import flower_home, to_json, write_whole
+from flwr_gossip.server_free.messages import JoinReply
 
 MAX_PEERS = 2000
 """The file keeps the latest ones: without a key, a SuperNode has a new id after each start."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from flwr.app import RecordDict
 
-from ...server_free.errors import PlanError
-from ...server_free.flower_internals import content_bytes
-from ...server_free.support.logs import size_text, warn_once
-from ...server_free.support.names import node_name
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import content_bytes
+from flwr_gossip.server_free.support.logs import size_text, warn_once
+from flwr_gossip.server_free.support.names import node_name
+
 from .messenger import Answers
 from .replies import Reported, records_by_round
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from ...server_free.arrays import speeds
-from ...server_free.reachability import hard_to_reach
-from ...server_free.reports import Report
+from flwr_gossip.server_free.arrays import speeds
+from flwr_gossip.server_free.reachability import hard_to_reach
+from flwr_gossip.server_free.reports import Report
 
 _RELAYED = 0.6
 """The speed of a node whose models pass a relay, unless it is slower: they share one line."""

@@ -8,17 +8,18 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from typing import TYPE_CHECKING
 
-from ...server_free.quorum import PauseState
-from ...server_free.requests import SegmentRequest, WorkRequest
-from ...server_free.runs.events import Event
-from ...server_free.support.logs import log, node_list, time_text
-from ...server_free.support.names import node_name
-from ..control.machine.arbiter import OrderState
+from flwr_gossip.server_free.quorum import PauseState
+from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.support.logs import log, node_list, time_text
+from flwr_gossip.server_free.support.names import node_name
+from flwr_gossip.strategies.control.machine.arbiter import OrderState
+
 from .messenger import Underway
 from .roster import Roster
 
 if TYPE_CHECKING:
-    from ..control.leases import Leases
+    from flwr_gossip.strategies.control.leases import Leases
 
 
 @dataclass(slots=True)

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import announced_replies, refuses_app, unavailable
-from ..control.channel import Channel
-from ..control.grid import Stopwatch, channel_of
+from flwr_gossip.server_free.flower_internals import announced_replies, refuses_app, unavailable
+from flwr_gossip.strategies.control.channel import Channel
+from flwr_gossip.strategies.control.grid import Stopwatch, channel_of
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that

@@ -14,14 +14,20 @@ from logging import INFO, WARNING
 
 from flwr.app import ConfigRecord
 
-from ...server_free import outages
-from ...server_free.errors import PeerUnreachable, RosterError
-from ...server_free.messages import RECORD
-from ...server_free.peers.addresses import is_closed_to
-from ...server_free.peers.tunnel.tickets import Token, find_token
-from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list, tunnels_at_once
-from ...server_free.reports import Report
-from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.errors import PeerUnreachable, RosterError
+from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.peers.addresses import is_closed_to
+from flwr_gossip.server_free.peers.tunnel.tickets import Token, find_token
+from flwr_gossip.server_free.reachability import (
+    USE_A_RELAY,
+    RelayAccess,
+    pair_list,
+    tunnels_at_once,
+)
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.support.logs import WaitLog, brief, log, node_list, warn_once
+
 from .joining import Member, join_request
 from .pending_messages import PendingMessages
 from .roster import Roster

@@ -39,11 +39,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
-from ...server_free.backoff import PATIENCE, Backoff
-from ...server_free.plans import Plan
-from ...server_free.reports import Report
-from ...server_free.support.logs import log, node_list
-from ...server_free.support.names import node_name
+from flwr_gossip.server_free.backoff import PATIENCE, Backoff
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.server_free.support.names import node_name
+
 from .messenger import Answers
 from .roster import Roster
 

@@ -29,9 +29,9 @@ from collections.abc import Collection, Iterable, Mapping
 from logging import INFO, WARNING
 from statistics import median
 
-from ...server_free.algorithms.registry import keeps_noise
-from ...server_free.compression import Codec, choose_codec, coded_sizes
-from ...server_free.compression.codec import (
+from flwr_gossip.server_free.algorithms.registry import keeps_noise
+from flwr_gossip.server_free.compression import Codec, choose_codec, coded_sizes
+from flwr_gossip.server_free.compression.codec import (
     AUTO,
     CHOICE,
     CODECS,
@@ -40,14 +40,14 @@ from ...server_free.compression.codec import (
     UPDATES,
     warn_if_useless,
 )
-from ...server_free.flower_internals import from_record
-from ...server_free.plans import Plan
-from ...server_free.reports import Measured, Report
-from ...server_free.support.logs import log, time_text
-from ..settings import Settings
-from ..values.initial import InitialModel
-from ..values.order import Policy
-from ..values.spec import RunSpec
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reports import Measured, Report
+from flwr_gossip.server_free.support.logs import log, time_text
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.order import Policy
+from flwr_gossip.strategies.values.spec import RunSpec
 
 _FOR_OPTIMIZERS = (NONE, *UPDATES)
 

@@ -12,14 +12,14 @@ from math import inf
 
 from msgspec.structs import replace
 
-from ...server_free.arrays import parts
-from ...server_free.arrays.models import signature_bytes
-from ...server_free.arrays.parts import Cutting, Cuttings, cutting_in
-from ...server_free.arrays.trees import MOST_IN_CELL
-from ...server_free.reports import Report
-from ..nodes.interims import EndedRounds
-from ..values.spec import RunSpec
-from ..values.state import RunState
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.models import signature_bytes
+from flwr_gossip.server_free.arrays.parts import Cutting, Cuttings, cutting_in
+from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.strategies.nodes.interims import EndedRounds
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
 
 _FEW = 8
 """Each order carries all cuttings, so beyond this many a faster line adds no new one."""

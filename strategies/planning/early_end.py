@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from logging import WARNING
 
-from ...server_free.errors import GossipError, OrderNotTaken, one_line
-from ...server_free.requests import WorkRequest
-from ...server_free.support.logs import log
+from flwr_gossip.server_free.errors import GossipError, OrderNotTaken, one_line
+from flwr_gossip.server_free.requests import WorkRequest
+from flwr_gossip.server_free.support.logs import log
 
 AGAIN_S = 5.0
 """Seconds before a second attempt. They double, since each attempt holds up the ServerApp."""

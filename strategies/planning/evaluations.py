@@ -30,18 +30,18 @@ from logging import WARNING
 
 from flwr.app import MetricRecord, RecordDict
 
-from ...server_free.flower_internals import metrics_of
-from ...server_free.plans import VACANT, Plan, batches_of, num_first_nodes
-from ...server_free.schedules import batch_size
-from ...server_free.support.logs import log
-from ...server_free.support.rng import sample
-from ..nodes.client_errors import NO_EVALUATE, lacks_evaluate
-from ..nodes.replies import ByRound
-from ..nodes.roster import Roster
-from ..results import NodeEvaluation, rounds_left
-from ..settings import Settings
-from ..values.order import Policy, Task
-from ..values.state import RunState
+from flwr_gossip.server_free.flower_internals import metrics_of
+from flwr_gossip.server_free.plans import VACANT, Plan, batches_of, num_first_nodes
+from flwr_gossip.server_free.schedules import batch_size
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.rng import sample
+from flwr_gossip.strategies.nodes.client_errors import NO_EVALUATE, lacks_evaluate
+from flwr_gossip.strategies.nodes.replies import ByRound
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.results import NodeEvaluation, rounds_left
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import Policy, Task
+from flwr_gossip.strategies.values.state import RunState
 
 Newest = Mapping[int, NodeEvaluation]
 """Node -> the evaluation of the model that it has now."""

@@ -11,18 +11,18 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from ...server_free.algorithms import DSGD, Momentum
-from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.compression import Codec
-from ...server_free.decisions import held_in
-from ...server_free.messages import MeanTeam
-from ...server_free.plans import Plan
-from ...server_free.schedules import AllActive, Teleport
-from ...server_free.stored_averages import StoredAverages, any_holder_serves
-from ...server_free.topologies.live import num_parts_in_run
-from ..settings import Settings
-from ..values.order import Task
-from ..values.spec import RunSpec
+from flwr_gossip.server_free.algorithms import DSGD, Momentum
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.decisions import held_in
+from flwr_gossip.server_free.messages import MeanTeam
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.stored_averages import StoredAverages, any_holder_serves
+from flwr_gossip.server_free.topologies.live import num_parts_in_run
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import Task
+from flwr_gossip.strategies.values.spec import RunSpec
 
 _MAX_COLLECTED = 16
 """Default of ``fetch_models`` with ``robust``, where the single models go to the server."""

@@ -8,25 +8,26 @@ from logging import WARNING
 
 from msgspec import structs
 
-from ...server_free.arrays import mean_trees
-from ...server_free.arrays.layouts import left_out
-from ...server_free.arrays.models import signature_bytes
-from ...server_free.arrays.parts import Cutting, cutting_in
-from ...server_free.arrays.speeds import fastest_first
-from ...server_free.messages import MeanTeam
-from ...server_free.plans import VACANT, Plan, holders
-from ...server_free.schedules import Batches, warn_of_waiting
-from ...server_free.support.logs import log, node_list
-from ...server_free.topologies import num_parts
-from ...server_free.topologies.live import rebuilt
-from ..nodes.arrivals import Arrivals
-from ..nodes.retries import Retries
-from ..nodes.roster import Roster
-from ..runtimes.runtime import Runtime
-from ..seams import AddOn
-from ..values.order import Policy, SegmentOrder, Task
-from ..values.spec import RunSpec
-from ..values.state import RunState
+from flwr_gossip.server_free.arrays import mean_trees
+from flwr_gossip.server_free.arrays.layouts import left_out
+from flwr_gossip.server_free.arrays.models import signature_bytes
+from flwr_gossip.server_free.arrays.parts import Cutting, cutting_in
+from flwr_gossip.server_free.arrays.speeds import fastest_first
+from flwr_gossip.server_free.messages import MeanTeam
+from flwr_gossip.server_free.plans import VACANT, Plan, holders
+from flwr_gossip.server_free.schedules import Batches, warn_of_waiting
+from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.server_free.topologies import num_parts
+from flwr_gossip.server_free.topologies.live import rebuilt
+from flwr_gossip.strategies.nodes.arrivals import Arrivals
+from flwr_gossip.strategies.nodes.retries import Retries
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.runtimes.runtime import Runtime
+from flwr_gossip.strategies.seams import AddOn
+from flwr_gossip.strategies.values.order import Policy, SegmentOrder, Task
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
+
 from . import mean_model
 from .evaluations import Evaluations
 from .initial_model import is_passed_on

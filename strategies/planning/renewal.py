@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Set
 from dataclasses import dataclass
 
-from ..nodes.interims import EndedRounds
-from ..values.order import SegmentOrder
+from flwr_gossip.strategies.nodes.interims import EndedRounds
+from flwr_gossip.strategies.values.order import SegmentOrder
 
 _ROUNDS_TO_END = 2
 """A segment that is ended early still has the round in progress, and the next one."""

@@ -40,8 +40,9 @@ from collections.abc import Set
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from ...server_free.plans import Plan
-from ..values.order import Policy, SegmentOrder
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.strategies.values.order import Policy, SegmentOrder
+
 from .renewal import Renewal
 
 _FIRST_ROUNDS = 2

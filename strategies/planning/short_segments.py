@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import deque
 
-from ...server_free.support.logs import warn_once
-from ..settings import Settings
+from flwr_gossip.server_free.support.logs import warn_once
+from flwr_gossip.strategies.settings import Settings
 
 _SEGMENTS = 3
 """The first segment of a run is always short, and the second one can be."""

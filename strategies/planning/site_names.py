@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from logging import WARNING
 
-from ...server_free.plans import Plan
-from ...server_free.schedules import AllActive
-from ...server_free.support.logs import brief, listed, log
-from ...server_free.topologies import contacts
-from ...server_free.topologies.explicit import from_rows
-from ...server_free.topologies.graph_files import in_order
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.logs import brief, listed, log
+from flwr_gossip.server_free.topologies import contacts
+from flwr_gossip.server_free.topologies.explicit import from_rows
+from flwr_gossip.server_free.topologies.graph_files import in_order
 
 
 def by_name(plan: Plan, sites: Sequence[str]) -> Plan:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Collection, Iterable
 
 from msgspec.structs import replace
 
-from ...server_free.messages import NO_ANSWER, MissingModel
-from ...server_free.runs.events import Event, Kind
-from ..nodes.arrivals import RosterChange
-from ..nodes.roster import Roster
+from flwr_gossip.server_free.messages import NO_ANSWER, MissingModel
+from flwr_gossip.server_free.runs.events import Event, Kind
+from flwr_gossip.strategies.nodes.arrivals import RosterChange
+from flwr_gossip.strategies.nodes.roster import Roster
 
 
 def absences(

@@ -10,11 +10,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from logging import WARNING
 
-from ...server_free.plans import VACANT, Plan
-from ...server_free.runs.verdict import FEW_ROUNDS
-from ...server_free.support.logs import log, node_list
-from ...server_free.topologies import num_parts
-from ..nodes.messenger import Answers
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.runs.verdict import FEW_ROUNDS
+from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.server_free.topologies import num_parts
+from flwr_gossip.strategies.nodes.messenger import Answers
 
 
 @dataclass(slots=True)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from math import e, log
 
-from ...server_free.decisions import held_in
-from ...server_free.plans import Plan
-from ...server_free.schedules import Batches, Teleport
+from flwr_gossip.server_free.decisions import held_in
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import Batches, Teleport
 
 _UNLIKELY = 0.01
 """Sampling explains nothing that it would cause in at most this share of all runs."""

@@ -23,13 +23,13 @@ from typing import Any
 
 import numpy as np
 
-from ...server_free.algorithms.for_devices import ForDevices
-from ...server_free.arrays.models import Signature, short, signature_bytes
-from ...server_free.plans import Plan
-from ...server_free.reachability import relay_advice, relayed_text
-from ...server_free.runs.display import epsilon_text
-from ...server_free.runs.lateness import lateness_text
-from ...server_free.runs.log_table import (
+from flwr_gossip.server_free.algorithms.for_devices import ForDevices
+from flwr_gossip.server_free.arrays.models import Signature, short, signature_bytes
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reachability import relay_advice, relayed_text
+from flwr_gossip.server_free.runs.display import epsilon_text
+from flwr_gossip.server_free.runs.lateness import lateness_text
+from flwr_gossip.server_free.runs.log_table import (
     Cells,
     LogTable,
     evaluation_cells,
@@ -38,13 +38,21 @@ from ...server_free.runs.log_table import (
     time_cell,
     training_cells,
 )
-from ...server_free.support.causes import by_cause, summary
-from ...server_free.support.logs import brief, counted, log, node_list, size_text
-from ...server_free.support.names import current_names, naming
-from ...server_free.support.shells import shell_line
-from ..results import GossipResult, SearchResult, lateness, storable
-from ..values.outcome import Change, ClockChange, CostChange, Outcome, ProgressChange, merged
-from ..values.state import RunState
+from flwr_gossip.server_free.support.causes import by_cause, summary
+from flwr_gossip.server_free.support.logs import brief, counted, log, node_list, size_text
+from flwr_gossip.server_free.support.names import current_names, naming
+from flwr_gossip.server_free.support.shells import shell_line
+from flwr_gossip.strategies.results import GossipResult, SearchResult, lateness, storable
+from flwr_gossip.strategies.values.outcome import (
+    Change,
+    ClockChange,
+    CostChange,
+    Outcome,
+    ProgressChange,
+    merged,
+)
+from flwr_gossip.strategies.values.state import RunState
+
 from .stalled_loss import CHECKED_AFTER, warn_if_stalled
 
 SILENCE_S = 60.0

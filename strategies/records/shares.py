@@ -25,10 +25,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.messages import FOR_ALL_NODES, OUTVOTED, SITS_OUT, MissingModel
-from ...server_free.plans import VACANT, Plan
-from ..results import GossipResult
-from ..values.outcome import Contributions
+from flwr_gossip.server_free.messages import FOR_ALL_NODES, OUTVOTED, SITS_OUT, MissingModel
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.values.outcome import Contributions
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]

@@ -10,10 +10,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
 from functools import cache, partial
 
-from ...server_free.messages import NO_ANSWER, MissingModel, blamed_node
-from ...server_free.plans import VACANT, Plan
-from ...server_free.topologies.explicit import connected_parts
-from ...server_free.topologies.live import NEAR_PHASES, is_split
+from flwr_gossip.server_free.messages import NO_ANSWER, MissingModel, blamed_node
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.topologies.explicit import connected_parts
+from flwr_gossip.server_free.topologies.live import NEAR_PHASES, is_split
 
 Link = tuple[int, int]
 """The node that reads a model, and the node that holds it."""

@@ -12,7 +12,7 @@ from math import nan
 from statistics import fmean
 from typing import Any
 
-from ...server_free.support.logs import brief, log
+from flwr_gossip.server_free.support.logs import brief, log
 
 # Round 1 is left out, since its loss falls even if the training destroys the model.
 _EARLY, _LATE = range(2, 7), range(12, 17)

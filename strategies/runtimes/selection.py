@@ -8,15 +8,20 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from ...server_free.arrays.models import Model, num_bytes
-from ...server_free.errors import PlanError, RosterError
-from ...server_free.peers.client.auto import NO_PEER
-from ...server_free.plans import Plan
-from ...server_free.support.logs import size_text
-from ...server_free.support.platforms import check_peers_can_run, machine_bytes, this_process
-from ..nodes.joining import check_keys
-from ..nodes.roster import Roster
-from ..values.order import Policy
+from flwr_gossip.server_free.arrays.models import Model, num_bytes
+from flwr_gossip.server_free.errors import PlanError, RosterError
+from flwr_gossip.server_free.peers.client.auto import NO_PEER
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.support.logs import size_text
+from flwr_gossip.server_free.support.platforms import (
+    check_peers_can_run,
+    machine_bytes,
+    this_process,
+)
+from flwr_gossip.strategies.nodes.joining import check_keys
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.values.order import Policy
+
 from .deployment import Deployment
 from .runtime import Runtime
 from .shared_peer import SharedPeer, SumsOf
@@ -85,12 +90,12 @@ def _shared_peer(grid: Any, kind: str, store: Path | None) -> AbstractContextMan
     if kind == "sharded":
         peer = grid.shared_peer()
     elif kind == "in-process":
-        from ...server_free.peers.in_process_peer import InProcessPeer
-        from ...server_free.peers.server.store import Store
+        from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
+        from flwr_gossip.server_free.peers.server.store import Store
 
         peer = InProcessPeer(machine_bytes(), Store(store) if store else None)
     else:
-        from ...server_free.peers.server.peer_process import PeerProcess
+        from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 
         check_peers_can_run("Flower's simulation of this strategy")
         peer = PeerProcess(max_bytes=machine_bytes(), store=store)

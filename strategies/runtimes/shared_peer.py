@@ -6,23 +6,24 @@ from collections.abc import Callable, Collection, Sequence
 from logging import INFO
 from typing import TYPE_CHECKING, Any, Protocol
 
-from ...server_free.flower_internals import from_record
-from ...server_free.messages import Arrived
-from ...server_free.peers.client.connect import describe
-from ...server_free.plans import Plan
-from ...server_free.support.logs import log
-from ..nodes.messenger import Answers
-from ..planning.scheduler import SegmentScheduler
-from ..values.order import Order, Policy, SegmentOrder, UserRecords
-from ..values.outcome import Outcome
-from ..values.spec import RunSpec
-from ..values.state import RunState
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import Arrived
+from flwr_gossip.server_free.peers.client.connect import describe
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
+from flwr_gossip.strategies.values.order import Order, Policy, SegmentOrder, UserRecords
+from flwr_gossip.strategies.values.outcome import Outcome
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
+
 from .deployed_traffic import DeployedTraffic
 from .runtime import START_S, Moved, PeerSetup, Runtime, Send
 
 if TYPE_CHECKING:
-    from ...server_free.peers.in_process_peer import InProcessPeer
-    from ...server_free.peers.server.peer_process import PeerProcess
+    from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
+    from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 
 _SEQUENTIAL_START_S = 2.0
 """Seconds that a client may take to start if earlier ones ended before its message was sent."""

@@ -11,9 +11,9 @@ import numpy as np
 from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
-from ...server_free.algorithms import DSGD
-from ...server_free.arrays.layouts import DROP, KEEP, ArrayLayout, widened
-from ...server_free.arrays.models import (
+from flwr_gossip.server_free.algorithms import DSGD
+from flwr_gossip.server_free.arrays.layouts import DROP, KEEP, ArrayLayout, widened
+from flwr_gossip.server_free.arrays.models import (
     MIN_SHARED_BYTES,
     Model,
     Signature,
@@ -21,7 +21,7 @@ from ...server_free.arrays.models import (
     same_bits,
     signature,
 )
-from ...server_free.arrays.roles import (
+from flwr_gossip.server_free.arrays.roles import (
     Role,
     Roles,
     as_at_a_server,
@@ -31,11 +31,11 @@ from ...server_free.arrays.roles import (
     in_doubt,
     matching,
 )
-from ...server_free.compression.codec import NONE
-from ...server_free.errors import ModelError, PlanError
-from ...server_free.flower_internals import from_record, to_record
-from ...server_free.support.logs import counted, listed, log
-from ..settings import Settings
+from flwr_gossip.server_free.compression.codec import NONE
+from flwr_gossip.server_free.errors import ModelError, PlanError
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.support.logs import counted, listed, log
+from flwr_gossip.strategies.settings import Settings
 
 _FEW = 0.01
 

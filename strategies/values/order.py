@@ -11,9 +11,9 @@ import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
-from ...server_free.messages import MeanParts, MeanTeam, Sharing
-from ...server_free.sections.early_close import Closing
-from ...server_free.sections.ordered_models import ModelOrder
+from flwr_gossip.server_free.messages import MeanParts, MeanTeam, Sharing
+from flwr_gossip.server_free.sections.early_close import Closing
+from flwr_gossip.server_free.sections.ordered_models import ModelOrder
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,19 +15,27 @@ from typing import Any, Literal, Protocol, TypeVar
 import msgspec
 from flwr.app import ArrayRecord, MetricRecord
 
-from ...server_free.arrays.layouts import Names
-from ...server_free.arrays.parts import Cutting
-from ...server_free.backoff import Backoff
-from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
-from ...server_free.plans import Plan
-from ...server_free.reachability import Unreachable
-from ...server_free.reports import Report
-from ...server_free.rules import NodeStatus
-from ...server_free.runs.events import Event
-from ...server_free.runs.rows import DevicesRow, Metrics
-from ...server_free.runs.verdict import Verdict
-from ...server_free.sections.ordered_models import ModelAtNodes, Update
-from ..results import METRICS, GossipResult, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.parts import Cutting
+from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reachability import Unreachable
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.rules import NodeStatus
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.rows import DevicesRow, Metrics
+from flwr_gossip.server_free.runs.verdict import Verdict
+from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes, Update
+from flwr_gossip.strategies.results import (
+    METRICS,
+    GossipResult,
+    LateUpdate,
+    NodeEvaluation,
+    SecureSum,
+    TrafficTotal,
+)
+
 from .order import SegmentOrder
 from .spec import Reshaped
 

@@ -10,14 +10,20 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord
 
-from ...server_free.arrays.models import Signature, signature
-from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.compression import Codec, coded_sizes
-from ...server_free.compression.codec import NONE
-from ...server_free.flower_internals import from_record
-from ...server_free.peers.own_keys import make_key
-from ...server_free.sections.secure_sums import UPDATE_BITS, OwnAggregation, Secure, SharedNoise
-from ..settings import Settings
+from flwr_gossip.server_free.arrays.models import Signature, signature
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.compression import Codec, coded_sizes
+from flwr_gossip.server_free.compression.codec import NONE
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.peers.own_keys import make_key
+from flwr_gossip.server_free.sections.secure_sums import (
+    UPDATE_BITS,
+    OwnAggregation,
+    Secure,
+    SharedNoise,
+)
+from flwr_gossip.strategies.settings import Settings
+
 from .initial import InitialModel
 
 

@@ -8,15 +8,16 @@ from typing import TypeVar
 
 from flwr.app import ArrayRecord
 
-from ...server_free.arrays.layouts import KEEP, ArrayLayout, Names
-from ...server_free.arrays.parts import Cutting
-from ...server_free.backoff import Backoff
-from ...server_free.plans import Plan
-from ...server_free.rules import NodeStatus
-from ...server_free.runs.rows import DevicesRow
-from ...server_free.schedules import AllActive, Chosen
-from ...server_free.sections.ordered_models import ModelAtNodes, Update
-from ..results import GossipResult, SearchResult
+from flwr_gossip.server_free.arrays.layouts import KEEP, ArrayLayout, Names
+from flwr_gossip.server_free.arrays.parts import Cutting
+from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.rules import NodeStatus
+from flwr_gossip.server_free.runs.rows import DevicesRow
+from flwr_gossip.server_free.schedules import AllActive, Chosen
+from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes, Update
+from flwr_gossip.strategies.results import GossipResult, SearchResult
+
 from .outcome import (
     Change,
     ClockChange,

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from functools import cache, partial
 from statistics import mode
 
-from ....server_free.arrays import trees
-from ....server_free.arrays.models import metadata_of, with_metadata
-from ....server_free.peers.types import Missing
+from flwr_gossip.server_free.arrays import trees
+from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.peers.types import Missing
+
 from .part_sums import Attempt
 from .walk import Walk
 

@@ -13,19 +13,24 @@ from statistics import mode
 
 from msgspec import structs
 
-from ....server_free.arrays.models import Model, Signature
-from ....server_free.arrays.trees import Cell
-from ....server_free.messages import NO_ANSWER, ExchangeOptions
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.types import FAILED, Missing, ModelId
-from ....server_free.plans import VACANT, Source, in_turn
-from .. import ties
-from ..fallback import report_dead_nodes
-from ..fetched_sum import Sum, mean_examples, mean_late_share, new_mixture
-from ..fetcher import Fetcher
-from ..model_parts import ModelParts, Team
-from ..notes import NOTHING_HEARD, Heard, Notes
-from ..validator import ValidModel, heard_in
+from flwr_gossip.clients.exchange import ties
+from flwr_gossip.clients.exchange.fallback import report_dead_nodes
+from flwr_gossip.clients.exchange.fetched_sum import (
+    Sum,
+    mean_examples,
+    mean_late_share,
+    new_mixture,
+)
+from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.exchange.model_parts import ModelParts, Team
+from flwr_gossip.clients.exchange.notes import NOTHING_HEARD, Heard, Notes
+from flwr_gossip.clients.exchange.validator import ValidModel, heard_in
+from flwr_gossip.server_free.arrays.models import Model, Signature
+from flwr_gossip.server_free.arrays.trees import Cell
+from flwr_gossip.server_free.messages import NO_ANSWER, ExchangeOptions
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
+from flwr_gossip.server_free.plans import VACANT, Source, in_turn
 
 _WITNESSES = 3
 """The typical models that a sum names: several, so that a reader whose own differs is outvoted."""

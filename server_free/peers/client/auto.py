@@ -17,14 +17,20 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.request import getproxies_environment
 
-from ...errors import PeerError
-from ...files import POLL_S, FolderInUse, FolderLock, flower_home, private_folder
-from ...support.child_imports import main_command
-from ...support.logs import brief
-from ...support.platforms import check_peers_can_run
-from ...support.versions import plugin_version
-from ..site_folders import SiteClaim, claim_folder
-from ..types import WIRE_VERSION
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.files import (
+    POLL_S,
+    FolderInUse,
+    FolderLock,
+    flower_home,
+    private_folder,
+)
+from flwr_gossip.server_free.peers.site_folders import SiteClaim, claim_folder
+from flwr_gossip.server_free.peers.types import WIRE_VERSION
+from flwr_gossip.server_free.support.child_imports import main_command
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.platforms import check_peers_can_run
+from flwr_gossip.server_free.support.versions import plugin_version
 
 AUTO = "auto"
 NO_PEER = (

@@ -8,15 +8,15 @@ from urllib.parse import quote
 
 import grpc
 
-from ...arrays.serialization import CHUNK_BYTES
-from ...errors import PeerError
-from ...membership import NO_MEMBERS
-from ..addresses import grpc_target, parse_host_port
-from ..own_keys import name_of
-from ..tls import channel_credentials
-from ..tunnel.site import gateway_channel
-from ..types import PeerInfo, RunContext, TlsFiles
-from ..wire import CHANNEL_OPTIONS, keepalive_options
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.membership import NO_MEMBERS
+from flwr_gossip.server_free.peers.addresses import grpc_target, parse_host_port
+from flwr_gossip.server_free.peers.own_keys import name_of
+from flwr_gossip.server_free.peers.tls import channel_credentials
+from flwr_gossip.server_free.peers.tunnel.site import gateway_channel
+from flwr_gossip.server_free.peers.types import PeerInfo, RunContext, TlsFiles
+from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS, keepalive_options
 
 CLIENT_OPTIONS = (
     *CHANNEL_OPTIONS,

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from ...support.platforms import check_peers_can_run
-from ..types import PeerInfo, RunContext
+from flwr_gossip.server_free.peers.types import PeerInfo, RunContext
+from flwr_gossip.server_free.support.platforms import check_peers_can_run
+
 from .interface import Pausing as Pausing
 from .interface import PeerClient as PeerClient
 from .spares import current_spares
@@ -53,7 +54,7 @@ def connect(
         If the own peer does not answer in time.
     """
     if local.startswith("memory:"):
-        from ..in_process_peer import InProcessPeerClient
+        from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
 
         return InProcessPeerClient(local, context)
     check_peers_can_run(f"a client of the peer at {local!r}")
@@ -79,7 +80,7 @@ def connect(
 def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:
     """Return the self-description of the peer at ``local``; raises as :func:`connect` does."""
     if local.startswith("memory:"):
-        from ..in_process_peer import find_host
+        from flwr_gossip.server_free.peers.in_process_peer import find_host
 
         return find_host(local).info
     check_peers_can_run(f"a client of the peer at {local!r}")

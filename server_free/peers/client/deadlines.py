@@ -32,9 +32,16 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from ...arrays.serialization import CHUNK_BYTES
-from ...support.logs import time_text
-from ..types import FetchTimeouts, Missing, ModelId, NotComing, NotReady, RunContext
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
+from flwr_gossip.server_free.peers.types import (
+    FetchTimeouts,
+    Missing,
+    ModelId,
+    NotComing,
+    NotReady,
+    RunContext,
+)
+from flwr_gossip.server_free.support.logs import time_text
 
 MIN_PATIENCE, MAX_PATIENCE = 2.0, 3.0
 """When fetches end in any case, in ceilings after the start of the client: the first for models

@@ -19,19 +19,20 @@ from typing import Any, NamedTuple, TypeVar
 
 import grpc
 
-from ...arrays.models import Model, metadata_of, signature
-from ...arrays.serialization import Chunk, encoded_bytes, stream
-from ...errors import MailboxFull, PeerError, PeerUnreachable
-from .. import peer_pb2 as pb
-from .. import wire as frames
-from ..auth import fingerprint
-from ..event_loop import in_thread
-from ..lasting import LastingCalls, take_turn
-from ..peer_pb2_grpc import LocalPeerStub
-from ..shared_memory import FileWriter
-from ..stored_means import MeanMatcher
-from ..types import MAX_HOLD_S, PeerInfo, RunContext, Unregistered
-from ..wire import pack, raw_publish, raw_publish_whole
+from flwr_gossip.server_free.arrays.models import Model, metadata_of, signature
+from flwr_gossip.server_free.arrays.serialization import Chunk, encoded_bytes, stream
+from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers import wire as frames
+from flwr_gossip.server_free.peers.auth import fingerprint
+from flwr_gossip.server_free.peers.event_loop import in_thread
+from flwr_gossip.server_free.peers.lasting import LastingCalls, take_turn
+from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
+from flwr_gossip.server_free.peers.shared_memory import FileWriter
+from flwr_gossip.server_free.peers.stored_means import MeanMatcher
+from flwr_gossip.server_free.peers.types import MAX_HOLD_S, PeerInfo, RunContext, Unregistered
+from flwr_gossip.server_free.peers.wire import pack, raw_publish, raw_publish_whole
+
 from .interface import Publication
 
 T = TypeVar("T")

@@ -7,8 +7,15 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Set
 
-from ...support.logs import brief
-from ..types import MAX_REASON, FetchTimeouts, ModelId, NotReady, RunContext
+from flwr_gossip.server_free.peers.types import (
+    MAX_REASON,
+    FetchTimeouts,
+    ModelId,
+    NotReady,
+    RunContext,
+)
+from flwr_gossip.server_free.support.logs import brief
+
 from .deadlines import FetchDeadline, patience
 
 MISSING_REPLY_S = 2.0

@@ -12,9 +12,17 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ...arrays.models import Model
-from ...reachability import Unreachable
-from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.peers.types import (
+    FetchTimeouts,
+    Missing,
+    ModelId,
+    PeerInfo,
+    RunContext,
+    Traffic,
+)
+from flwr_gossip.server_free.reachability import Unreachable
+
 from .interface import NO_DESTINATIONS, Destinations, PeerClient, Publication
 from .link import GrpcPeerClient
 from .spares import Spares

@@ -9,10 +9,11 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from ...arrays.models import Model
-from ...errors import PeerError, one_line
-from ...reachability import Unreachable
-from ..types import FetchTimeouts, Missing, RunContext
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import PeerError, one_line
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, RunContext
+from flwr_gossip.server_free.reachability import Unreachable
+
 from .channels import Target, open_node_channel, target_of
 from .fetch import Fetch, FetchState, Wanted
 from .own_peer import OwnPeer

@@ -14,11 +14,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
-from ...errors import PeerError, PeerUnreachable, one_line
-from .. import peer_pb2 as pb
-from .. import wire as frames
-from ..event_loop import Tasks
-from ..types import PeerInfo, RunContext, Unregistered
+from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, one_line
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers import wire as frames
+from flwr_gossip.server_free.peers.event_loop import Tasks
+from flwr_gossip.server_free.peers.types import PeerInfo, RunContext, Unregistered
+
 from .channels import check_own_peer, open_channel
 from .interface import Publication
 from .local_peer import CLOSE_S, LocalPeerClient

@@ -19,18 +19,19 @@ from urllib.parse import urlsplit
 
 import grpc
 
-from ...reachability import KINDS, NO_WAY, Unreachable
-from ...support.versions import mixed_versions, plugin_version
-from .. import peer_pb2 as pb
-from ..addresses import HostPort, parse_host_port
-from ..auth import fingerprint, make_nonce, make_token
-from ..own_keys import name_of
-from ..peer_pb2_grpc import PeerStub
-from ..tls import check_files
-from ..tunnel.proxies import proxy_variable
-from ..tunnel.site import gateway_channel
-from ..types import WIRE_VERSION, ModelId, RunContext, TlsFiles
-from ..wire import status_text
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.peers.auth import fingerprint, make_nonce, make_token
+from flwr_gossip.server_free.peers.own_keys import name_of
+from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.tls import check_files
+from flwr_gossip.server_free.peers.tunnel.proxies import proxy_variable
+from flwr_gossip.server_free.peers.tunnel.site import gateway_channel
+from flwr_gossip.server_free.peers.types import WIRE_VERSION, ModelId, RunContext, TlsFiles
+from flwr_gossip.server_free.peers.wire import status_text
+from flwr_gossip.server_free.reachability import KINDS, NO_WAY, Unreachable
+from flwr_gossip.server_free.support.versions import mixed_versions, plugin_version
+
 from .channels import Target
 
 _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])

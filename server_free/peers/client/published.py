@@ -6,8 +6,8 @@ bases back from the peer would cost as much CPU time as sending them to another 
 
 from __future__ import annotations
 
-from ...arrays.models import Model, ReadOnlyModel, metadata_of, read_only
-from ..types import Kind, ModelId, RunContext
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, metadata_of, read_only
+from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 
 _READ_AGAIN = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.ORDERED)
 """Not the sums of a mean: a peer that is short of memory frees those that it has delivered."""

@@ -31,13 +31,13 @@ from typing import Any, Literal
 
 import grpc
 
-from ...errors import PeerError
-from .. import peer_pb2 as pb
-from ..event_loop import Tasks
-from ..lasting import LastingCalls
-from ..peer_pb2_grpc import PeerStub
-from ..tunnel.connection import expire
-from ..wire import RELAY, raw_ask, raw_fetch
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.event_loop import Tasks
+from flwr_gossip.server_free.peers.lasting import LastingCalls
+from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.tunnel.connection import expire
+from flwr_gossip.server_free.peers.wire import RELAY, raw_ask, raw_fetch
 
 REDIAL_S = 3.0
 """The silence after which a second connection is opened: three heartbeats, and at most a third of

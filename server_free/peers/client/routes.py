@@ -19,9 +19,10 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
-from ...reachability import NO_WAY, Unreachable
-from ..tunnel.connection import cancel
-from ..types import RunContext
+from flwr_gossip.server_free.peers.tunnel.connection import cancel
+from flwr_gossip.server_free.peers.types import RunContext
+from flwr_gossip.server_free.reachability import NO_WAY, Unreachable
+
 from .channels import Target, target_of
 from .own_peer import OwnPeer
 

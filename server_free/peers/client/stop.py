@@ -11,16 +11,16 @@ from typing import Any
 
 import grpc
 
-from ...errors import OrderNotTaken, PeerUnreachable
-from ...support.logs import log
-from .. import peer_pb2 as pb
-from ..auth import stop_text
-from ..orders.ways import PeerAddress, Ways, reason_of
-from ..own_keys import sign
-from ..peer_pb2_grpc import PeerStub
-from ..tunnel.connection import cancel
-from ..tunnel.tickets import Ticket
-from ..types import MAX_HOLD_S
+from flwr_gossip.server_free.errors import OrderNotTaken, PeerUnreachable
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.auth import stop_text
+from flwr_gossip.server_free.peers.orders.ways import PeerAddress, Ways, reason_of
+from flwr_gossip.server_free.peers.own_keys import sign
+from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.tunnel.connection import cancel
+from flwr_gossip.server_free.peers.tunnel.tickets import Ticket
+from flwr_gossip.server_free.peers.types import MAX_HOLD_S
+from flwr_gossip.server_free.support.logs import log
 
 _RETRY_S = 0.5
 

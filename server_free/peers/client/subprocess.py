@@ -23,9 +23,16 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ...arrays.models import Model, ReadOnlyModel, Signature, metadata_of, read_only, signature
-from ...arrays.serialization import DTYPES
-from ...errors import (
+from flwr_gossip.server_free.arrays.models import (
+    Model,
+    ReadOnlyModel,
+    Signature,
+    metadata_of,
+    read_only,
+    signature,
+)
+from flwr_gossip.server_free.arrays.serialization import DTYPES
+from flwr_gossip.server_free.errors import (
     MailboxFull,
     ModelError,
     PeerError,
@@ -33,11 +40,20 @@ from ...errors import (
     WireError,
     one_line,
 )
-from ...quorum import PauseState
-from ...reachability import Unreachable
-from ...support.child_imports import main_command
-from ...support.platforms import process_bytes
-from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
+from flwr_gossip.server_free.peers.types import (
+    FetchTimeouts,
+    Missing,
+    ModelId,
+    PeerInfo,
+    RunContext,
+    SegmentEnded,
+    Traffic,
+)
+from flwr_gossip.server_free.quorum import PauseState
+from flwr_gossip.server_free.reachability import Unreachable
+from flwr_gossip.server_free.support.child_imports import main_command
+from flwr_gossip.server_free.support.platforms import process_bytes
+
 from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
 from .link import GrpcPeerClient
 from .spares import Spares

@@ -14,13 +14,14 @@ from typing import Any, Self
 
 import grpc
 
-from ...errors import PeerError, PeerUnreachable, WireError, one_line
-from .. import peer_pb2 as pb
-from ..client.channels import open_channel
-from ..client.local_peer import CLOSE_S, RETRY_S, own_peer_error
-from ..event_loop import ForkSafeLoop, Tasks, suspend_during_forks
-from ..peer_pb2_grpc import DesksStub
-from ..tunnel.connection import race
+from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, WireError, one_line
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.client.channels import open_channel
+from flwr_gossip.server_free.peers.client.local_peer import CLOSE_S, RETRY_S, own_peer_error
+from flwr_gossip.server_free.peers.event_loop import ForkSafeLoop, Tasks, suspend_during_forks
+from flwr_gossip.server_free.peers.peer_pb2_grpc import DesksStub
+from flwr_gossip.server_free.peers.tunnel.connection import race
+
 from .invitation import Invitation
 from .stream import Content, Parcel, Stream
 from .stripes import decode_stripes

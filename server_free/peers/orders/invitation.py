@@ -10,11 +10,11 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from ...errors import WireError
-from ...support.logs import brief
-from .. import peer_pb2 as pb
-from ..own_keys import MAX_CERTIFICATE
-from ..types import KEY_BYTES
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.own_keys import MAX_CERTIFICATE
+from flwr_gossip.server_free.peers.types import KEY_BYTES
+from flwr_gossip.server_free.support.logs import brief
 
 DESK_BYTES = 16
 MAX_INVITATION_BYTES = 64 << 10

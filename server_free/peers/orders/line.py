@@ -11,14 +11,15 @@ from typing import Any
 
 import grpc
 
-from ...errors import WireError, one_line
-from .. import peer_pb2 as pb
-from ..client.redial import ATTEMPT_S, REDIAL_S
-from ..own_keys import sign
-from ..peer_pb2_grpc import OrdersStub
-from ..server.local_service import CRASHED
-from ..tunnel.connection import race
-from ..types import WIRE_VERSION
+from flwr_gossip.server_free.errors import WireError, one_line
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.client.redial import ATTEMPT_S, REDIAL_S
+from flwr_gossip.server_free.peers.own_keys import sign
+from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub
+from flwr_gossip.server_free.peers.server.local_service import CRASHED
+from flwr_gossip.server_free.peers.tunnel.connection import race
+from flwr_gossip.server_free.peers.types import WIRE_VERSION
+
 from .events import ClientReport, Connected, Event, Gone, Unanswered
 from .invitation import Invitation, call_text
 from .stream import Content, Parcel, Pieces, Stream

@@ -10,11 +10,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Self
 
-from ...errors import MailboxFull, PeerError
-from ..event_loop import ForkSafeLoop, Tasks, suspend_during_forks
-from ..server.mailbox import DEFAULT_MAX_BYTES
-from ..tunnel.tickets import Ticket, Token
-from ..types import KEY_BYTES
+from flwr_gossip.server_free.errors import MailboxFull, PeerError
+from flwr_gossip.server_free.peers.event_loop import ForkSafeLoop, Tasks, suspend_during_forks
+from flwr_gossip.server_free.peers.server.mailbox import DEFAULT_MAX_BYTES
+from flwr_gossip.server_free.peers.tunnel.tickets import Ticket, Token
+from flwr_gossip.server_free.peers.types import KEY_BYTES
+
 from .events import Event
 from .invitation import DESK_BYTES, Invitation
 from .line import OrderLine

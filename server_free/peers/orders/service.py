@@ -15,17 +15,18 @@ from typing import Any
 
 import grpc
 
-from ...errors import MailboxFull, PeerError
-from .. import peer_pb2 as pb
-from ..addresses import HostPort
-from ..event_loop import Tasks
-from ..own_keys import has_signed, name_of
-from ..peer_pb2_grpc import DesksServicer, OrdersServicer
-from ..server.limits import Refusal
-from ..tunnel.connection import race
-from ..tunnel.site import Site
-from ..tunnel.tickets import Ticket
-from ..types import WIRE_VERSION
+from flwr_gossip.server_free.errors import MailboxFull, PeerError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.peers.event_loop import Tasks
+from flwr_gossip.server_free.peers.own_keys import has_signed, name_of
+from flwr_gossip.server_free.peers.peer_pb2_grpc import DesksServicer, OrdersServicer
+from flwr_gossip.server_free.peers.server.limits import Refusal
+from flwr_gossip.server_free.peers.tunnel.connection import race
+from flwr_gossip.server_free.peers.tunnel.site import Site
+from flwr_gossip.server_free.peers.tunnel.tickets import Ticket
+from flwr_gossip.server_free.peers.types import WIRE_VERSION
+
 from .invitation import DESK_BYTES, call_text
 from .stream import HEARTBEAT_S
 

@@ -28,8 +28,8 @@ from typing import Any, NamedTuple
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from ...errors import MailboxFull, WireError
-from .. import peer_pb2 as pb
+from flwr_gossip.server_free.errors import MailboxFull, WireError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
 
 HEARTBEAT_S = 1.0
 ORDER_CHUNK_BYTES = 60 << 10

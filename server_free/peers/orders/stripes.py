@@ -13,8 +13,8 @@ from typing import Annotated
 
 import msgspec
 
-from ...errors import WireError
-from ...support.logs import brief
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.support.logs import brief
 
 MAX_STRIPES = 16
 MIN_STRIPE_BYTES = 512 << 10

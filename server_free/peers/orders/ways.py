@@ -15,21 +15,25 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from ...errors import PeerError
-from ...support.logs import brief
-from .. import peer_pb2 as pb
-from ..addresses import HostPort, is_closed_to, parse_host_port
-from ..client.channels import Target, open_node_channel, open_secure_channel
-from ..client.redial import ATTEMPT_S, KNOCK_S
-from ..peer_pb2_grpc import PeerStub
-from ..tls import system_roots
-from ..tunnel.connection import cancel
-from ..tunnel.site import Site
-from ..tunnel.tickets import Ticket
-from ..types import MAX_REASON
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.addresses import HostPort, is_closed_to, parse_host_port
+from flwr_gossip.server_free.peers.client.channels import (
+    Target,
+    open_node_channel,
+    open_secure_channel,
+)
+from flwr_gossip.server_free.peers.client.redial import ATTEMPT_S, KNOCK_S
+from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.tls import system_roots
+from flwr_gossip.server_free.peers.tunnel.connection import cancel
+from flwr_gossip.server_free.peers.tunnel.site import Site
+from flwr_gossip.server_free.peers.tunnel.tickets import Ticket
+from flwr_gossip.server_free.peers.types import MAX_REASON
+from flwr_gossip.server_free.support.logs import brief
 
 if TYPE_CHECKING:
-    from ...messages import JoinReply
+    from flwr_gossip.server_free.messages import JoinReply
 
 NO_NODE = (1 << 31) - 1
 """The ServerApp's number at a relay."""

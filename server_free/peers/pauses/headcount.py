@@ -9,17 +9,17 @@ from dataclasses import dataclass, replace
 
 import grpc
 
-from ...errors import PeerError
-from ...quorum import Headcount
-from .. import peer_pb2 as pb
-from ..client.channels import Target
-from ..client.node_peers import NodePeers
-from ..client.own_peer import OwnPeer
-from ..client.probe import NOT_INTRODUCED, diagnose, probe_request
-from ..event_loop import in_thread
-from ..peer_pb2_grpc import PeerStub
-from ..tunnel.connection import cancel
-from ..types import RunContext
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.client.channels import Target
+from flwr_gossip.server_free.peers.client.node_peers import NodePeers
+from flwr_gossip.server_free.peers.client.own_peer import OwnPeer
+from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED, diagnose, probe_request
+from flwr_gossip.server_free.peers.event_loop import in_thread
+from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.tunnel.connection import cancel
+from flwr_gossip.server_free.peers.types import RunContext
+from flwr_gossip.server_free.quorum import Headcount
 
 _REFUSALS = ("refused", "certificate", "plain-text")
 """The diagnoses of a machine that answers, but serves no model."""

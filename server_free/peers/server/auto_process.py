@@ -20,13 +20,14 @@ from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 
-from ... import peers
-from ...errors import PeerError
-from ...files import FolderLock, delete_folder, write_whole
-from ...runs.saved_models import default_models_folder
-from ...support.repeats import without_repeats
-from ..addresses import HostPort, check_can_listen
-from ..client.auto import GATE, READY, is_running, stamp
+from flwr_gossip.server_free import peers
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.files import FolderLock, delete_folder, write_whole
+from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
+from flwr_gossip.server_free.peers.client.auto import GATE, READY, is_running, stamp
+from flwr_gossip.server_free.runs.saved_models import default_models_folder
+from flwr_gossip.server_free.support.repeats import without_repeats
+
 from .host import PeerHost
 from .limits import allow_more_files
 from .store import Store

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Self
 
-from ...arrays.models import Model
-from ...arrays.serialization import ModelBuffer, encode
-from ..types import INITIAL
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.serialization import ModelBuffer, encode
+from flwr_gossip.server_free.peers.types import INITIAL
+
 from .mailbox import Mailbox
 
 

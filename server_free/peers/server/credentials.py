@@ -11,10 +11,17 @@ from pathlib import Path
 
 import grpc
 
-from ...support.logs import log
-from ..own_keys import own_files
-from ..tls import authority_of, check_files, current_roots, own_certificate, read_files, valid_until
-from ..types import TlsFiles
+from flwr_gossip.server_free.peers.own_keys import own_files
+from flwr_gossip.server_free.peers.tls import (
+    authority_of,
+    check_files,
+    current_roots,
+    own_certificate,
+    read_files,
+    valid_until,
+)
+from flwr_gossip.server_free.peers.types import TlsFiles
+from flwr_gossip.server_free.support.logs import log
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,14 +15,15 @@ from functools import partial
 
 import grpc
 
-from ...errors import PeerError, WireError
-from .. import peer_pb2 as pb
-from ..client.channels import Target, open_node_channel
-from ..client.probe import awaits_members
-from ..client.redial import Line, RedialingChannel
-from ..peer_pb2_grpc import RelayServicer
-from ..tunnel.connection import expire
-from ..wire import parse
+from flwr_gossip.server_free.errors import PeerError, WireError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.client.channels import Target, open_node_channel
+from flwr_gossip.server_free.peers.client.probe import awaits_members
+from flwr_gossip.server_free.peers.client.redial import Line, RedialingChannel
+from flwr_gossip.server_free.peers.peer_pb2_grpc import RelayServicer
+from flwr_gossip.server_free.peers.tunnel.connection import expire
+from flwr_gossip.server_free.peers.wire import parse
+
 from .credentials import Served, ServerCredentials
 from .limits import Refusal
 from .network_service import Admission, NetworkService

@@ -17,8 +17,8 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from ...files import write_whole
-from ..types import PeerInfo
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.peers.types import PeerInfo
 
 _FILES = ("certfile", "keyfile", "ca_certfile")
 

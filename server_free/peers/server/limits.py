@@ -13,10 +13,10 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError
 
-from ...errors import WireError, one_line
-from ...support.logs import RateLimitedLog
-from ..lasting import BoundedWaits
-from ..wire import keepalive_options
+from flwr_gossip.server_free.errors import WireError, one_line
+from flwr_gossip.server_free.peers.lasting import BoundedWaits
+from flwr_gossip.server_free.peers.wire import keepalive_options
+from flwr_gossip.server_free.support.logs import RateLimitedLog
 
 MAX_CONNECTIONS = 4096
 MAX_FILES = 4 * MAX_CONNECTIONS

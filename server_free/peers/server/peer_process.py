@@ -13,11 +13,12 @@ import sys
 from pathlib import Path
 from typing import IO, Self, cast
 
-from ...arrays.models import Model
-from ...errors import PeerError
-from ...support.child_imports import main_command
-from ..client.connect import connect
-from ..types import INITIAL, RunContext
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.types import INITIAL, RunContext
+from flwr_gossip.server_free.support.child_imports import main_command
+
 from .host import PeerHost
 from .mailbox import DEFAULT_MAX_BYTES
 from .store import Store

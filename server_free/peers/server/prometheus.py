@@ -14,11 +14,12 @@ from functools import partial
 from logging import DEBUG
 from typing import Any
 
-from ...errors import PeerError
-from ...support.logs import RateLimitedLog, brief
-from .. import peer_pb2 as pb
-from ..addresses import HostPort, check_can_listen, parse_host_port
-from ..types import NotComing, Ready
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen, parse_host_port
+from flwr_gossip.server_free.peers.types import NotComing, Ready
+from flwr_gossip.server_free.support.logs import RateLimitedLog, brief
+
 from .limits import Refusal
 from .mailbox import Mailbox
 

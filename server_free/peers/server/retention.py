@@ -28,9 +28,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from logging import INFO, WARNING
 
-from ...errors import MailboxFull
-from ...support.logs import RateLimitedLog, log, time_text
-from ..types import Kind, ModelId
+from flwr_gossip.server_free.errors import MailboxFull
+from flwr_gossip.server_free.peers.types import Kind, ModelId
+from flwr_gossip.server_free.support.logs import RateLimitedLog, log, time_text
+
 from .trainings import Trainings
 
 IDLE_S = 900.0

@@ -17,8 +17,8 @@ from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from .. import peer_pb2 as pb
-from ..types import MAX_HOLD_S
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.types import MAX_HOLD_S
 
 MAX_SEGMENTS = 4096
 """Segments that a peer remembers, counted once for each of its nodes."""

@@ -13,11 +13,19 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from ...arrays.serialization import EncodedModel, ModelBuffer, encode
-from ...errors import PeerError
-from ...membership import NO_MEMBERS, Membership
-from ..inventory import to_inventory
-from ..types import SUM_KINDS, Answer, Kind, ModelId, NotComing, NotReady, Ready
+from flwr_gossip.server_free.arrays.serialization import EncodedModel, ModelBuffer, encode
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.membership import NO_MEMBERS, Membership
+from flwr_gossip.server_free.peers.inventory import to_inventory
+from flwr_gossip.server_free.peers.types import (
+    SUM_KINDS,
+    Answer,
+    Kind,
+    ModelId,
+    NotComing,
+    NotReady,
+    Ready,
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,11 +8,19 @@ import time
 from collections.abc import Callable
 from logging import INFO
 
-from ...membership import NO_MEMBERS, Membership
-from ...support.logs import log
-from ...support.platforms import return_free_memory
-from ..auth import fingerprint
-from ..types import CLEARED, INITIAL, Kind, ModelId, StaleRun, Unregistered
+from flwr_gossip.server_free.membership import NO_MEMBERS, Membership
+from flwr_gossip.server_free.peers.auth import fingerprint
+from flwr_gossip.server_free.peers.types import (
+    CLEARED,
+    INITIAL,
+    Kind,
+    ModelId,
+    StaleRun,
+    Unregistered,
+)
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.platforms import return_free_memory
+
 from .store import NoStore, Store
 from .training_state import TrainingState
 

@@ -15,11 +15,11 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from ...errors import PeerError
-from ..tunnel.dialling import try_relays
-from ..tunnel.protocol import Hold
-from ..tunnel.site import Site
-from ..tunnel.tickets import Ticket
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers.tunnel.dialling import try_relays
+from flwr_gossip.server_free.peers.tunnel.protocol import Hold
+from flwr_gossip.server_free.peers.tunnel.site import Site
+from flwr_gossip.server_free.peers.tunnel.tickets import Ticket
 
 IDLE_S = 24 * 3600.0
 """How long an unfinished run stays registered after its last message."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from ..addresses import HostPort
+from flwr_gossip.server_free.peers.addresses import HostPort
 
 T = TypeVar("T")
 BUFFER_BYTES = 1 << 18

@@ -11,8 +11,9 @@ from contextlib import ExitStack
 
 from msgspec.structs import replace
 
-from ...support.logs import brief
-from ..addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.support.logs import brief
+
 from .connection import Connection, cancel, race, system_reason
 from .protocol import (
     FAULTS,

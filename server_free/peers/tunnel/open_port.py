@@ -12,7 +12,8 @@ import asyncio
 import socket
 from contextlib import closing, suppress
 
-from ..addresses import HostPort
+from flwr_gossip.server_free.peers.addresses import HostPort
+
 from .connection import Connection, cancel, forward, serve
 
 GREETING_BYTES = 32

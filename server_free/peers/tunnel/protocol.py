@@ -19,7 +19,8 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from ...errors import PeerError, WireError
+from flwr_gossip.server_free.errors import PeerError, WireError
+
 from .connection import Connection
 from .tickets import Node, Ticket
 

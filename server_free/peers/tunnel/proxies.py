@@ -19,8 +19,9 @@ from urllib.parse import unquote_to_bytes, urlsplit
 
 import h11
 
-from ...errors import WireError
-from ..addresses import HostPort
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.peers.addresses import HostPort
+
 from .connection import Connection
 from .protocol import TunnelError
 

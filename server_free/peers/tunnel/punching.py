@@ -29,7 +29,8 @@ import ipaddress
 import socket
 from contextlib import ExitStack, closing, suppress
 
-from ..event_loop import Tasks
+from flwr_gossip.server_free.peers.event_loop import Tasks
+
 from .connection import Connection, serve
 from .open_port import OpenPort
 from .protocol import Address, Introduction

@@ -26,9 +26,10 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from http import HTTPStatus
 
-from ...support.logs import RateLimitedLog, log, warn_once
-from ..addresses import HostPort, open_port_of
-from ..event_loop import Tasks
+from flwr_gossip.server_free.peers.addresses import HostPort, open_port_of
+from flwr_gossip.server_free.peers.event_loop import Tasks
+from flwr_gossip.server_free.support.logs import RateLimitedLog, log, warn_once
+
 from .connection import Connection, cancel, forward, serve
 from .dialling import DIAL_S, NO_ANSWER, dial, try_relays
 from .direct import DirectPath

@@ -22,10 +22,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from ...errors import PlanError, WireError
-from ...files import flower_home, read_text
-from ...support.logs import brief
-from ..addresses import parse_host_port
+from flwr_gossip.server_free.errors import PlanError, WireError
+from flwr_gossip.server_free.files import flower_home, read_text
+from flwr_gossip.server_free.peers.addresses import parse_host_port
+from flwr_gossip.server_free.support.logs import brief
 
 TOKEN_VARIABLE = "FLWR_GOSSIP_RELAY_TOKEN"
 TOKEN_FILE = "token"

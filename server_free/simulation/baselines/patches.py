@@ -20,7 +20,7 @@ from types import CodeType, FrameType
 from typing import Any
 from unittest.mock import patch
 
-from ...support.patching import Undo, entered, shared
+from flwr_gossip.server_free.support.patching import Undo, entered, shared
 
 # A frame is known by its id and its code: the frame itself would keep the grid alive.
 _sleepers: list[tuple[tuple[int, CodeType], Callable[[float], None]]] = []

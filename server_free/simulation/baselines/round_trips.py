@@ -8,12 +8,23 @@ from math import inf, nan
 
 from flwr.app import Message, MessageType
 
-from ...errors import NoRoundFits, PlanError
-from ...flower_internals import content_bytes, is_protocol_step, metrics_of, unavailable
-from ...support.logs import log, time_text, warn_once
-from ..network.networks import Network
-from ..network.server_clock import TOO_LATE, RoundTrip, ServerClock, warn_of_waiting
-from ..warm_up import WarmUp, call_of
+from flwr_gossip.server_free.errors import NoRoundFits, PlanError
+from flwr_gossip.server_free.flower_internals import (
+    content_bytes,
+    is_protocol_step,
+    metrics_of,
+    unavailable,
+)
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.server_clock import (
+    TOO_LATE,
+    RoundTrip,
+    ServerClock,
+    warn_of_waiting,
+)
+from flwr_gossip.server_free.simulation.warm_up import WarmUp, call_of
+from flwr_gossip.server_free.support.logs import log, time_text, warn_once
+
 from .server_log import is_short
 
 

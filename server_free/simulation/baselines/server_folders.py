@@ -15,14 +15,15 @@ from typing import Any
 from flwr.app import ArrayRecord, Message, MetricRecord
 from flwr.serverapp.strategy import Strategy
 
-from ...arrays.models import Model
-from ...flower_internals import from_record, old_evaluation
-from ...runs.life_cycle import Ending, recorded_run
-from ...runs.rows import Metrics, Row
-from ...runs.server_config import model_size, server_run_config
-from ...runs.writer import RunWriter, default_folder
-from ...support.logs import log
-from ..network.description import described
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.flower_internals import from_record, old_evaluation
+from flwr_gossip.server_free.runs.life_cycle import Ending, recorded_run
+from flwr_gossip.server_free.runs.rows import Metrics, Row
+from flwr_gossip.server_free.runs.server_config import model_size, server_run_config
+from flwr_gossip.server_free.runs.writer import RunWriter, default_folder
+from flwr_gossip.server_free.simulation.network.description import described
+from flwr_gossip.server_free.support.logs import log
+
 from .server_log import ServerLog, is_short, metrics_in
 from .server_rows import ServerRows
 from .timing import EXAMPLES_KEY, timing_of

@@ -16,8 +16,8 @@ from typing import Any
 
 from flwr.serverapp.strategy import Result
 
-from ...flower_internals import is_flowers, without_routine_lines
-from ...runs.log_table import (
+from flwr_gossip.server_free.flower_internals import is_flowers, without_routine_lines
+from flwr_gossip.server_free.runs.log_table import (
     LogTable,
     evaluation_cells,
     finished_text,
@@ -26,8 +26,8 @@ from ...runs.log_table import (
     training_cells,
     weighted,
 )
-from ...runs.reader import RunConfig
-from ...runs.rows import (
+from flwr_gossip.server_free.runs.reader import RunConfig
+from flwr_gossip.server_free.runs.rows import (
     EndRow,
     EvaluationRow,
     Metrics,
@@ -36,8 +36,8 @@ from ...runs.rows import (
     SegmentRow,
     ServerEvaluationRow,
 )
-from ...support.logs import brief, counted, log, size_text
-from ...support.patching import entered
+from flwr_gossip.server_free.support.logs import brief, counted, log, size_text
+from flwr_gossip.server_free.support.patching import entered
 
 _requests: list[object] = []
 """An entry for each open block of :func:`short_log`."""

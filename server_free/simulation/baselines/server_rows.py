@@ -8,13 +8,27 @@ from dataclasses import dataclass, field
 
 from flwr.app import Message, MessageType
 
-from ...aggregation import aggregate
-from ...flower_internals import content_bytes, is_old, is_protocol_step, metrics_of, old_metrics_of
-from ...runs.devices import DeviceStates
-from ...runs.frames import Cells, own_cells
-from ...runs.life_cycle import Ending, end_row
-from ...runs.rows import EvaluationRow, Metrics, RoundRow, Row, SegmentRow, ServerEvaluationRow
-from ..network.server_clock import OutOfTime
+from flwr_gossip.server_free.aggregation import aggregate
+from flwr_gossip.server_free.flower_internals import (
+    content_bytes,
+    is_old,
+    is_protocol_step,
+    metrics_of,
+    old_metrics_of,
+)
+from flwr_gossip.server_free.runs.devices import DeviceStates
+from flwr_gossip.server_free.runs.frames import Cells, own_cells
+from flwr_gossip.server_free.runs.life_cycle import Ending, end_row
+from flwr_gossip.server_free.runs.rows import (
+    EvaluationRow,
+    Metrics,
+    RoundRow,
+    Row,
+    SegmentRow,
+    ServerEvaluationRow,
+)
+from flwr_gossip.server_free.simulation.network.server_clock import OutOfTime
+
 from .round_trips import kind_of
 from .timing import ServerTiming
 

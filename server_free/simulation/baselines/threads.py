@@ -12,9 +12,10 @@ from threading import get_ident
 
 from flwr.app import Message
 
-from ...flower_internals import unavailable
-from ...support.logs import warn_once
-from ..network.server_clock import RoundTrip
+from flwr_gossip.server_free.flower_internals import unavailable
+from flwr_gossip.server_free.simulation.network.server_clock import RoundTrip
+from flwr_gossip.server_free.support.logs import warn_once
+
 from .round_trips import RoundTrips
 
 

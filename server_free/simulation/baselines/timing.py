@@ -51,14 +51,15 @@ from typing import Any
 import numpy as np
 from flwr.app import Message, MessageType
 
-from ...errors import NoNodesLeft
-from ...flower_internals import content_bytes
-from ...flower_internals.polling import OWN_POLLING
-from ...runs.devices import DeviceStates
-from ...support.logs import log
-from ..network.description import add_work
-from ..network.networks import Network
-from ..network.server_clock import OutOfTime, RoundTrip
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.flower_internals import content_bytes
+from flwr_gossip.server_free.flower_internals.polling import OWN_POLLING
+from flwr_gossip.server_free.runs.devices import DeviceStates
+from flwr_gossip.server_free.simulation.network.description import add_work
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.server_clock import OutOfTime, RoundTrip
+from flwr_gossip.server_free.support.logs import log
+
 from .call_stack import close_callers, is_configuring_evaluation
 from .patches import replaced_sleep
 from .round_trips import RoundTrips, kind_of

@@ -15,7 +15,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ...errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .distributions import Bools, Floats, Ints, uniforms
 
 _EVENTS_PER_CELL = 4.0

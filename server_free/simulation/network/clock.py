@@ -18,7 +18,8 @@ from typing import Any
 
 import numpy as np
 
-from ...errors import NoNodesLeft
+from flwr_gossip.server_free.errors import NoNodesLeft
+
 from .jobs import Flows, Job, Node, RoundJobs, Transfer
 from .networks import Network
 from .server_link import ServerFlows

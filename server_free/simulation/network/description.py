@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from ...runs.devices import DeviceStates
+from flwr_gossip.server_free.runs.devices import DeviceStates
+
 from .availability import OnlineTrace, trace_numbers
 from .distributions import Floats
 from .jobs import Job, Transfer

@@ -17,8 +17,8 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ...errors import PlanError
-from ...support.validation import check_number
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.validation import check_number
 
 Bools = NDArray[np.bool_]
 Floats = NDArray[np.float64]

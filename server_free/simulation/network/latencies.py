@@ -21,10 +21,10 @@ from unicodedata import normalize
 
 import numpy as np
 
-from ...errors import PlanError
-from ...files import read_saved_text
-from ...support.logs import brief, log
-from ...support.tables import (
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.support.logs import brief, log
+from flwr_gossip.server_free.support.tables import (
     AMBIGUOUS,
     COMMENT,
     ERROR_CELL,
@@ -33,6 +33,7 @@ from ...support.tables import (
     parse_number,
     split_cells,
 )
+
 from .distributions import Floats
 
 UNITS = {"rtt-ms": 0.5e-3, "rtt-s": 0.5, "one-way-ms": 1e-3, "one-way-s": 1.0}

@@ -15,11 +15,12 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike
 
-from ...arrays.models import read_only
-from ...arrays.parts import Cutting
-from ...errors import PlanError
-from ...schedules import check_seed
-from ...support.validation import check_int, check_number
+from flwr_gossip.server_free.arrays.models import read_only
+from flwr_gossip.server_free.arrays.parts import Cutting
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.schedules import check_seed
+from flwr_gossip.server_free.support.validation import check_int, check_number
+
 from .availability import Availability, OnlineTrace, OnOff
 from .distributions import Bools, Distribution, Floats, Ints, LogNormal, uniforms
 

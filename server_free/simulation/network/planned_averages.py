@@ -8,9 +8,10 @@ from math import ceil, isnan
 from statistics import fmean
 from typing import NamedTuple
 
-from ....addons.secure.sizes import SumSizes
-from ...arrays import parts
-from ...plans import Plan
+from flwr_gossip.addons.secure.sizes import SumSizes
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.plans import Plan
+
 from .clock import Clock
 from .jobs import Job, RoundJobs
 from .networks import cutting_on

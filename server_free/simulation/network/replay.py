@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ...forecast import fetches_per_node
-from ...overlap_advice import compare
-from ...plans import Plan
+from flwr_gossip.server_free.forecast import fetches_per_node
+from flwr_gossip.server_free.overlap_advice import compare
+from flwr_gossip.server_free.plans import Plan
+
 from .networks import Network
 from .timeline import Timeline
 

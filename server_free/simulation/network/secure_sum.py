@@ -15,9 +15,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ....addons.secure.protocol import ATTEMPTS, Step, quorum_of
-from ....addons.secure.sizes import StepBytes, SumSizes, pair_bytes
-from ...schedules import SMALLEST_GROUP
+from flwr_gossip.addons.secure.protocol import ATTEMPTS, Step, quorum_of
+from flwr_gossip.addons.secure.sizes import StepBytes, SumSizes, pair_bytes
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+
 from .clock import Clock
 from .jobs import Job, Node, RoundJobs, Transfer, usual_s
 from .networks import Network, chances

@@ -12,8 +12,9 @@ from typing import NoReturn
 
 import numpy as np
 
-from ...errors import NoNodesLeft
-from ...support.logs import log, time_text
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.support.logs import log, time_text
+
 from .clock import Clock
 from .distributions import Bools
 from .jobs import Job, Node, RoundJobs, Transfer

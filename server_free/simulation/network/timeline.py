@@ -31,13 +31,14 @@ from math import inf, isnan, nan
 import numpy as np
 from numpy.typing import NDArray
 
-from ...compat.members import OldStep
-from ...errors import NoNodesLeft, PlanError
-from ...plans import VACANT, Plan
-from ...runs.devices import DeviceStates
-from ...support.logs import time_text
-from ...support.validation import check_int
-from ...topologies import Topology
+from flwr_gossip.server_free.compat.members import OldStep
+from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.runs.devices import DeviceStates
+from flwr_gossip.server_free.support.logs import time_text
+from flwr_gossip.server_free.support.validation import check_int
+from flwr_gossip.server_free.topologies import Topology
+
 from .clock import Clock
 from .description import add_work
 from .distributions import Floats

@@ -23,10 +23,11 @@ from math import inf
 from os import PathLike
 from typing import Any
 
-from ...errors import PlanError
-from ...files import read_saved_text
-from ...support.tables import Row, Table
-from ...support.validation import MAX_NODES
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.support.tables import Row, Table
+from flwr_gossip.server_free.support.validation import MAX_NODES
+
 from .availability import OnlineTrace
 from .networks import QUANTITIES, RATES, Network
 

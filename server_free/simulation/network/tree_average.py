@@ -16,8 +16,9 @@ from math import ceil, inf, isnan
 from statistics import fmean
 from typing import NamedTuple
 
-from ...arrays import speeds, trees
-from ...arrays.trees import NOBODY, Cell, edges
+from flwr_gossip.server_free.arrays import speeds, trees
+from flwr_gossip.server_free.arrays.trees import NOBODY, Cell, edges
+
 from .clock import Clock
 from .jobs import Job, Node, Transfer
 from .networks import Network, chances

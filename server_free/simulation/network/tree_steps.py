@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 from statistics import mode
 from typing import TypeVar
 
-from ...arrays import trees
-from ...arrays.trees import Cell
+from flwr_gossip.server_free.arrays import trees
+from flwr_gossip.server_free.arrays.trees import Cell
 
 MODEL = -1
 """The step after which a member's trained model is there."""

@@ -16,12 +16,12 @@ from torch.func import functional_call, grad_and_value, vmap
 from torch.nn.parameter import is_lazy
 from torch.random import fork_rng
 
-from ...arrays.models import Signature, TensorSpec
-from ...compat.members import OldLayout
-from ...errors import ModelError, PlanError, one_line
-from ...support.logs import listed, log
-from ...support.rng import random_words, uniforms
-from ..network.distributions import Ints
+from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
+from flwr_gossip.server_free.compat.members import OldLayout
+from flwr_gossip.server_free.errors import ModelError, PlanError, one_line
+from flwr_gossip.server_free.simulation.network.distributions import Ints
+from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.server_free.support.rng import random_words, uniforms
 
 Function = Callable[..., Any]
 

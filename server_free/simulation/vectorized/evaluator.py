@@ -9,8 +9,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...errors import ModelError, PlanError, one_line
-from ..network.distributions import Floats
+from flwr_gossip.server_free.errors import ModelError, PlanError, one_line
+from flwr_gossip.server_free.simulation.network.distributions import Floats
+
 from .batched import BatchedModel
 from .node_data import NodeData, Pair, checked_pair
 

@@ -17,21 +17,27 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.utils import vector_to_parameters
 
-from ...errors import PlanError
-from ...plans import VACANT, Plan
-from ...runs.display import Show, run_display
-from ...runs.frames import with_totals
-from ...runs.life_cycle import Ending, FinalModel, end_row, recorded_run
-from ...runs.reader import RunConfig
-from ...runs.rows import SimulatedRow
-from ...runs.verdict import Verdict
-from ...runs.writer import RunWriter, now
-from ...schedules import Teleport
-from ...support.versions import plugin_version
-from ..network.app_timeline import AppTimeline, Cost, Costs, Segment
-from ..network.description import described
-from ..network.networks import Network
-from ..network.timeline import NodeUsage, Timeline
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.runs.display import Show, run_display
+from flwr_gossip.server_free.runs.frames import with_totals
+from flwr_gossip.server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
+from flwr_gossip.server_free.runs.reader import RunConfig
+from flwr_gossip.server_free.runs.rows import SimulatedRow
+from flwr_gossip.server_free.runs.verdict import Verdict
+from flwr_gossip.server_free.runs.writer import RunWriter, now
+from flwr_gossip.server_free.schedules import Teleport
+from flwr_gossip.server_free.simulation.network.app_timeline import (
+    AppTimeline,
+    Cost,
+    Costs,
+    Segment,
+)
+from flwr_gossip.server_free.simulation.network.description import described
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.timeline import NodeUsage, Timeline
+from flwr_gossip.server_free.support.versions import plugin_version
+
 from .batched import Layout
 from .evaluator import mean_model
 from .jsonl import Record, write_jsonl

@@ -8,9 +8,9 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from ...errors import PlanError
-from ...files import FOR_ALL, read_text, write_whole
-from ...migrations.formats import HISTORY
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import FOR_ALL, read_text, write_whole
+from flwr_gossip.server_free.migrations.formats import HISTORY
 
 Record = dict[str, float]
 """The measurements of one round: name -> value."""

@@ -17,16 +17,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ...arrays import parts
-from ...arrays.mixing import kept_parts
-from ...arrays.parts import Part
-from ...compression import Quantizer, as_decoded, coding_words
-from ...plan_rounds import weights_read
-from ...plans import VACANT, Plan
-from ...topologies import Topology
-from ..network.distributions import Floats, Ints
-from ..network.networks import Network, cutting_on
-from ..network.pairs import MissingEdge
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.mixing import kept_parts
+from flwr_gossip.server_free.arrays.parts import Part
+from flwr_gossip.server_free.compression import Quantizer, as_decoded, coding_words
+from flwr_gossip.server_free.plan_rounds import weights_read
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.simulation.network.distributions import Floats, Ints
+from flwr_gossip.server_free.simulation.network.networks import Network, cutting_on
+from flwr_gossip.server_free.simulation.network.pairs import MissingEdge
+from flwr_gossip.server_free.topologies import Topology
+
 from .batched import Layout
 
 _CACHE_NUMBERS = 1 << 20

@@ -11,8 +11,8 @@ import torch
 from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
-from ...errors import PlanError
-from ..network.distributions import Ints
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation.network.distributions import Ints
 
 ArrayOrTensor = Tensor | NDArray[Any]
 Pair = tuple[ArrayOrTensor, ArrayOrTensor]

@@ -7,17 +7,23 @@ from dataclasses import asdict, dataclass, replace
 from logging import WARNING
 from typing import Protocol, runtime_checkable
 
-from ...arrays import parts
-from ...arrays.models import Signature
-from ...compression.codec import NONE, Codec, coded_sizes, warn_if_useless
-from ...errors import PlanError
-from ...options import ChosenOptions, Place, check_run, refuse, warn_without_averages
-from ...own_plans import check_graph
-from ...plans import Plan
-from ...searches import Search
-from ...support.logs import log
-from ...topologies.specs import warn_of_seed
-from ..network.networks import Network
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.models import Signature
+from flwr_gossip.server_free.compression.codec import NONE, Codec, coded_sizes, warn_if_useless
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.options import (
+    ChosenOptions,
+    Place,
+    check_run,
+    refuse,
+    warn_without_averages,
+)
+from flwr_gossip.server_free.own_plans import check_graph
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies.specs import warn_of_seed
 
 PEER_TIMEOUT = 10.0
 

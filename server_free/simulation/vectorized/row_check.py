@@ -19,8 +19,8 @@ from logging import WARNING
 import numpy as np
 import torch
 
-from ...algorithms import Algorithm
-from ...support.logs import log
+from flwr_gossip.server_free.algorithms import Algorithm
+from flwr_gossip.server_free.support.logs import log
 
 _MIXES = 42  # an exit code
 

@@ -10,9 +10,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...errors import PlanError
-from ...support.validation import check_number
-from ..network.distributions import Ints
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation.network.distributions import Ints
+from flwr_gossip.server_free.support.validation import check_number
+
 from .batched import Views
 
 LearningRate = float | Callable[[int], float]

@@ -23,24 +23,25 @@ from logging import INFO, WARNING
 import torch
 from torch import nn
 
-from ... import overlap_advice
-from ...algorithms import check_algorithm
-from ...algorithms.registry import warn_of_bias
-from ...arrays import parts
-from ...arrays.weighting import EXAMPLES
-from ...compression import coded_bytes
-from ...compression.codec import NONE, Codec
-from ...errors import PlanError
-from ...options import Place, refuse
-from ...plans import Plan, auto_period
-from ...runs.devices import DeviceStates
-from ...runs.verdict import Verdict, few_trainers
-from ...support.logs import log
-from ...support.validation import check_int, check_number
-from ..network.distributions import Floats
-from ..network.networks import Network
-from ..network.replay import replayed_advice
-from ..network.timeline import Timeline
+from flwr_gossip.server_free import overlap_advice
+from flwr_gossip.server_free.algorithms import check_algorithm
+from flwr_gossip.server_free.algorithms.registry import warn_of_bias
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.compression import coded_bytes
+from flwr_gossip.server_free.compression.codec import NONE, Codec
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.options import Place, refuse
+from flwr_gossip.server_free.plans import Plan, auto_period
+from flwr_gossip.server_free.runs.devices import DeviceStates
+from flwr_gossip.server_free.runs.verdict import Verdict, few_trainers
+from flwr_gossip.server_free.simulation.network.distributions import Floats
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.replay import replayed_advice
+from flwr_gossip.server_free.simulation.network.timeline import Timeline
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.validation import check_int, check_number
+
 from .batched import BatchedModel, LossFunction
 from .evaluator import Evaluator, Metric, consensus_distance, mean_model, spread
 from .history import SimulationResult, run_record

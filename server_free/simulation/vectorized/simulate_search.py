@@ -16,13 +16,14 @@ from typing import Any
 
 from torch import nn
 
-from ...errors import PlanError
-from ...plans import Plan
-from ...runs.metric_names import metric_kind
-from ...schedules import Schedule
-from ...searches import Search, warn_of_direction
-from ...support.validation import check_int, check_number
-from ...topologies import from_spec
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.metric_names import metric_kind
+from flwr_gossip.server_free.schedules import Schedule
+from flwr_gossip.server_free.searches import Search, warn_of_direction
+from flwr_gossip.server_free.support.validation import check_int, check_number
+from flwr_gossip.server_free.topologies import from_spec
+
 from .batched import BatchedModel, LossFunction
 from .evaluator import Evaluator, Metric, mean_model
 from .history import SimulationResult

@@ -14,17 +14,23 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ...algorithms import State
-from ...contact_runs import warn_if_behind
-from ...decisions import held_in
-from ...plans import VACANT, Plan
-from ...runs.verdict import MissingTally
-from ...schedules import check_seed
-from ...support.validation import check_int
-from ...topologies.live import is_split
-from ..network.distributions import Floats, Ints, Words
-from ..network.pairs import MissingEdge
-from ..network.timeline import NodeUsage, Step, Timeline, untrained_edges
+from flwr_gossip.server_free.algorithms import State
+from flwr_gossip.server_free.contact_runs import warn_if_behind
+from flwr_gossip.server_free.decisions import held_in
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.runs.verdict import MissingTally
+from flwr_gossip.server_free.schedules import check_seed
+from flwr_gossip.server_free.simulation.network.distributions import Floats, Ints, Words
+from flwr_gossip.server_free.simulation.network.pairs import MissingEdge
+from flwr_gossip.server_free.simulation.network.timeline import (
+    NodeUsage,
+    Step,
+    Timeline,
+    untrained_edges,
+)
+from flwr_gossip.server_free.support.validation import check_int
+from flwr_gossip.server_free.topologies.live import is_split
+
 from .batched import BatchedModel
 from .jsonl import Record
 from .mixer import BatchMixer, Compression

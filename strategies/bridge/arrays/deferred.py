@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord
 
-from ....server_free.flower_internals import from_record, record_with
+from flwr_gossip.server_free.flower_internals import from_record, record_with
 
 Content = Mapping[str, Array] | Sequence[bytes]
 

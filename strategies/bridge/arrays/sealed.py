@@ -16,9 +16,10 @@ from weakref import WeakValueDictionary
 import numpy as np
 from flwr.app import Array, ArrayRecord
 
-from ....server_free.flower_internals import from_record, record_with
-from ....server_free.messages import ReplyForm
-from ..refusals import READS, Refusals
+from flwr_gossip.server_free.flower_internals import from_record, record_with
+from flwr_gossip.server_free.messages import ReplyForm
+from flwr_gossip.strategies.bridge.refusals import READS, Refusals
+
 from .deferred import record_of
 
 Weights = Mapping[int, float]

@@ -16,8 +16,9 @@ from unittest.mock import patch
 import numpy as np
 from flwr.app import Array, RecordDict
 
-from ....server_free.flower_internals import find_function, old, record_with
-from ....server_free.support.patching import Undo, entered, shared, wrapped
+from flwr_gossip.server_free.flower_internals import find_function, old, record_with
+from flwr_gossip.server_free.support.patching import Undo, entered, shared, wrapped
+
 from .sealed import SealedTensor, TrainedModels, is_sealed, whole_reply
 from .stacks import REDUCTIONS
 from .sums import SumOfReplies, sealed_stack

@@ -12,9 +12,16 @@ from dataclasses import dataclass, field
 from logging import WARNING
 from typing import NamedTuple
 
-from ....server_free.lease_messages import Absences
-from ....server_free.quorum import Nodes, PauseState, Standstill, has_majority, side_to_go_on
-from ....server_free.support.logs import node_list, time_text
+from flwr_gossip.server_free.lease_messages import Absences
+from flwr_gossip.server_free.quorum import (
+    Nodes,
+    PauseState,
+    Standstill,
+    has_majority,
+    side_to_go_on,
+)
+from flwr_gossip.server_free.support.logs import node_list, time_text
+
 from .actions import Action, Log, Tell
 from .failure_detector import FailureDetector
 

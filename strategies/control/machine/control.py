@@ -11,13 +11,14 @@ from random import Random
 
 from flwr.app import ArrayRecord, Error
 
-from ....server_free.arrays.speeds import SLOW_BYTES_PER_S
-from ....server_free.flower_internals import ErrorCode
-from ....server_free.lease_messages import LeaseReply
-from ....server_free.messages import MAX_COUNT, MAX_TEXT
-from ....server_free.peers.orders.events import Connected, Event, Gone, Unanswered
-from ....server_free.support.causes import without_details
-from ....server_free.support.logs import brief, listed
+from flwr_gossip.server_free.arrays.speeds import SLOW_BYTES_PER_S
+from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.lease_messages import LeaseReply
+from flwr_gossip.server_free.messages import MAX_COUNT, MAX_TEXT
+from flwr_gossip.server_free.peers.orders.events import Connected, Event, Gone, Unanswered
+from flwr_gossip.server_free.support.causes import without_details
+from flwr_gossip.server_free.support.logs import brief, listed
+
 from .actions import (
     Action,
     Answer,

@@ -10,10 +10,11 @@ from enum import Enum, auto
 
 from flwr.app import Error
 
-from ....server_free.flower_internals import ErrorCode
-from ....server_free.lease_messages import LeaseReply
-from ....server_free.messages import MAX_TEXT
-from ....server_free.support.logs import brief
+from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.lease_messages import LeaseReply
+from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.support.logs import brief
+
 from .actions import Answer, LeaseSite, PackedMessage
 
 AGAIN_S = 1.0

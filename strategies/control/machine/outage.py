@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from logging import INFO, WARNING
 
-from ....server_free import outages
-from ....server_free.errors import NoNodesLeft
-from ....server_free.support.logs import listed, time_text
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.support.logs import listed, time_text
+
 from .actions import Action, Log, RecordOutage
 
 RECOVERY_S = 180.0

@@ -8,11 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from ....addons.late_sites.closing import ReadyCount
-from ....addons.late_sites.server.late_orders import has_result
-from ....server_free.sections.early_close import Closing, StillWorking
-from ....server_free.simulation.network.transfer_clock import TrainingEnd, TrainingOrder
-from ...nodes.messenger import Answers
+from flwr_gossip.addons.late_sites.closing import ReadyCount
+from flwr_gossip.addons.late_sites.server.late_orders import has_result
+from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
+from flwr_gossip.server_free.simulation.network.transfer_clock import TrainingEnd, TrainingOrder
+from flwr_gossip.strategies.nodes.messenger import Answers
 
 
 @dataclass(slots=True)

@@ -7,11 +7,14 @@ from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any
 
-from ....server_free.simulation.baselines.call_stack import close_callers, is_configuring_evaluation
-from ....server_free.simulation.baselines.patches import replaced_sleep, replaced_wait_for
-from ....server_free.simulation.network.server_clock import WaitingClock
-from ...nodes.roster import Roster
-from ..timekeeper import Timekeeper
+from flwr_gossip.server_free.simulation.baselines.call_stack import (
+    close_callers,
+    is_configuring_evaluation,
+)
+from flwr_gossip.server_free.simulation.baselines.patches import replaced_sleep, replaced_wait_for
+from flwr_gossip.server_free.simulation.network.server_clock import WaitingClock
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.runtimes.timekeeper import Timekeeper
 
 
 class NodeOffers(Timekeeper):

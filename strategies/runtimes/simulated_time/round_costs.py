@@ -7,21 +7,21 @@ from math import nan
 import numpy as np
 from flwr.app import Message, MetricRecord
 
-from ....addons.secure.server.unmasked_sums import sum_sizes
-from ....addons.secure.sizes import SumSizes
-from ....server_free.arrays.models import num_bytes
-from ....server_free.compression import Codec, coded_bytes
-from ....server_free.compression.choco import WHOLE_EVERY
-from ....server_free.compression.codec import AUTO, NONE
-from ....server_free.flower_internals import from_record
-from ....server_free.reports import Report
-from ....server_free.simulation.network.app_timeline import Cost
-from ....server_free.simulation.network.networks import Network
-from ....server_free.simulation.network.secure_sum import ONLY_ZEROS
-from ....server_free.simulation.warm_up import WarmUp, call_of
-from ...nodes.messenger import Answers
-from ...nodes.replies import Reported
-from ...values.spec import RunSpec
+from flwr_gossip.addons.secure.server.unmasked_sums import sum_sizes
+from flwr_gossip.addons.secure.sizes import SumSizes
+from flwr_gossip.server_free.arrays.models import num_bytes
+from flwr_gossip.server_free.compression import Codec, coded_bytes
+from flwr_gossip.server_free.compression.choco import WHOLE_EVERY
+from flwr_gossip.server_free.compression.codec import AUTO, NONE
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.simulation.network.app_timeline import Cost
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.secure_sum import ONLY_ZEROS
+from flwr_gossip.server_free.simulation.warm_up import WarmUp, call_of
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.replies import Reported
+from flwr_gossip.strategies.values.spec import RunSpec
 
 
 class RoundCosts:

@@ -6,19 +6,20 @@ from collections.abc import Sequence
 from logging import WARNING
 from typing import Any
 
-from ....addons.secure.server.unmasked_sums import unmasked_sums
-from ....server_free.plans import Plan
-from ....server_free.simulation.network.description import described
-from ....server_free.simulation.network.networks import Network
-from ....server_free.support.logs import brief, listed, log
-from ...nodes.messenger import Answers
-from ...nodes.roster import Roster
-from ...values.order import EvaluationOrder, Order, SegmentOrder, UserRecords
-from ...values.outcome import Outcome
-from ...values.spec import RunSpec
-from ...values.state import RunState
-from ..runtime import Runtime, Send
-from ..shared_peer import SharedPeer
+from flwr_gossip.addons.secure.server.unmasked_sums import unmasked_sums
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.simulation.network.description import described
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.support.logs import brief, listed, log
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.runtimes.runtime import Runtime, Send
+from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
+from flwr_gossip.strategies.values.order import EvaluationOrder, Order, SegmentOrder, UserRecords
+from flwr_gossip.strategies.values.outcome import Outcome
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
+
 from .order_clock import OrderClock
 from .run_clock import ClockOptions, RunClock
 

@@ -18,9 +18,9 @@ of format 1. If you resume one:
 
 from __future__ import annotations
 
-from ...server_free.errors import CheckpointError
-from ...server_free.migrations.fields import Json, missing_models
-from ...server_free.migrations.formats import Format
+from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.migrations.fields import Json, missing_models
+from flwr_gossip.server_free.migrations.formats import Format
 
 FIRST_WITH_STATES = 7
 """From this format on, the sites have saved ``Context.state`` and their private layers."""

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from ...server_free.errors import PlanError
-from ...server_free.reports import Report
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.reports import Report
 
 NAME = "resume"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import brief
 
 STANDARD_COUNT = "num-examples"
 """The only metric by which such a site lets its update be weighted."""

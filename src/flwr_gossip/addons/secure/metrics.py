@@ -21,7 +21,8 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
-from ...server_free.messages import OLD_RESULT, PlainRecords
+from flwr_gossip.server_free.messages import OLD_RESULT, PlainRecords
+
 from .masks import MODULUS, signed
 from .notes import MOST_ABOUT_BYTES, MOST_WORDS
 from .updates import LARGEST, ONE

@@ -65,9 +65,10 @@ from dataclasses import dataclass
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import CipherContext
 
-from ...server_free.arrays.models import Model
-from ...server_free.messages import ADD_OR_REMOVE, REPLACE, Mechanism
-from ...server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.messages import ADD_OR_REMOVE, REPLACE, Mechanism
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+
 from .masks import SECRET_BYTES, Body, stream_of
 from .updates import WIDE, Coding, Floats, Scale, StartModel, changes
 

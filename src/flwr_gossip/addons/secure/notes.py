@@ -7,10 +7,11 @@ from typing import Annotated, NamedTuple
 import msgspec
 import numpy as np
 
-from ...server_free.arrays.models import Model
-from ...server_free.errors import WireError
-from ...server_free.sections.secure_sums import MOST_MEMBERS, Node
-from ...server_free.support.logs import brief
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.sections.secure_sums import MOST_MEMBERS, Node
+from flwr_gossip.server_free.support.logs import brief
+
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 
 MOST_WORDS = 1 << 15

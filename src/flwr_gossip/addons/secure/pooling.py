@@ -14,12 +14,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...server_free.arrays.models import Model
-from ...server_free.arrays.weighting import MAX_EXAMPLES, is_examples
-from ...server_free.errors import ModelError
-from ...server_free.messages import ExchangeOptions
-from ...server_free.sections.secure_sums import MOST_WITHHELD, Secure, SumReport
-from ...server_free.support.logs import brief, counted, node_list
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.weighting import MAX_EXAMPLES, is_examples
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, Secure, SumReport
+from flwr_gossip.server_free.support.logs import brief, counted, node_list
+
 from .masks import Body
 from .metrics import MetricLayout, MetricSum, Reply
 from .noise import multipliers

@@ -49,9 +49,10 @@ from typing import NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
-from ...server_free.schedules import SMALLEST_GROUP
-from ...server_free.sections.secure_sums import MIN_GROUP_KEY
-from ...server_free.support.logs import counted, node_list
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY
+from flwr_gossip.server_free.support.logs import counted, node_list
+
 from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector

@@ -9,10 +9,11 @@ from math import ceil
 
 import numpy as np
 
-from ...server_free.arrays.models import Model, signature
-from ...server_free.arrays.roles import Roles
-from ...server_free.arrays.serialization import encoded_bytes
-from ...server_free.sections.secure_sums import Secure
+from flwr_gossip.server_free.arrays.models import Model, signature
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.arrays.serialization import encoded_bytes
+from flwr_gossip.server_free.sections.secure_sums import Secure
+
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 from .metrics import Reply
 from .noise import NoisyBodies

@@ -39,13 +39,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.arrays.mixing import BLOCK
-from ...server_free.arrays.models import Model, same_bits
-from ...server_free.arrays.roles import Role, Roles
-from ...server_free.compression.small_replies import Magnitudes, is_no_model, is_telling
-from ...server_free.errors import ModelError
-from ...server_free.sections.secure_sums import MOST_WITHHELD
-from ...server_free.support.rng import random_words, uniforms
+from flwr_gossip.server_free.arrays.mixing import BLOCK
+from flwr_gossip.server_free.arrays.models import Model, same_bits
+from flwr_gossip.server_free.arrays.roles import Role, Roles
+from flwr_gossip.server_free.compression.small_replies import Magnitudes, is_no_model, is_telling
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD
+from flwr_gossip.server_free.support.rng import random_words, uniforms
+
 from .masks import Body
 
 ONE = 1 << 100

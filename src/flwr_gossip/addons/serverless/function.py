@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, Unpack
 
-from ...server_free.topologies import Topology
-from ...strategies.bridge.choice import facade_for
-from ...strategies.settings import Options
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.strategies.bridge.choice import facade_for
+from flwr_gossip.strategies.settings import Options
 
 
 def serverless(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from ...server_free.arrays.speeds import fastest_first
-from ...server_free.sections.ordered_models import MOST_HOLDERS
+from flwr_gossip.server_free.arrays.speeds import fastest_first
+from flwr_gossip.server_free.sections.ordered_models import MOST_HOLDERS
 
 KEEPERS = 3
 """Nodes that keep the start of a training, for the case that the strategy discards the round."""

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from ...server_free.contact_runs import ids_text
-from ...server_free.support.logs import brief, listed, time_text
-from ...server_free.topologies import Topology
-from ...server_free.topologies.contacts import contacts_of
+from flwr_gossip.server_free.contact_runs import ids_text
+from flwr_gossip.server_free.support.logs import brief, listed, time_text
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.server_free.topologies.contacts import contacts_of
 
 
 def contact_facts(topology: Topology) -> dict[str, Any]:

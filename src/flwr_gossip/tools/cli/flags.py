@@ -9,13 +9,13 @@ from typing import Annotated
 
 import typer
 
-from ...server_free.errors import PlanError
-from ...server_free.peers.own_keys import default_folder
-from ...server_free.peers.server.host import PeerHost
-from ...server_free.peers.server.store import Store
-from ...server_free.peers.types import TlsFiles
-from ...server_free.runs.saved_models import default_models_folder
-from ...server_free.support.validation import check_number
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.peers.own_keys import default_folder
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.peers.types import TlsFiles
+from flwr_gossip.server_free.runs.saved_models import default_models_folder
+from flwr_gossip.server_free.support.validation import check_number
 
 UNITS = {"": 1, "K": 10**3, "M": 10**6, "G": 10**9, "KI": 2**10, "MI": 2**20, "GI": 2**30}
 DEFAULT_MAX_MEMORY = "4GiB"

@@ -10,10 +10,10 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.version import Version
 
-from ...server_free.files import flower_home
-from ...server_free.flower_internals.databases import is_from_later_flower
-from ...server_free.support.versions import flower_version
-from ..convert.packaging.poetry import specifier
+from flwr_gossip.server_free.files import flower_home
+from flwr_gossip.server_free.flower_internals.databases import is_from_later_flower
+from flwr_gossip.server_free.support.versions import flower_version
+from flwr_gossip.tools.convert.packaging.poetry import specifier
 
 
 def flower_warnings(pyproject: Path | str) -> list[str]:

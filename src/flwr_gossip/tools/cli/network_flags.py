@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ...server_free.errors import PlanError
-from ...server_free.support.logs import BYTES_PER_MBIT, log
-from ...server_free.support.validation import check_int, check_number
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT, log
+from flwr_gossip.server_free.support.validation import check_int, check_number
 
 if TYPE_CHECKING:
-    from ...server_free.simulation import Network
+    from flwr_gossip.server_free.simulation import Network
 
 PRESETS = ("lan", "sites", "home", "mobile")
 _TRAINING = {"train_seconds": "call", "example_seconds": "example", "slowdown": "measured"}
@@ -106,7 +106,7 @@ class NetworkFlags:
             seed=self.network_seed or 0,
         )
         if self.latencies:
-            from ...server_free.simulation import read_latencies
+            from flwr_gossip.server_free.simulation import read_latencies
 
             latencies = read_latencies(self.latencies.expanduser(), self.latency_unit)
             return replace(network, latency_s=latencies)
@@ -174,7 +174,7 @@ class NetworkFlags:
 
     def _devices(self) -> Any:
         """Return the ``Network`` of the preset or the file."""
-        from ...server_free.simulation import Network, read_availability, read_network
+        from flwr_gossip.server_free.simulation import Network, read_availability, read_network
 
         name = str(self.network)
         settings: dict[str, Any] = {}

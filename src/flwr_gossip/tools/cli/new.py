@@ -53,7 +53,7 @@ def new_app(
     NAME is the app's folder, which must not exist yet. The app learns from synthetic data, so it
     downloads nothing. With serverless=false in its run config, it uses Flower's FedAvg.
     """
-    from ..convert.packaging.dependency import ATTRIBUTES, with_dependency
+    from flwr_gossip.tools.convert.packaging.dependency import ATTRIBUTES, with_dependency
 
     if not _NAME.fullmatch(name):
         raise ValueError(

@@ -9,10 +9,10 @@ from logging import WARNING
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text
-from ...server_free.support.logs import log
-from ...server_free.support.validation import CONFIG_PAIR, check_pairs, check_size
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_text
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.validation import CONFIG_PAIR, check_pairs, check_size
 
 _PLACEHOLDER = re.compile(r"\{\s*[A-Za-z][^{}]*\}")
 _NOT_FILLED = (
@@ -23,7 +23,7 @@ _NOT_FILLED = (
 
 def read_entries(flag: str, texts: Sequence[str]) -> tuple[dict[str, object], str | None]:
     """Return the entries of a flag, and the content of the TOML file if it names one."""
-    from ...server_free.flower_internals import flatten_dict, parse_config_args
+    from flwr_gossip.server_free.flower_internals import flatten_dict, parse_config_args
 
     is_file = len(texts) == 1 and texts[0].endswith(".toml")
     check_pairs(flag, () if is_file else texts)
@@ -38,7 +38,7 @@ def read_entries(flag: str, texts: Sequence[str]) -> tuple[dict[str, object], st
 
 def node_configs(texts: Sequence[str], num_nodes: int) -> list[dict[str, Any]]:
     """Return each node's entries for the values of --node-config; raise ``ValueError`` if wrong."""
-    from ...server_free.flower_internals import parse_config_args
+    from flwr_gossip.server_free.flower_internals import parse_config_args
 
     check_size("--nodes", num_nodes)
     if len(texts) not in (1, num_nodes):

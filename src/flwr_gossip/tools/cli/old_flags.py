@@ -11,9 +11,10 @@ from typing import Annotated, Any
 
 import typer
 
-from ...server_free.errors import PlanError
-from ...server_free.support.logs import BYTES_PER_MBIT
-from ...server_free.support.validation import check_int
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT
+from flwr_gossip.server_free.support.validation import check_int
+
 from .flags import parse_size
 
 

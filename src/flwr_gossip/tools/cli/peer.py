@@ -22,13 +22,14 @@ from typing import Annotated, Any
 
 import typer
 
-from ...server_free.files import TemporaryFolder
-from ...server_free.peers.server.host import PeerHost
-from ...server_free.peers.server.limits import allow_more_files
-from ...server_free.support.logs import LOGGER
-from ...server_free.support.platforms import own_path, share_one_heap
-from ...server_free.support.repeats import without_repeats
-from ...server_free.support.validation import CONFIG_PAIR
+from flwr_gossip.server_free.files import TemporaryFolder
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.limits import allow_more_files
+from flwr_gossip.server_free.support.logs import LOGGER
+from flwr_gossip.server_free.support.platforms import own_path, share_one_heap
+from flwr_gossip.server_free.support.repeats import without_repeats
+from flwr_gossip.server_free.support.validation import CONFIG_PAIR
+
 from .flags import PeerOptions
 
 OPTION = "--node-config"

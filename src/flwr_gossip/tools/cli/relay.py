@@ -9,10 +9,11 @@ from typing import Annotated
 
 import typer
 
-from ...server_free.peers.addresses import check_can_listen, parse_host_port
-from ...server_free.peers.server.limits import allow_more_files
-from ...server_free.peers.tunnel.tickets import TOKEN_FILE, TOKEN_VARIABLE, default_folder
-from ...server_free.support.repeats import without_repeats
+from flwr_gossip.server_free.peers.addresses import check_can_listen, parse_host_port
+from flwr_gossip.server_free.peers.server.limits import allow_more_files
+from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_FILE, TOKEN_VARIABLE, default_folder
+from flwr_gossip.server_free.support.repeats import without_repeats
+
 from .peer import STOP_SIGNALS, log_to_stderr
 
 FILES_PER_CONNECTION = 4
@@ -38,7 +39,7 @@ def run_relay(
     """
     import resource
 
-    from ...server_free.peers.tunnel.server import Limits, RelayServer
+    from flwr_gossip.server_free.peers.tunnel.server import Limits, RelayServer
 
     address = parse_host_port(listen, "--listen")
     check_can_listen(address, "--listen")

@@ -17,11 +17,11 @@ from typing import Annotated
 
 import typer
 
-from ...server_free.arrays.models import short
-from ...server_free.errors import RunError
-from ...server_free.runs.display import Show, line_printer, run_display
-from ...server_free.runs.pending import read_pending
-from ...server_free.runs.reader import (
+from flwr_gossip.server_free.arrays.models import short
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.runs.display import Show, line_printer, run_display
+from flwr_gossip.server_free.runs.pending import read_pending
+from flwr_gossip.server_free.runs.reader import (
     ALONE,
     CONFIG,
     METRICS,
@@ -31,15 +31,15 @@ from ...server_free.runs.reader import (
     Tail,
     read_config,
 )
-from ...server_free.runs.rows import EndRow
-from ...server_free.runs.saved_models import list_models, sites_folder
-from ...server_free.runs.writer import RUNS_VARIABLE, is_held
-from ...server_free.support.logs import brief, listed, printable, time_text
-from ...server_free.support.names import identity_of, name_in
-from ...server_free.support.platforms import is_windows
-from ...server_free.support.shells import shell_line
-from ..deploy.commands import revoke_site
-from ..deploy.sites import has_coordinator
+from flwr_gossip.server_free.runs.rows import EndRow
+from flwr_gossip.server_free.runs.saved_models import list_models, sites_folder
+from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE, is_held
+from flwr_gossip.server_free.support.logs import brief, listed, printable, time_text
+from flwr_gossip.server_free.support.names import identity_of, name_in
+from flwr_gossip.server_free.support.platforms import is_windows
+from flwr_gossip.server_free.support.shells import shell_line
+from flwr_gossip.tools.deploy.commands import revoke_site
+from flwr_gossip.tools.deploy.sites import has_coordinator
 
 POLL_S = 0.5
 
@@ -317,8 +317,8 @@ def make_report(
     single file that works offline. For runs on a simulated network, it first says which one is
     faster.
     """
-    from ..report import read_all, write_pngs, write_report
-    from ..report.race import race_of
+    from flwr_gossip.tools.report import read_all, write_pngs, write_report
+    from flwr_gossip.tools.report.race import race_of
 
     runs = [run.expanduser() for run in runs or [_newest_run()]]
     beside = len(runs) == 1 and runs[0].is_dir()

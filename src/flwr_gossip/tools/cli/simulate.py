@@ -17,7 +17,8 @@ from urllib.parse import urlparse
 
 import typer
 
-from ...server_free.support.escapes import escaped_logs
+from flwr_gossip.server_free.support.escapes import escaped_logs
+
 from .network_flags import NetworkFlags
 from .node_configs import node_configs
 
@@ -97,8 +98,13 @@ def simulate_app(
         raise ValueError(
             "--shards and --gpus-per-shard need --ray, and --workers does not go with it"
         )
-    from ...server_free.simulation.app_folder import app_table, make_importable, run_flower_app
-    from ...server_free.simulation.baselines.server_log import short_log
+    from flwr_gossip.server_free.simulation.app_folder import (
+        app_table,
+        make_importable,
+        run_flower_app,
+    )
+    from flwr_gossip.server_free.simulation.baselines.server_log import short_log
+
     from .flower_warnings import flower_warnings
 
     if quiet:
@@ -115,7 +121,7 @@ def simulate_app(
     run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
     with escaped_logs(), nullcontext() if os.environ.get("FLWR_LOG_LEVEL") else short_log():
         if ray:
-            from ...server_free.simulation.sharded import ShardedGrid, start_ray
+            from flwr_gossip.server_free.simulation.sharded import ShardedGrid, start_ray
 
             make_importable(app_dir)  # the shards inherit the path
             start_ray(app_dir)

@@ -10,15 +10,16 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from ...server_free.errors import PlanError
-from ...server_free.support.logs import BYTES_PER_MBIT
-from ...server_free.support.pictures import check_picture, save_picture
-from ...server_free.support.validation import check_size
-from ...server_free.theory.advice import DEFAULT_GAMMA, recommend
-from ...server_free.theory.plots import check_drawable, draw_curves, draw_topology
-from ...server_free.topologies import Topology, from_spec
-from ...server_free.topologies.contacts import has_contacts
-from ...server_free.topologies.specs import maker_of, trace_of
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT
+from flwr_gossip.server_free.support.pictures import check_picture, save_picture
+from flwr_gossip.server_free.support.validation import check_size
+from flwr_gossip.server_free.theory.advice import DEFAULT_GAMMA, recommend
+from flwr_gossip.server_free.theory.plots import check_drawable, draw_curves, draw_topology
+from flwr_gossip.server_free.topologies import Topology, from_spec
+from flwr_gossip.server_free.topologies.contacts import has_contacts
+from flwr_gossip.server_free.topologies.specs import maker_of, trace_of
+
 from .contacts_output import contact_facts, print_contacts
 from .flags import TopologyOptions, parse_size
 from .topology_output import advice_facts, facts, print_advice, print_topology, read_losses

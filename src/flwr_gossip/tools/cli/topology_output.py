@@ -18,17 +18,17 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-from ...server_free.algorithms import ALGORITHMS
-from ...server_free.errors import PlanError
-from ...server_free.files import read_saved_text
-from ...server_free.support import tables
-from ...server_free.support.logs import counted, size_text, time_text
-from ...server_free.theory.advice import Recommendation
-from ...server_free.theory.candidates import Candidate
-from ...server_free.theory.neighbors import effective_neighbors
-from ...server_free.theory.spectra import consensus_rate, spectral_gap
-from ...server_free.theory.variances import noise_variance
-from ...server_free.topologies import Topology
+from flwr_gossip.server_free.algorithms import ALGORITHMS
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.support import tables
+from flwr_gossip.server_free.support.logs import counted, size_text, time_text
+from flwr_gossip.server_free.theory.advice import Recommendation
+from flwr_gossip.server_free.theory.candidates import Candidate
+from flwr_gossip.server_free.theory.neighbors import effective_neighbors
+from flwr_gossip.server_free.theory.spectra import consensus_rate, spectral_gap
+from flwr_gossip.server_free.theory.variances import noise_variance
+from flwr_gossip.server_free.topologies import Topology
 
 EXAMPLE = '{"complete": {"2": 0.52, "4": 0.40, "8": 0.33}, "topologies": {"ring": 0.37}}'
 """An example of a JSON file of losses, for error messages."""

@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Lock
 
-from ...server_free.errors import RunError
-from ...server_free.runs.pending import read_pending
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.runs.pending import read_pending
 
 PORT = 8350
 
@@ -22,7 +22,7 @@ def serve_report(run: Callable[[], Path], port: int = PORT) -> ThreadingHTTPServ
     ``run`` returns the folder of the run. It is called for each request, so the page can go on to
     the next run.
     """
-    from ..report import page, read_all
+    from flwr_gossip.tools.report import page, read_all
 
     drawing = Lock()  # matplotlib's settings are shared by all threads
 

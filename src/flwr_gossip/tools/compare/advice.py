@@ -13,8 +13,9 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from ...server_free.support.logs import size_text, time_text
-from ..report.judge import MARGIN, faster
+from flwr_gossip.server_free.support.logs import size_text, time_text
+from flwr_gossip.tools.report.judge import MARGIN, faster
+
 from .standings import Standings
 from .trials import FinishedTrial
 from .turning import switching_mbits

@@ -7,26 +7,31 @@ from dataclasses import replace
 from logging import INFO, WARNING
 from typing import Any
 
-from ...addons.privacy.server.ledger import PrivacyLedger
-from ...server_free.errors import GossipError
-from ...server_free.plans import VACANT, Plan
-from ...server_free.runs.reader import ALONE
-from ...server_free.runs.rows import Metrics
-from ...server_free.schedules import AllActive
-from ...server_free.support.logs import log
-from ...server_free.topologies import from_spec
-from ...strategies.assembly import RunKind, default_policy, open_run
-from ...strategies.loop.contract import SegmentStrategy
-from ...strategies.loop.evaluating import evaluate_at_nodes
-from ...strategies.loop.segments import run_segments
-from ...strategies.loop.start_arguments import Resuming, StartArguments
-from ...strategies.loop.stop_requests import stop_requests
-from ...strategies.loop.training_run import TrainingRun
-from ...strategies.records.recording import Recording
-from ...strategies.records.run_log import RunLog
-from ...strategies.results import GossipResult
-from ...strategies.values.order import EvaluationOrder, UserRecords
-from ...strategies.values.outcome import ComparisonChange, NodeChange, Outcome, PrivacyChange
+from flwr_gossip.addons.privacy.server.ledger import PrivacyLedger
+from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.runs.reader import ALONE
+from flwr_gossip.server_free.runs.rows import Metrics
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.strategies.assembly import RunKind, default_policy, open_run
+from flwr_gossip.strategies.loop.contract import SegmentStrategy
+from flwr_gossip.strategies.loop.evaluating import evaluate_at_nodes
+from flwr_gossip.strategies.loop.segments import run_segments
+from flwr_gossip.strategies.loop.start_arguments import Resuming, StartArguments
+from flwr_gossip.strategies.loop.stop_requests import stop_requests
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.records.recording import Recording
+from flwr_gossip.strategies.records.run_log import RunLog
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.values.order import EvaluationOrder, UserRecords
+from flwr_gossip.strategies.values.outcome import (
+    ComparisonChange,
+    NodeChange,
+    Outcome,
+    PrivacyChange,
+)
 
 _NO_EXCHANGE: dict[str, Any] = {
     "codec": "none",

@@ -8,8 +8,9 @@ from typing import Literal
 
 import msgspec
 
-from ...server_free.support.logs import brief, listed
-from ..report.judge import judge
+from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.tools.report.judge import judge
+
 from .advice import advice_of
 from .entrants import PEER_TIMEOUT_S
 from .standings import NUM_DRAWS, Standings

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from ..cli.network_flags import NetworkFlags
+from flwr_gossip.tools.cli.network_flags import NetworkFlags
 
 _PARALLEL = "Several cores or machines"
 _SCRIPTS = "A project of scripts"

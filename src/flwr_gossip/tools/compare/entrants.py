@@ -21,10 +21,11 @@ from math import ceil, exp, inf, sqrt
 
 from msgspec.structs import replace
 
-from ...server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEOUT_S
-from ...server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
-from ...server_free.plans import auto_period
-from ...server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEOUT_S
+from flwr_gossip.server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
+from flwr_gossip.server_free.plans import auto_period
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+
 from .predictor import Predictor
 from .values import COMPLETE, CONVERTED, OWN, Entrant, Mixing
 from .wrappers import is_refused

@@ -12,9 +12,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from ...server_free.support.logs import counted, printable, size_text, time_text
-from ..report.judge import range_text
-from ..report.targets import target_text
+from flwr_gossip.server_free.support.logs import counted, printable, size_text, time_text
+from flwr_gossip.tools.report.judge import range_text
+from flwr_gossip.tools.report.targets import target_text
+
 from .answer import Answer, EntrantRow
 from .trials import FinishedTrial
 

@@ -14,17 +14,22 @@ from math import ceil, floor, inf, log, log10, sqrt
 
 import numpy as np
 
-from ...server_free import theory
-from ...server_free.algorithms import DSGD
-from ...server_free.algorithms.overlap import Overlap
-from ...server_free.errors import PlanError
-from ...server_free.overlap_advice import MORE_ROUNDS
-from ...server_free.plans import Plan
-from ...server_free.schedules import AllActive, Teleport
-from ...server_free.simulation.network.networks import Network
-from ...server_free.simulation.network.server_clock import TIMEOUT_S, RoundTrip, ServerClock
-from ...server_free.simulation.network.timeline import Timeline
-from ...server_free.topologies import from_spec
+from flwr_gossip.server_free import theory
+from flwr_gossip.server_free.algorithms import DSGD
+from flwr_gossip.server_free.algorithms.overlap import Overlap
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.overlap_advice import MORE_ROUNDS
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.server_clock import (
+    TIMEOUT_S,
+    RoundTrip,
+    ServerClock,
+)
+from flwr_gossip.server_free.simulation.network.timeline import Timeline
+from flwr_gossip.server_free.topologies import from_spec
+
 from .values import Entrant, Mixing, StrategyFacts, Work
 
 _REMAINING = 0.05

@@ -14,15 +14,16 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
-from ...server_free.runs.reader import CONFIG, METRICS
-from ...server_free.simulation.app_folder import app_table
-from ...server_free.support.logs import listed, size_text
-from ..cli.network_flags import PRESETS, NetworkFlags
-from ..convert.obstacles import uses
-from ..convert.packaging.dependency import VENDORED
-from ..convert.planning import plan_conversion
-from ..convert.scripts.script_project import has_scripts
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.runs.reader import CONFIG, METRICS
+from flwr_gossip.server_free.simulation.app_folder import app_table
+from flwr_gossip.server_free.support.logs import listed, size_text
+from flwr_gossip.tools.cli.network_flags import PRESETS, NetworkFlags
+from flwr_gossip.tools.convert.obstacles import uses
+from flwr_gossip.tools.convert.packaging.dependency import VENDORED
+from flwr_gossip.tools.convert.planning import plan_conversion
+from flwr_gossip.tools.convert.scripts.script_project import has_scripts
+
 from .values import Setup
 
 _MOST_COPIED = 1 << 30

@@ -17,7 +17,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ...server_free.errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .values import RESULT, Trial
 from .worker import PROGRAM, TrialJob
 
@@ -123,7 +124,7 @@ class RayRunner:
             raise PlanError("--ray needs Ray: install flwr-gossip[simulation], or leave --ray out.")
         import ray
 
-        from ...server_free.simulation.sharded import start_ray
+        from flwr_gossip.server_free.simulation.sharded import start_ray
 
         start_ray(app)
         self.width = max(1, int(ray.cluster_resources().get("CPU", 1)))

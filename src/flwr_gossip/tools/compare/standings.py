@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ..report.judge import Contestant, Finish, faster, finalists
+from flwr_gossip.tools.report.judge import Contestant, Finish, faster, finalists
+
 from .predictor import Predictor
 from .trials import FinishedTrial
 from .values import CONVERTED, OWN, PLAIN, Entrant, Goal, Mixing, Setup

@@ -20,16 +20,17 @@ from pathlib import Path
 
 import msgspec
 
-from ...server_free.errors import PlanError, RunError
-from ...server_free.files import flower_home
-from ...server_free.support.logs import printable
-from ...server_free.support.validation import check_int, check_number, check_size
-from ...server_free.support.versions import flower_version, plugin_version, untested_flower
-from ..cli.network_flags import NetworkFlags
-from ..cli.node_configs import node_configs
-from ..deploy.programs import locked
-from ..report import Reading, read_all, write_report
-from ..report.reading import SERVED, plain
+from flwr_gossip.server_free.errors import PlanError, RunError
+from flwr_gossip.server_free.files import flower_home
+from flwr_gossip.server_free.support.logs import printable
+from flwr_gossip.server_free.support.validation import check_int, check_number, check_size
+from flwr_gossip.server_free.support.versions import flower_version, plugin_version, untested_flower
+from flwr_gossip.tools.cli.network_flags import NetworkFlags
+from flwr_gossip.tools.cli.node_configs import node_configs
+from flwr_gossip.tools.deploy.programs import locked
+from flwr_gossip.tools.report import Reading, read_all, write_report
+from flwr_gossip.tools.report.reading import SERVED, plain
+
 from .answer import Answer, answer_of
 from .output import ProgressLine, explanation, print_answer
 from .project import AppFlags, ProjectCopy, copy_project

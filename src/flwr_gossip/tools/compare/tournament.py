@@ -28,13 +28,14 @@ from statistics import fmean, median
 
 from msgspec import structs
 
-from ...server_free.errors import RunError
-from ...server_free.runs.metric_names import is_loss, metric_kind
-from ...server_free.schedules import SMALLEST_GROUP
-from ...server_free.simulation.network.networks import Network
-from ...server_free.support.logs import listed
-from ..report.targets import default_target, parse_target, wrong_direction
-from ..report.verdicts import as_text
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.runs.metric_names import is_loss, metric_kind
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.tools.report.targets import default_target, parse_target, wrong_direction
+from flwr_gossip.tools.report.verdicts import as_text
+
 from .entrants import first_entrants, variation
 from .predictor import Predictor
 from .standings import NUM_DRAWS, Standings

@@ -16,8 +16,9 @@ from typing import Protocol
 
 import msgspec
 
-from ...server_free.runs.reader import CONFIG
-from ..report.judge import Finish
+from flwr_gossip.server_free.runs.reader import CONFIG
+from flwr_gossip.tools.report.judge import Finish
+
 from .runners import Runner
 from .values import LOG, RESULT, Goal, Trial, TrialResult
 

@@ -10,8 +10,9 @@ from collections.abc import Sequence
 from math import inf, sqrt
 from statistics import median
 
-from ...server_free.support.logs import BYTES_PER_MBIT
-from ..report.judge import MARGIN
+from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT
+from flwr_gossip.tools.report.judge import MARGIN
+
 from .standings import NUM_DRAWS, Standings
 from .values import Entrant
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ...server_free.plans import auto_period
+from flwr_gossip.server_free.plans import auto_period
+
 from .values import PLAIN, Entrant, StrategyFacts, call_of, fraction_for, sampling
 
 _WIDTH = 92

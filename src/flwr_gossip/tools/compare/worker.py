@@ -21,13 +21,14 @@ from typing import NoReturn
 
 import msgspec
 
-from ...clients.mod import gossip_mod
-from ...server_free.errors import GossipError, NoNodesLeft, NoRoundFits
-from ...server_free.files import write_whole
-from ...server_free.support.platforms import allow_any_output
-from ...server_free.support.tracebacks import with_place
-from ..cli.network_flags import NetworkFlags
-from ..cli.node_configs import node_configs
+from flwr_gossip.clients.mod import gossip_mod
+from flwr_gossip.server_free.errors import GossipError, NoNodesLeft, NoRoundFits
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.support.platforms import allow_any_output
+from flwr_gossip.server_free.support.tracebacks import with_place
+from flwr_gossip.tools.cli.network_flags import NetworkFlags
+from flwr_gossip.tools.cli.node_configs import node_configs
+
 from .values import LOG, RESULT, Trial, TrialResult
 
 PROGRAM = """\

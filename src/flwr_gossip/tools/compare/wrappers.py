@@ -11,11 +11,12 @@ from flwr.serverapp.strategy import (
     FedAvgM,
 )
 
-from ...addons.serverless.function import serverless
-from ...server_free.errors import PlanError
-from ...strategies.bridge.traits import Setting
-from ...strategies.gossip import Gossip
-from ...strategies.teleportation import Teleportation
+from flwr_gossip.addons.serverless.function import serverless
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.strategies.bridge.traits import Setting
+from flwr_gossip.strategies.gossip import Gossip
+from flwr_gossip.strategies.teleportation import Teleportation
+
 from .values import Entrant, StrategyFacts, call_of, fraction_for
 
 WRAPPERS: dict[str, Any] = {

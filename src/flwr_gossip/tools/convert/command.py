@@ -14,12 +14,13 @@ from pathlib import Path
 import tomlkit
 import typer
 
-from ...server_free.errors import FlowerVersionError
-from ...server_free.flower_internals.bundles import app_files
-from ...server_free.support.logs import printable, size_text
-from ...server_free.support.shells import for_shell, shell_line
-from ..cli.flower_warnings import flower_warnings
-from ..cli.strategy_flag import choice_line
+from flwr_gossip.server_free.errors import FlowerVersionError
+from flwr_gossip.server_free.flower_internals.bundles import app_files
+from flwr_gossip.server_free.support.logs import printable, size_text
+from flwr_gossip.server_free.support.shells import for_shell, shell_line
+from flwr_gossip.tools.cli.flower_warnings import flower_warnings
+from flwr_gossip.tools.cli.strategy_flag import choice_line
+
 from .conversion import Conversion
 from .packaging import clone, resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore

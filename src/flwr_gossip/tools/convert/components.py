@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .source.modules import Module, find_module, project_files, read_modules
 
 _CLASSES = {"serverapp": "ServerApp", "clientapp": "ClientApp"}

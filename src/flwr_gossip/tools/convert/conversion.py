@@ -9,8 +9,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text, write_whole
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_text, write_whole
+
 from .old_flower import missing_fields, moved, renamed_keywords
 from .packaging.dependency import (
     ATTRIBUTES,

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...server_free.files import read_text
+from flwr_gossip.server_free.files import read_text
+
 from .packaging.dependency import table_in
 from .scripts.launches import snippets
 from .scripts.script_arguments import COUNT

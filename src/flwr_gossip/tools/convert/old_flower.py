@@ -18,8 +18,9 @@ from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
 
-from ...server_free.errors import PlanError
-from ..scripts.calls import check_argument
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.tools.scripts.calls import check_argument
+
 from .source.modules import argument_of
 from .source.project_code import Code
 

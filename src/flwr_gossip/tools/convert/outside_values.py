@@ -18,7 +18,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...server_free.support.shells import split_command
+from flwr_gossip.server_free.support.shells import split_command
+
 from .conversion import Conversion
 from .scripts.commands import FOR_THE_MACHINE
 from .scripts.script_arguments import Input, Purpose

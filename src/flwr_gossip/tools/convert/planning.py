@@ -24,10 +24,11 @@ from typing import Any
 
 import tomlkit
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text
-from ...server_free.schedules import SMALLEST_GROUP
-from ...server_free.support.shells import for_shell
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_text
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.support.shells import for_shell
+
 from .app_edits import app_modules, change_apps
 from .choice import choose, next_step
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale

@@ -19,13 +19,13 @@ import msgspec
 import tomlkit
 from flwr.app import UserConfig
 
-from ...server_free.errors import FlowerVersionError
-from ...server_free.flower_internals import flatten_dict
-from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
-from ...server_free.runs.writer import recorded_settings
-from ..compare.values import RESULT, TrialResult
-from ..convert.packaging.dependency import COPY
-from ..supervisor.app_copy import PROJECT, WRAPPER_FILE, App
+from flwr_gossip.server_free.errors import FlowerVersionError
+from flwr_gossip.server_free.flower_internals import flatten_dict
+from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
+from flwr_gossip.server_free.runs.writer import recorded_settings
+from flwr_gossip.tools.compare.values import RESULT, TrialResult
+from flwr_gossip.tools.convert.packaging.dependency import COPY
+from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
 
 _OUTPUTS = (
     (

@@ -16,21 +16,22 @@ import msgspec
 import tomlkit
 from flwr.app import UserConfig
 
-from ...server_free.errors import PlanError, one_line
-from ...server_free.files import to_json, write_whole
-from ...server_free.flower_internals import flatten_dict
-from ...server_free.flower_internals.admission import (
+from flwr_gossip.server_free.errors import PlanError, one_line
+from flwr_gossip.server_free.files import to_json, write_whole
+from flwr_gossip.server_free.flower_internals import flatten_dict
+from flwr_gossip.server_free.flower_internals.admission import (
     ArrivingRun,
     SignedBundle,
     admit_runs,
     check_flower,
     sign,
 )
-from ...server_free.flower_internals.admission_trial import check_guard
-from ...server_free.flower_internals.bundles import files_in, install
-from ...server_free.support.logs import listed
-from ..convert.packaging.dependency import COPY
-from ..supervisor.app_copy import PROJECT, WRAPPER_FILE, App
+from flwr_gossip.server_free.flower_internals.admission_trial import check_guard
+from flwr_gossip.server_free.flower_internals.bundles import files_in, install
+from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.tools.convert.packaging.dependency import COPY
+from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
+
 from .app_content import AppContent, approvable, is_code
 from .decisions import PROJECT_DIR, RECORD, SCRIPT_KEYS, Decision, judge
 from .restoring import restore

@@ -17,9 +17,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from ...server_free.errors import RunError
-from ...server_free.files import write_whole
-from ...server_free.support.versions import flower_version, plugin_version
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.support.versions import flower_version, plugin_version
 
 CA = "ca.pem"
 # Each of these has a key and its certificate, so that a crash cannot leave one without the other.

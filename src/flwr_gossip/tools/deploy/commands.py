@@ -13,14 +13,15 @@ from typing import Annotated
 
 import typer
 
-from ...server_free.files import private_folder
-from ...server_free.peers.addresses import HostPort, parse_host_port
-from ...server_free.peers.tunnel.proxies import find_proxy
-from ...server_free.support.logs import printable
-from ...server_free.support.versions import flower_version, untested_flower
-from ..cli.flags import DEFAULT_MAX_MEMORY, Direct, parse_size
-from ..cli.node_configs import read_entries
-from ..cli.peer import STOP_SIGNALS, hangup, on_stop_signal
+from flwr_gossip.server_free.files import private_folder
+from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.peers.tunnel.proxies import find_proxy
+from flwr_gossip.server_free.support.logs import printable
+from flwr_gossip.server_free.support.versions import flower_version, untested_flower
+from flwr_gossip.tools.cli.flags import DEFAULT_MAX_MEMORY, Direct, parse_size
+from flwr_gossip.tools.cli.node_configs import read_entries
+from flwr_gossip.tools.cli.peer import STOP_SIGNALS, hangup, on_stop_signal
+
 from . import sites
 from .invitations import public_address, read_invitation
 from .programs import flower_variables

@@ -21,18 +21,19 @@ from pathlib import Path
 import tomlkit
 from packaging.specifiers import SpecifierSet
 
-from ...server_free.errors import RunError
-from ...server_free.files import (
-    flower_home,
-    private_folder,
-    read_text,
-    write_whole,
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import flower_home, private_folder, read_text, write_whole
+from flwr_gossip.server_free.invited import (
+    RECORD_VARIABLE,
+    CoordinatorRecord,
+    forget_offline,
+    read_record,
 )
-from ...server_free.invited import RECORD_VARIABLE, CoordinatorRecord, forget_offline, read_record
-from ...server_free.peers.addresses import HostPort, check_can_listen
-from ...server_free.support.versions import flower_version
-from ..cli.peer import find_program
-from ..supervisor.flwr_cli import Flwr
+from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
+from flwr_gossip.server_free.support.versions import flower_version
+from flwr_gossip.tools.cli.peer import find_program
+from flwr_gossip.tools.supervisor.flwr_cli import Flwr
+
 from . import certificates, probes, sites
 from .programs import POLL_S, Program, end_leftovers, free_port, locked, next_pause
 from .watchdog import Watchdog

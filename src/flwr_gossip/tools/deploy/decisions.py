@@ -14,12 +14,13 @@ from pathlib import Path
 
 from flwr.app import UserConfig
 
-from ...server_free.errors import one_line
-from ...server_free.files import to_json
-from ...server_free.flower_internals.admission import ArrivingRun
-from ...server_free.runs.writer import now
-from ...server_free.support.logs import brief, listed
-from ..supervisor.app_copy import PROJECT
+from flwr_gossip.server_free.errors import one_line
+from flwr_gossip.server_free.files import to_json
+from flwr_gossip.server_free.flower_internals.admission import ArrivingRun
+from flwr_gossip.server_free.runs.writer import now
+from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.tools.supervisor.app_copy import PROJECT
+
 from .app_content import AppContent, is_code
 
 RECORD = "approvals.jsonl"

@@ -20,8 +20,8 @@ from typing import Any
 from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 
-from ...clients.user.withheld_errors import error_reply, screened
-from ...server_free.support.logs import log
+from flwr_gossip.clients.user.withheld_errors import error_reply, screened
+from flwr_gossip.server_free.support.logs import log
 
 _PACKAGES = {"site-packages", "dist-packages"}
 _CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_MODULES_CACHE", "TORCH_HOME")

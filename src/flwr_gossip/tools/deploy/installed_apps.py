@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
-from ...server_free.files import delete_folder, flower_home, to_json, write_whole
+from flwr_gossip.server_free.files import delete_folder, flower_home, to_json, write_whole
 
 
 def remove_if_partial(bundle: str, files: Mapping[str, bytes], say: Callable[[str], None]) -> None:

@@ -22,11 +22,11 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from ...server_free.errors import PlanError, RunError
-from ...server_free.files import read_saved_text
-from ...server_free.migrations.formats import INVITATION
-from ...server_free.peers.addresses import HostPort, parse_host_port
-from ...server_free.support.logs import brief
+from flwr_gossip.server_free.errors import PlanError, RunError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.migrations.formats import INVITATION
+from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.support.logs import brief
 
 _NAME = re.compile(r"[^\W_][\w.-]{0,39}")
 _HOST_NAME = re.compile(r"(?=.{1,253}$)([A-Za-z0-9][\w-]*\.)*(?!\d+$)[A-Za-z0-9][\w-]*", re.ASCII)

@@ -10,11 +10,12 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 
-from ...server_free.errors import RunError
-from ...server_free.files import TemporaryFolder, delete_folder
-from ...server_free.peers.addresses import HostPort
-from ...server_free.support.logs import counted
-from ..cli.flags import DEFAULT_MAX_MEMORY
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import TemporaryFolder, delete_folder
+from flwr_gossip.server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.support.logs import counted
+from flwr_gossip.tools.cli.flags import DEFAULT_MAX_MEMORY
+
 from .coordinator import Coordinator
 from .invitations import read_invitation
 from .programs import POLL_S, end_leftovers, flower_variables, free_port

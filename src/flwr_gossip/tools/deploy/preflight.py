@@ -12,13 +12,14 @@ from email.utils import parsedate_to_datetime
 
 from cryptography import x509
 
-from ...server_free.errors import RunError
-from ...server_free.flower_internals import refuses_key
-from ...server_free.peers.addresses import HostPort, parse_host_port
-from ...server_free.peers.tunnel.connection import Connection, system_reason
-from ...server_free.peers.tunnel.protocol import FAULTS
-from ...server_free.peers.tunnel.proxies import find_proxy
-from ...server_free.support.logs import brief, time_text
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.flower_internals import refuses_key
+from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.peers.tunnel.connection import Connection, system_reason
+from flwr_gossip.server_free.peers.tunnel.protocol import FAULTS
+from flwr_gossip.server_free.peers.tunnel.proxies import find_proxy
+from flwr_gossip.server_free.support.logs import brief, time_text
+
 from .certificates import own_versions, versions_in
 from .invitations import Invitation
 

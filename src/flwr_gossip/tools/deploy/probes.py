@@ -11,7 +11,7 @@ from pathlib import Path
 
 import grpc
 
-from ...server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.peers.addresses import HostPort
 
 _TIMEOUT_S = 90.0
 _LIST_NODES = (

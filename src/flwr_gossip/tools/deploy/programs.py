@@ -21,11 +21,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ...server_free.errors import RunError
-from ...server_free.files import FolderInUse, FolderLock
-from ...server_free.support.logs import printable, without_colour
-from ...server_free.support.platforms import own_path
-from ..cli.peer import end_process, ending_with_parent
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import FolderInUse, FolderLock
+from flwr_gossip.server_free.support.logs import printable, without_colour
+from flwr_gossip.server_free.support.platforms import own_path
+from flwr_gossip.tools.cli.peer import end_process, ending_with_parent
 
 POLL_S = 0.2
 RESTART_S = 3.0

@@ -8,9 +8,10 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path, PurePosixPath
 
-from ...server_free.files import write_whole
-from ...server_free.support.logs import listed
-from ..supervisor.app_copy import PROJECT, WRAPPER_FILE
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE
+
 from .app_content import is_code
 
 

@@ -27,12 +27,13 @@ from typing import TYPE_CHECKING
 
 import tomlkit
 
-from ...server_free.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
-from ...server_free.errors import RunError
-from ...server_free.files import flower_home, private_folder, write_whole
-from ...server_free.peers.addresses import HostPort, check_can_listen
-from ...server_free.runs.saved_models import sites_folder
-from ..cli.peer import FIELD, find_program
+from flwr_gossip.server_free.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
+from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
+from flwr_gossip.server_free.runs.saved_models import sites_folder
+from flwr_gossip.tools.cli.peer import FIELD, find_program
+
 from . import preflight, probes
 from .installed_apps import set_aside_unapproved
 from .invitations import Invitation

@@ -18,12 +18,13 @@ from unicodedata import normalize
 
 from msgspec.structs import replace
 
-from ...server_free.errors import RunError
-from ...server_free.files import flower_home, write_whole
-from ...server_free.invited import CoordinatorRecord, InvitedSite, read_record, read_status
-from ...server_free.runs.writer import is_held
-from ...server_free.support.logs import DEADLINE_ADVICE, listed, printable, time_text
-from ..supervisor.flwr_cli import Flwr
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import flower_home, write_whole
+from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite, read_record, read_status
+from flwr_gossip.server_free.runs.writer import is_held
+from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, listed, printable, time_text
+from flwr_gossip.tools.supervisor.flwr_cli import Flwr
+
 from .certificates import CA
 from .invitations import Invitation, check_name, new_key, read_invitation
 from .programs import locked

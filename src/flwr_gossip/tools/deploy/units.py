@@ -14,8 +14,8 @@ import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
-from ...server_free.files import flower_home, write_whole
-from ..cli.peer import find_program
+from flwr_gossip.server_free.files import flower_home, write_whole
+from flwr_gossip.tools.cli.peer import find_program
 
 _UNIT = """\
 # Save this as /etc/systemd/system/{name}.service, and run:

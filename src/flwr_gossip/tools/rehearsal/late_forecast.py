@@ -7,11 +7,12 @@ from dataclasses import replace
 from math import ceil
 from statistics import median
 
-from ...addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
-from ...server_free.errors import PlanError
-from ...server_free.options import ChosenOptions, Place, refuse
-from ...server_free.plans import Plan
-from ...server_free.run_forecast import STANDS_OUT
+from flwr_gossip.addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.options import ChosenOptions, Place, refuse
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.run_forecast import STANDS_OUT
+
 from .measured_clock import MeasuredSpeed
 
 MORE_ROUNDS = 1.3

@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from ...server_free.plans import Plan, holders
-from ...server_free.run_forecast import Pair
-from ...server_free.simulation.network.distributions import Floats, Ints
-from ...server_free.simulation.network.jobs import Job, RoundJobs
-from ...server_free.simulation.network.networks import Network
-from ...server_free.simulation.network.replay import affordable_rounds
-from ...server_free.simulation.network.timeline import Timeline
+from flwr_gossip.server_free.plans import Plan, holders
+from flwr_gossip.server_free.run_forecast import Pair
+from flwr_gossip.server_free.simulation.network.distributions import Floats, Ints
+from flwr_gossip.server_free.simulation.network.jobs import Job, RoundJobs
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.replay import affordable_rounds
+from flwr_gossip.server_free.simulation.network.timeline import Timeline
 
 _FEWEST_PLAYED, _MOST_PLAYED = 8, 1000
 """Limits of the rounds that the clock plays for a forecast."""

@@ -17,10 +17,11 @@ from itertools import groupby
 import numpy as np
 from numpy.typing import NDArray
 
-from ...server_free.messages import SITS_OUT, blamed_node
-from ...server_free.plans import VACANT, Plan
-from ...server_free.schedules import AllActive, Chosen
-from ...server_free.support.rng import sample
+from flwr_gossip.server_free.messages import SITS_OUT, blamed_node
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.schedules import AllActive, Chosen
+from flwr_gossip.server_free.support.rng import sample
+
 from .faults import failures
 from .reading import Reading
 

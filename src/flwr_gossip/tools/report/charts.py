@@ -12,9 +12,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ...server_free.runs.metric_names import is_loss
-from ...server_free.support.logs import time_text
-from ...server_free.support.pictures import GREY, color_of, new_figure, plot_curve, style_chart
+from flwr_gossip.server_free.runs.metric_names import is_loss
+from flwr_gossip.server_free.support.logs import time_text
+from flwr_gossip.server_free.support.pictures import (
+    GREY,
+    color_of,
+    new_figure,
+    plot_curve,
+    style_chart,
+)
+
 from .race import Race
 from .reading import Evaluation, Reading, base_of, plain
 from .story import LABELS, Episode

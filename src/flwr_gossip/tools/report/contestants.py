@@ -12,9 +12,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...server_free.errors import PlanError
-from ...server_free.plans import VACANT
-from ...server_free.support.logs import size_text
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.support.logs import size_text
+
 from .judge import Contestant, Finish
 from .reading import Evaluation, Reading, sign
 from .simulated_network import differences, is_random

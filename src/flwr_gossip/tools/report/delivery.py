@@ -15,8 +15,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from ...server_free.plans import Plan
-from ...server_free.runs.reader import Run
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.reader import Run
 
 
 @dataclass(frozen=True, slots=True)

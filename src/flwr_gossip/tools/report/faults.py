@@ -10,11 +10,12 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from ...server_free.messages import NO_ANSWER, SITS_OUT, MissingModel
-from ...server_free.runs.events import Event
-from ...server_free.runs.reader import Run
-from ...server_free.support.logs import node_list, rounds_text
-from ...server_free.support.names import capitalized, with_names
+from flwr_gossip.server_free.messages import NO_ANSWER, SITS_OUT, MissingModel
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.reader import Run
+from flwr_gossip.server_free.support.logs import node_list, rounds_text
+from flwr_gossip.server_free.support.names import capitalized, with_names
+
 from .reading import Reading, plain
 
 Blame = Literal["failed", "unreachable", "link"]

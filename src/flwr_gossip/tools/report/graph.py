@@ -14,9 +14,10 @@ from itertools import chain, combinations
 
 import numpy as np
 
-from ...server_free.plans import VACANT
-from ...server_free.theory.plots import Edge, Points, positions
-from ...server_free.topologies import from_spec
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.theory.plots import Edge, Points, positions
+from flwr_gossip.server_free.topologies import from_spec
+
 from .activity import MAX_ROWS, Activity, blocks
 from .reading import Reading
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Generic, NamedTuple, TypeVar
 
-from ...server_free.support.logs import counted, time_text
+from flwr_gossip.server_free.support.logs import counted, time_text
 
 MARGIN = 1.15
 """The factor by which a winner has to be faster: the clock's own error, at most."""

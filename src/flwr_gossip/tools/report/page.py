@@ -9,15 +9,16 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...server_free.errors import RunError
-from ...server_free.files import FOR_ALL, write_whole
-from ...server_free.runs.display import epsilon_text
-from ...server_free.runs.lateness import Lateness
-from ...server_free.runs.rows import DevicesRow
-from ...server_free.runs.verdict import share_text
-from ...server_free.support.logs import counted, size_text, time_text
-from ...server_free.support.names import naming
-from ...server_free.support.pictures import save_picture
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import FOR_ALL, write_whole
+from flwr_gossip.server_free.runs.display import epsilon_text
+from flwr_gossip.server_free.runs.lateness import Lateness
+from flwr_gossip.server_free.runs.rows import DevicesRow
+from flwr_gossip.server_free.runs.verdict import share_text
+from flwr_gossip.server_free.support.logs import counted, size_text, time_text
+from flwr_gossip.server_free.support.names import naming
+from flwr_gossip.server_free.support.pictures import save_picture
+
 from . import simulated_network, verdicts
 from .activity import STATES, activity_of, blocks
 from .charts import (

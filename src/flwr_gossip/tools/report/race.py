@@ -21,9 +21,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from ...server_free.errors import RunError
-from ...server_free.runs.metric_names import is_loss, metric_kind
-from ...server_free.support.logs import listed, time_text
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.runs.metric_names import is_loss, metric_kind
+from flwr_gossip.server_free.support.logs import listed, time_text
+
 from . import judge
 from .contestants import (
     Arrival,

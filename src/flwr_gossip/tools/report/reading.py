@@ -24,21 +24,22 @@ from typing import Any, NamedTuple, TypeGuard
 import numpy as np
 from msgspec import structs
 
-from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.compat.arguments import current_value
-from ...server_free.errors import PlanError, RunError
-from ...server_free.messages import SITS_OUT, MissingModel, blamed_node
-from ...server_free.plans import Plan, holders
-from ...server_free.reachability import relay_advice, relayed_text
-from ...server_free.runs.metric_names import is_loss, metric_kind
-from ...server_free.runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
-from ...server_free.runs.rows import simulated_metrics
-from ...server_free.runs.single_file import read_single_file
-from ...server_free.runs.verdict import MissingTally, Verdict
-from ...server_free.schedules import Batches, Chosen, Teleport
-from ...server_free.support.names import name_in, names_in, naming
-from ...server_free.topologies.live import num_parts_in_run
-from ...server_free.topologies.specs import SIDE_BY_SIDE
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.compat.arguments import current_value
+from flwr_gossip.server_free.errors import PlanError, RunError
+from flwr_gossip.server_free.messages import SITS_OUT, MissingModel, blamed_node
+from flwr_gossip.server_free.plans import Plan, holders
+from flwr_gossip.server_free.reachability import relay_advice, relayed_text
+from flwr_gossip.server_free.runs.metric_names import is_loss, metric_kind
+from flwr_gossip.server_free.runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
+from flwr_gossip.server_free.runs.rows import simulated_metrics
+from flwr_gossip.server_free.runs.single_file import read_single_file
+from flwr_gossip.server_free.runs.verdict import MissingTally, Verdict
+from flwr_gossip.server_free.schedules import Batches, Chosen, Teleport
+from flwr_gossip.server_free.support.names import name_in, names_in, naming
+from flwr_gossip.server_free.topologies.live import num_parts_in_run
+from flwr_gossip.server_free.topologies.specs import SIDE_BY_SIDE
+
 from .delivery import Delivery
 from .wall_clock import WallClock
 

@@ -12,8 +12,9 @@ from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Any
 
-from ...server_free.runs.rows import DevicesRow, State
-from ...server_free.support.logs import BYTES_PER_MBIT, time_text
+from flwr_gossip.server_free.runs.rows import DevicesRow, State
+from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT, time_text
+
 from .reading import Reading, is_finite, plain
 
 _DRAWN: tuple[State, ...] = ("training", "transfer", "absent")  # waiting is the background

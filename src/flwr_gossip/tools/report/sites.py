@@ -22,9 +22,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ...server_free.runs.metric_names import is_loss
-from ...server_free.runs.reader import ALONE
-from ...server_free.support.logs import listed
+from flwr_gossip.server_free.runs.metric_names import is_loss
+from flwr_gossip.server_free.runs.reader import ALONE
+from flwr_gossip.server_free.support.logs import listed
+
 from .reading import Reading, is_finite, measured, sign
 
 FEWEST = 10

@@ -23,9 +23,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, get_args
 
-from ...server_free.runs.events import Event, OfSum
-from ...server_free.support.logs import counted, listed, node_list, rounds_text, time_text
-from ...server_free.support.names import capitalized, naming, with_names
+from flwr_gossip.server_free.runs.events import Event, OfSum
+from flwr_gossip.server_free.support.logs import counted, listed, node_list, rounds_text, time_text
+from flwr_gossip.server_free.support.names import capitalized, naming, with_names
+
 from .faults import Failure, failures, link_ends, link_text
 from .reading import Reading, plain
 from .wall_clock import WallClock, events_of

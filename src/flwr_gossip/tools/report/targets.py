@@ -6,9 +6,10 @@ import math
 from collections.abc import Mapping, Sequence
 from statistics import median
 
-from ...server_free.errors import RunError
-from ...server_free.runs import metric_names
-from ...server_free.support.logs import listed
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.runs import metric_names
+from flwr_gossip.server_free.support.logs import listed
+
 from . import reading
 from .verdicts import as_text
 

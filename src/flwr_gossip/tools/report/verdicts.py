@@ -26,9 +26,9 @@ from typing import Any
 
 import numpy as np
 
-from ...server_free.runs.display import outlier_text
-from ...server_free.runs.metric_names import is_loss
-from ...server_free.support.logs import (
+from flwr_gossip.server_free.runs.display import outlier_text
+from flwr_gossip.server_free.runs.metric_names import is_loss
+from flwr_gossip.server_free.support.logs import (
     DEADLINE_ADVICE,
     counted,
     listed,
@@ -36,7 +36,8 @@ from ...server_free.support.logs import (
     size_text,
     time_text,
 )
-from ...server_free.support.names import naming
+from flwr_gossip.server_free.support.names import naming
+
 from .faults import failure_texts, failures
 from .reading import SERVED, Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary

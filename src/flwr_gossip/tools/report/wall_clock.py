@@ -11,9 +11,9 @@ from itertools import pairwise
 
 import numpy as np
 
-from ...server_free.plans import Plan
-from ...server_free.runs.events import Event, Kind
-from ...server_free.runs.reader import Run
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.events import Event, Kind
+from flwr_gossip.server_free.runs.reader import Run
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,11 +26,11 @@ from flwr.app import Context
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from ...server_free.errors import PlanError
-from ...server_free.flower_internals import old
-from ...server_free.support.logs import log
-from ...server_free.support.tracebacks import place_of
-from ...server_free.support.validation import check_int
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import old
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tracebacks import place_of
+from flwr_gossip.server_free.support.validation import check_int
 
 _CLIENT = ("server_address", "client", "grpc_max_message_length", "root_certificates")
 _BACKEND = ("backend_name", "backend_config", "enable_tf_gpu_growth", "verbose_logging")

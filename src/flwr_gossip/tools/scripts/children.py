@@ -26,7 +26,8 @@ from typing import Any
 
 from flwr.app import Context
 
-from ...server_free.errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .folders import is_own
 from .process import refusing
 

@@ -13,9 +13,10 @@ from typing import Any, TypeVar, cast
 
 from flwr.app import ConfigRecord, Context
 
-from ...server_free.errors import PlanError
-from ...server_free.support.logs import log
-from ...server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tracebacks import with_place
+
 from .calls import StartCall
 from .children import Children, Targets
 from .process import Process, Start, refusing

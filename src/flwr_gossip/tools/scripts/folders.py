@@ -27,9 +27,9 @@ from typing import Any
 
 from flwr.app import Context
 
-from ...server_free.errors import PlanError, causes
-from ...server_free.support.shells import for_shell
-from ...server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.errors import PlanError, causes
+from flwr_gossip.server_free.support.shells import for_shell
+from flwr_gossip.server_free.support.tracebacks import with_place
 
 _KEY = "project-dir"
 _CONFIGURATION = (".json", ".jsonl", ".toml", ".yaml", ".yml")  # Flower may bundle them

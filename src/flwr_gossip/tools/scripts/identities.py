@@ -21,11 +21,12 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.serverapp import Grid
 
-from ...server_free.errors import PlanError
-from ...server_free.flower_internals import REFUSES, old, refuses_app
-from ...server_free.invited import invited_name
-from ...server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
-from ...server_free.support.logs import brief, counted, log
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import REFUSES, old, refuses_app
+from flwr_gossip.server_free.invited import invited_name
+from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from flwr_gossip.server_free.support.logs import brief, counted, log
+
 from .calls import StartCall
 
 QUESTION = "query.partition_of_script"

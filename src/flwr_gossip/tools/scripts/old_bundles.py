@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from logging import WARNING
 from pathlib import Path
 
-from ...server_free.support.logs import log
+from flwr_gossip.server_free.support.logs import log
+
 from .folders import is_installed_app
 
 _KINDS = ("toml", "yaml", "yml", "json", "jsonl")

@@ -17,9 +17,10 @@ from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ...server_free.errors import GossipError, PlanError, causes
-from ...server_free.flower_internals.scripts import start_functions
-from ...server_free.support.shells import split_command
+from flwr_gossip.server_free.errors import GossipError, PlanError, causes
+from flwr_gossip.server_free.flower_internals.scripts import start_functions
+from flwr_gossip.server_free.support.shells import split_command
+
 from .folders import Folders, compiled, is_own
 from .randomness import GlobalGenerators
 

@@ -45,8 +45,8 @@ from typing import Any
 
 import numpy as np
 
-from ...addons.privacy.client.noise import cuda_seeds
-from ...server_free.support.generators import (
+from flwr_gossip.addons.privacy.client.noise import cuda_seeds
+from flwr_gossip.server_free.support.generators import (
     bits_of,
     fill_torch_state,
     generator_kinds,
@@ -55,7 +55,7 @@ from ...server_free.support.generators import (
     set_state,
     state_of,
 )
-from ...server_free.support.import_hooks import ImportHook
+from flwr_gossip.server_free.support.import_hooks import ImportHook
 
 SECRET_BYTES = 32
 

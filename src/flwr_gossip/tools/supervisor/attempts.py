@@ -6,8 +6,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from ...addons.resume.supervised.notes import LOST_SUPERLINK, NOTE, Note, State, read_stored
-from ...server_free.runs.writer import is_held
+from flwr_gossip.addons.resume.supervised.notes import (
+    LOST_SUPERLINK,
+    NOTE,
+    Note,
+    State,
+    read_stored,
+)
+from flwr_gossip.server_free.runs.writer import is_held
+
 from .flwr_cli import FlowerRun
 
 _EXCEPTION = "failed with exception"

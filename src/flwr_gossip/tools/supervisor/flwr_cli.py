@@ -14,9 +14,9 @@ from typing import TypeVar
 
 import msgspec
 
-from ...server_free.errors import GossipError
-from ...server_free.support.offline_ray import offline_ray_variables
-from ...server_free.support.platforms import own_path
+from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
+from flwr_gossip.server_free.support.platforms import own_path
 
 _CALL_S = 120.0
 _UNAVAILABLE = "SuperLink is unavailable"

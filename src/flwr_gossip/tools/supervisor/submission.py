@@ -10,12 +10,12 @@ from pathlib import Path
 
 import msgspec
 
-from ...addons.resume.supervised.notes import read_stored, write_stored
-from ...server_free.errors import RunError
-from ...server_free.files import delete_folder, flower_home, private_folder
-from ...server_free.migrations.formats import SUPERVISION
-from ...server_free.runs.writer import now
-from ..deploy.programs import locked
+from flwr_gossip.addons.resume.supervised.notes import read_stored, write_stored
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import delete_folder, flower_home, private_folder
+from flwr_gossip.server_free.migrations.formats import SUPERVISION
+from flwr_gossip.server_free.runs.writer import now
+from flwr_gossip.tools.deploy.programs import locked
 
 _FILE = "submission.json"
 _RUNNING = (

@@ -9,18 +9,19 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ...addons.resume.supervised.notes import (
+from flwr_gossip.addons.resume.supervised.notes import (
     FIRST_ATTEMPT,
     PROGRESS,
     SITES_UNUSABLE,
     trainings_folder,
 )
-from ...server_free import outages
-from ...server_free.files import delete_folder
-from ...server_free.flower_internals.bundles import app_files, build_bundle, files_in
-from ...server_free.runs.reader import STOP
-from ...server_free.support.logs import time_text
-from ..deploy.installed_apps import remove_if_partial
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.files import delete_folder
+from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
+from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.support.logs import time_text
+from flwr_gossip.tools.deploy.installed_apps import remove_if_partial
+
 from .attempts import RunEnd, Seen, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
 from .submission import SubmissionFile

@@ -14,15 +14,21 @@ from dataclasses import dataclass
 import numpy as np
 from msgspec.structs import replace
 
-from ....clients.exchange import ties
-from ....clients.exchange.model_parts import ModelParts
-from ....clients.exchange.notes import ROUND, Notes
-from ....server_free.arrays.models import Model, Signature, metadata_of, same_bits, with_metadata
-from ....server_free.arrays.roles import Roles
-from ....server_free.arrays.trees import MOST_IN_CELL
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.client.interface import Publication
-from ....server_free.peers.types import Kind, ModelId
+from flwr_gossip.clients.exchange import ties
+from flwr_gossip.clients.exchange.model_parts import ModelParts
+from flwr_gossip.clients.exchange.notes import ROUND, Notes
+from flwr_gossip.server_free.arrays.models import (
+    Model,
+    Signature,
+    metadata_of,
+    same_bits,
+    with_metadata,
+)
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import Kind, ModelId
 
 Cut = Sequence[tuple[str, slice]]
 """The name of each array of a piece, and its slice when the array is flattened."""

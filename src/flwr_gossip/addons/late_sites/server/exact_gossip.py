@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
-from ....strategies.loop.contract import SegmentStrategy
-from ....strategies.loop.evaluating import add_evaluation, evaluate_at_server
-from ....strategies.loop.hooks import Hooks
-from ....strategies.loop.segment_metrics import add_training
-from ....strategies.loop.segments import SegmentLoop
-from ....strategies.loop.start_arguments import StartArguments
-from ....strategies.loop.training_run import TrainingRun
-from ....strategies.values.order import EvaluationOrder, Policy, SegmentOrder, Task
-from ...serverless.server.ordered_steps import OrderedSteps, Wave
+from flwr_gossip.addons.serverless.server.ordered_steps import OrderedSteps, Wave
+from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.strategies.loop.contract import SegmentStrategy
+from flwr_gossip.strategies.loop.evaluating import add_evaluation, evaluate_at_server
+from flwr_gossip.strategies.loop.hooks import Hooks
+from flwr_gossip.strategies.loop.segment_metrics import add_training
+from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.loop.start_arguments import StartArguments
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.values.order import EvaluationOrder, Policy, SegmentOrder, Task
 
 
 class ExactGossip:

@@ -14,18 +14,18 @@ from typing import Self
 
 from flwr.app import Message
 
-from ....server_free.errors import GossipError
-from ....server_free.flower_internals import unavailable
-from ....server_free.messages import MAX_TEXT
-from ....server_free.requests import SegmentRequest, WorkRequest
-from ....server_free.sections.early_close import Closing, StillWorking
-from ....server_free.support.logs import brief
-from ....strategies.control.grid import Stopwatch
-from ....strategies.nodes.client_errors import lacks_evaluate, reason_of
-from ....strategies.nodes.pending_messages import PendingMessages
-from ....strategies.nodes.replies import Reported, read_reply
-from ....strategies.nodes.roster import Roster
-from ..closing import ReadyCount
+from flwr_gossip.addons.late_sites.closing import ReadyCount
+from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.flower_internals import unavailable
+from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.strategies.control.grid import Stopwatch
+from flwr_gossip.strategies.nodes.client_errors import lacks_evaluate, reason_of
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
+from flwr_gossip.strategies.nodes.replies import Reported, read_reply
+from flwr_gossip.strategies.nodes.roster import Roster
 
 
 def has_result(reported: Reported) -> bool:

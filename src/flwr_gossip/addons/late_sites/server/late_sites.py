@@ -18,16 +18,16 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from math import isclose
 
-from ....server_free.arrays.roles import Role
-from ....server_free.arrays.weighting import EXAMPLES
-from ....server_free.sections.early_close import Closing, StillWorking
-from ....server_free.sections.ordered_models import Update
-from ....server_free.support.logs import listed, log, node_list, warn_once
-from ....strategies.loop.training_run import TrainingRun
-from ....strategies.nodes.messenger import Answers
-from ....strategies.results import LateUpdate
-from ....strategies.values.outcome import Contributions, NodeChange, OrderedChange, Outcome
-from ..closing import catch_up
+from flwr_gossip.addons.late_sites.closing import catch_up
+from flwr_gossip.server_free.arrays.roles import Role
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
+from flwr_gossip.server_free.sections.ordered_models import Update
+from flwr_gossip.server_free.support.logs import listed, log, node_list, warn_once
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.results import LateUpdate
+from flwr_gossip.strategies.values.outcome import Contributions, NodeChange, OrderedChange, Outcome
 
 MAX_AGE = 20
 

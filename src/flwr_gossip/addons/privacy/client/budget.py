@@ -47,12 +47,14 @@ import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 from msgspec.structs import replace
 
-from ....clients.outcomes import Noise, TrainingOutcome, Work
-from ....clients.seams import Budget
-from ....server_free.arrays.models import metadata_of, with_metadata
-from ....server_free.errors import ModError, PeerError
-from ....server_free.flower_internals import from_record, to_record
-from ....server_free.messages import (
+from flwr_gossip.addons.secure.metrics import Reply
+from flwr_gossip.addons.secure.noise import DELTA, epsilon_of, multipliers
+from flwr_gossip.clients.outcomes import Noise, TrainingOutcome, Work
+from flwr_gossip.clients.seams import Budget
+from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.errors import ModError, PeerError
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import (
     ADD_OR_REMOVE,
     BUDGET_RECORD,
     LOCAL_DP,
@@ -62,14 +64,13 @@ from ....server_free.messages import (
     Mechanism,
     PrivacySpent,
 )
-from ....server_free.migrations.formats import PRIVACY_COUNT
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.types import FetchTimeouts, Missing, ModelId
-from ....server_free.sections.secure_sums import Secure
-from ....server_free.support.logs import brief
-from ....server_free.support.validation import check_number
-from ...secure.metrics import Reply
-from ...secure.noise import DELTA, epsilon_of, multipliers
+from flwr_gossip.server_free.migrations.formats import PRIVACY_COUNT
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId
+from flwr_gossip.server_free.sections.secure_sums import Secure
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.validation import check_number
+
 from .noise import deviation_of
 
 _OPACUS_METRICS = {

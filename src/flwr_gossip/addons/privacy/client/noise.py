@@ -55,12 +55,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord, Context, Message
 
-from ....clients.outcomes import Noise, TrainReply
-from ....clients.user.adapters import checked_reply, trained_content
-from ....clients.user.records import records_of
-from ....server_free.arrays.models import Model
-from ....server_free.errors import ModError
-from ....server_free.flower_internals import (
+from flwr_gossip.clients.outcomes import Noise, TrainReply
+from flwr_gossip.clients.user.adapters import checked_reply, trained_content
+from flwr_gossip.clients.user.records import records_of
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import ModError
+from flwr_gossip.server_free.flower_internals import (
     ClientAppCallable,
     from_record,
     is_flowers,
@@ -68,9 +68,9 @@ from ....server_free.flower_internals import (
     to_record,
     with_mods,
 )
-from ....server_free.requests import RunSetup
-from ....server_free.support.generators import fill_torch_state
-from ....server_free.support.import_hooks import ImportHook
+from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.support.generators import fill_torch_state
+from flwr_gossip.server_free.support.import_hooks import ImportHook
 
 _SEEDS_BY_HAND = 2**32
 """Seeds that people choose are below this number, and PyTorch's random ones almost never."""

@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from logging import INFO, WARNING
 from typing import Any
 
-from ....server_free.compression.codec import NONE
-from ....server_free.errors import PlanError
-from ....server_free.needs_server import NOT_EXTENDED
-from ....server_free.sections.secure_sums import SharedNoise
-from ....server_free.support.logs import log
-from ....server_free.support.validation import check_number
-from ....strategies.bridge.traits import Traits, is_central_dp
-from ....strategies.settings import Options, Settings
-from ...secure.noise import DELTA
+from flwr_gossip.addons.secure.noise import DELTA
+from flwr_gossip.server_free.compression.codec import NONE
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.needs_server import NOT_EXTENDED
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.validation import check_number
+from flwr_gossip.strategies.bridge.traits import Traits, is_central_dp
+from flwr_gossip.strategies.settings import Options, Settings
 
 
 @dataclass(frozen=True, slots=True)

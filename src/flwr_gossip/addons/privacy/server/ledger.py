@@ -46,23 +46,23 @@ from logging import INFO
 
 from msgspec.structs import replace
 
-from ....server_free.messages import MAX_TEXT, MECHANISMS, OPACUS, Mechanism, PrivacySpent
-from ....server_free.plans import VACANT, Plan
-from ....server_free.sections.secure_sums import SharedNoise
-from ....server_free.support.logs import brief, log, node_list, warn_once
-from ....server_free.support.names import node_name
-from ....strategies.assembly import RunKind
-from ....strategies.nodes.messenger import Answers
-from ....strategies.nodes.replies import Reported
-from ....strategies.nodes.roster import Roster
-from ....strategies.results import GossipResult, SearchResult, rounds_left, without_budget
-from ....strategies.seams import AddOn
-from ....strategies.settings import Settings
-from ....strategies.values.order import Order, SegmentOrder
-from ....strategies.values.outcome import Outcome, PrivacyChange
-from ....strategies.values.spec import RunSpec
-from ....strategies.values.state import RunState
-from ...secure.noise import epsilon_of, multipliers
+from flwr_gossip.addons.secure.noise import epsilon_of, multipliers
+from flwr_gossip.server_free.messages import MAX_TEXT, MECHANISMS, OPACUS, Mechanism, PrivacySpent
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.support.logs import brief, log, node_list, warn_once
+from flwr_gossip.server_free.support.names import node_name
+from flwr_gossip.strategies.assembly import RunKind
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.replies import Reported
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.results import GossipResult, SearchResult, rounds_left, without_budget
+from flwr_gossip.strategies.seams import AddOn
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import Order, SegmentOrder
+from flwr_gossip.strategies.values.outcome import Outcome, PrivacyChange
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
 
 QUORUM = 0.75
 """The share of the nodes that must have a budget for a run to go on.

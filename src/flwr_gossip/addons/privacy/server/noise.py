@@ -9,12 +9,12 @@ from logging import INFO, WARNING
 
 from msgspec.structs import replace
 
-from ....server_free.arrays.roles import Role, chosen_roles, find_roles, in_doubt
-from ....server_free.flower_internals import from_record
-from ....server_free.sections.secure_sums import SharedNoise
-from ....server_free.support.logs import listed, log
-from ....strategies.settings import Settings
-from ....strategies.values.initial import InitialModel
+from flwr_gossip.server_free.arrays.roles import Role, chosen_roles, find_roles, in_doubt
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.initial import InitialModel
 
 
 def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -> SharedNoise:

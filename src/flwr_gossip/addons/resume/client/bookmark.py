@@ -10,9 +10,9 @@ from __future__ import annotations
 import msgspec
 from flwr.app import ConfigRecord, RecordDict
 
-from ....clients.user.records import record_of
-from ....server_free.messages import BOOKMARK_RECORD
-from ....server_free.peers.types import RunContext
+from flwr_gossip.clients.user.records import record_of
+from flwr_gossip.server_free.messages import BOOKMARK_RECORD
+from flwr_gossip.server_free.peers.types import RunContext
 
 
 class Bookmark(msgspec.Struct, frozen=True):

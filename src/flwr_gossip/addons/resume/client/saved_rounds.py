@@ -11,18 +11,19 @@ import msgspec
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from ....clients.exchange.model_parts import ModelParts
-from ....clients.outcomes import RoundOutcome, Usage
-from ....clients.seams import RoundSaver
-from ....clients.session import Session
-from ....server_free.compression import Codec
-from ....server_free.errors import GossipError, MailboxFull
-from ....server_free.flower_internals.packed_records import as_builtin
-from ....server_free.messages import PROTOCOL, MissingModel
-from ....server_free.peers.types import Kind, ModelId, Traffic
-from ....server_free.requests import SegmentRequest
-from ....server_free.support.versions import plugin_version
-from ..section import SiteProgress
+from flwr_gossip.addons.resume.section import SiteProgress
+from flwr_gossip.clients.exchange.model_parts import ModelParts
+from flwr_gossip.clients.outcomes import RoundOutcome, Usage
+from flwr_gossip.clients.seams import RoundSaver
+from flwr_gossip.clients.session import Session
+from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.errors import GossipError, MailboxFull
+from flwr_gossip.server_free.flower_internals.packed_records import as_builtin
+from flwr_gossip.server_free.messages import PROTOCOL, MissingModel
+from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
+from flwr_gossip.server_free.requests import SegmentRequest
+from flwr_gossip.server_free.support.versions import plugin_version
+
 from .bookmark import Bookmark
 from .shelf import RoundLog, page_slot
 from .state_keeper import StateKeeper

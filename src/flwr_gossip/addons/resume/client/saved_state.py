@@ -14,17 +14,18 @@ from logging import WARNING
 from flwr.app import Context, RecordDict
 from msgspec import structs
 
-from ....clients.outcomes import Work
-from ....clients.seams import RoundSaver, StateSaver
-from ....clients.session import Session, context_of, named_peer, own_peer
-from ....server_free.errors import GossipError, one_line
-from ....server_free.messages import Stamp
-from ....server_free.peers.client.connect import connect
-from ....server_free.peers.types import RunContext
-from ....server_free.requests import EvaluationRequest, SegmentRequest
-from ....server_free.support.logs import log
-from ....server_free.support.platforms import this_process
-from ..section import NAME, SiteSection
+from flwr_gossip.addons.resume.section import NAME, SiteSection
+from flwr_gossip.clients.outcomes import Work
+from flwr_gossip.clients.seams import RoundSaver, StateSaver
+from flwr_gossip.clients.session import Session, context_of, named_peer, own_peer
+from flwr_gossip.server_free.errors import GossipError, one_line
+from flwr_gossip.server_free.messages import Stamp
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.types import RunContext
+from flwr_gossip.server_free.requests import EvaluationRequest, SegmentRequest
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.platforms import this_process
+
 from .bookmark import Bookmark, put_bookmark, take_bookmark
 from .saved_rounds import SavedRounds
 from .snapshot import Snapshot

@@ -16,12 +16,12 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from ....server_free.arrays.models import metadata_of, with_metadata
-from ....server_free.errors import PeerError
-from ....server_free.migrations.formats import SAVED_STATE
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.inventory import from_inventory, inventory_id
-from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.migrations.formats import SAVED_STATE
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.inventory import from_inventory, inventory_id
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 
 INDEX = 0
 """The slot of the index. Portions of states have the odd slots, and pages the other even ones."""

@@ -9,9 +9,9 @@ from typing import Any
 
 from flwr.app import ArrayRecord, RecordDict
 
-from ....server_free.arrays.checksums import checksum
-from ....server_free.flower_internals.packed_records import split_records, with_head
-from ....server_free.messages import BUDGET_RECORD
+from flwr_gossip.server_free.arrays.checksums import checksum
+from flwr_gossip.server_free.flower_internals.packed_records import split_records, with_head
+from flwr_gossip.server_free.messages import BUDGET_RECORD
 
 LARGE_BYTES = 1 << 20
 

@@ -15,13 +15,18 @@ import msgspec
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from ....clients.repetitions import replace_state
-from ....server_free.errors import MailboxFull, one_line
-from ....server_free.flower_internals.packed_records import RecordHeads, read_head, read_records
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.types import Kind, ModelId
-from ....server_free.support.logs import log
-from ....server_free.support.platforms import this_process
+from flwr_gossip.clients.repetitions import replace_state
+from flwr_gossip.server_free.errors import MailboxFull, one_line
+from flwr_gossip.server_free.flower_internals.packed_records import (
+    RecordHeads,
+    read_head,
+    read_records,
+)
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import Kind, ModelId
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.platforms import this_process
+
 from .bookmark import Bookmark
 from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
 from .snapshot import Snapshot

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ....server_free.peers.types import RunContext
+from flwr_gossip.server_free.peers.types import RunContext
+
 from .bookmark import Bookmark
 from .shelf import Entry, Index, Shelf
 

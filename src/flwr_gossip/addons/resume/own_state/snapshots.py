@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 
 from msgspec import UNSET, structs
 
-from ....server_free.errors import CheckpointError, one_line
-from ....server_free.support.generators import global_generators
-from ....server_free.support.logs import listed, log, warn_once
-from ..server.checkpoint import Checkpoint
+from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
+from flwr_gossip.server_free.errors import CheckpointError, one_line
+from flwr_gossip.server_free.support.generators import global_generators
+from flwr_gossip.server_free.support.logs import listed, log, warn_once
+
 from .sharing import FirstReading, Labeller, Originals, SharedObjects
 from .start_values import STATE_DICT, Digests, Merge, StartValues, changes_only, stored_path
 from .state_files import StateFiles, StoredState, StoredValue

@@ -19,9 +19,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from ....server_free.errors import CheckpointError
-from ....server_free.files import write_whole
-from ....server_free.migrations.formats import OWN_STATE
+from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.migrations.formats import OWN_STATE
 
 _INLINE_BYTES = 1 << 14
 _FILE_BYTES = 1 << 12

@@ -21,10 +21,10 @@ from typing import Any, Protocol
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-from ....server_free.flower_internals import content_of, is_flowers, record_with
-from ....server_free.flower_internals.record_contents import WatchedValues
-from ....server_free.support.generators import generator_kinds, set_state, state_of
-from ....server_free.support.tracebacks import is_of_project
+from flwr_gossip.server_free.flower_internals import content_of, is_flowers, record_with
+from flwr_gossip.server_free.flower_internals.record_contents import WatchedValues
+from flwr_gossip.server_free.support.generators import generator_kinds, set_state, state_of
+from flwr_gossip.server_free.support.tracebacks import is_of_project
 
 Tree = Any
 Mark = Callable[[Any, Tree], Tree]

@@ -22,8 +22,9 @@ from typing import Any
 from flwr.app import Context
 from flwr.serverapp import Grid
 
-from ....server_free.support.tracebacks import is_of_project
-from ....strategies.seams import PLANNER
+from flwr_gossip.server_free.support.tracebacks import is_of_project
+from flwr_gossip.strategies.seams import PLANNER
+
 from .values import Unstorable, attributes_of, has_state_dict, is_plain
 
 _MAX_SCOPES = 3000

@@ -21,16 +21,17 @@ from logging import INFO, WARNING
 
 from msgspec import structs
 
-from ....server_free.errors import CheckpointError
-from ....server_free.messages import MAX_TEXT
-from ....server_free.reports import Report
-from ....server_free.support.logs import brief, log, node_list, rounds_text
-from ....server_free.support.names import node_name
-from ....strategies.loop.training_run import TrainingRun
-from ....strategies.values.order import SegmentOrder, Task, UserRecords
-from ....strategies.values.spec import new_key
-from ...privacy.server.ledger import PrivacyLedger
-from ..section import section_in
+from flwr_gossip.addons.privacy.server.ledger import PrivacyLedger
+from flwr_gossip.addons.resume.section import section_in
+from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.support.logs import brief, log, node_list, rounds_text
+from flwr_gossip.server_free.support.names import node_name
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.values.order import SegmentOrder, Task, UserRecords
+from flwr_gossip.strategies.values.spec import new_key
+
 from .checkpoint import Checkpoint
 from .saved_run import SavedRun
 from .unfinished import FinishedWork, Survey, contents_of, finished_work, saved_weights

@@ -38,10 +38,12 @@ from pathlib import Path
 import msgspec
 from flwr.app import ArrayRecord
 
-from ....server_free.arrays.model_files import to_parts
-from ....server_free.arrays.serialization import EncodedModel, stream
-from ....server_free.errors import CheckpointError, RunError
-from ....server_free.files import (
+from flwr_gossip.addons.resume.migrations import CHECKPOINT, FIRST_WITH_STATES
+from flwr_gossip.addons.resume.section import section_in
+from flwr_gossip.server_free.arrays.model_files import to_parts
+from flwr_gossip.server_free.arrays.serialization import EncodedModel, stream
+from flwr_gossip.server_free.errors import CheckpointError, RunError
+from flwr_gossip.server_free.files import (
     FolderInUse,
     FolderLock,
     Journal,
@@ -50,18 +52,18 @@ from ....server_free.files import (
     private_folder,
     write_whole,
 )
-from ....server_free.flower_internals import from_record
-from ....server_free.messages import MAX_TEXT
-from ....server_free.plans import Plan, turns_of, with_turns
-from ....server_free.reports import Report
-from ....server_free.runs.events import Event
-from ....server_free.runs.writer import RunFolder
-from ....server_free.support.logs import brief, log, warn_once
-from ....server_free.support.names import node_name
-from ....server_free.support.versions import plugin_version
-from ....strategies.nodes.joining import Member
-from ....strategies.settings import Settings
-from ....strategies.values.outcome import (
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.plans import Plan, turns_of, with_turns
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.writer import RunFolder
+from flwr_gossip.server_free.support.logs import brief, log, warn_once
+from flwr_gossip.server_free.support.names import node_name
+from flwr_gossip.server_free.support.versions import plugin_version
+from flwr_gossip.strategies.nodes.joining import Member
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.outcome import (
     Change,
     CostChange,
     Members,
@@ -74,9 +76,8 @@ from ....strategies.values.outcome import (
     compacted,
     merged,
 )
-from ....strategies.values.spec import RunSpec
-from ..migrations import CHECKPOINT, FIRST_WITH_STATES
-from ..section import section_in
+from flwr_gossip.strategies.values.spec import RunSpec
+
 from .journal import (
     Abandoned,
     Caller,

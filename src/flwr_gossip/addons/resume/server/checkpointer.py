@@ -7,16 +7,17 @@ from logging import INFO, WARNING
 from math import inf
 from typing import Any
 
-from ....server_free.support.logs import log, warn_once
-from ....strategies.loop.training_run import Checkpointer, TrainingRun
-from ....strategies.values.order import SegmentOrder, UserRecords
-from ....strategies.values.outcome import Change, HistoryMethod, MetricChange
-from ...privacy.server.ledger import PrivacyLedger
-from ..own_state.snapshots import OwnState
-from ..own_state.values import Unstorable
-from ..supervised.notes import PROGRESS
-from ..supervised.release import release_sites
-from ..supervised.training import current_training
+from flwr_gossip.addons.privacy.server.ledger import PrivacyLedger
+from flwr_gossip.addons.resume.own_state.snapshots import OwnState
+from flwr_gossip.addons.resume.own_state.values import Unstorable
+from flwr_gossip.addons.resume.supervised.notes import PROGRESS
+from flwr_gossip.addons.resume.supervised.release import release_sites
+from flwr_gossip.addons.resume.supervised.training import current_training
+from flwr_gossip.server_free.support.logs import log, warn_once
+from flwr_gossip.strategies.loop.training_run import Checkpointer, TrainingRun
+from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords
+from flwr_gossip.strategies.values.outcome import Change, HistoryMethod, MetricChange
+
 from .adoption import Adoption
 from .checkpoint import Checkpoint
 from .history import history_entry

@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from logging import WARNING
 
-from ....server_free.peers.tunnel.tickets import find_token
-from ....server_free.peers.types import MAX_HOLD_S
-from ....server_free.support.logs import WaitLog, log, node_list
-from ....strategies.settings import Settings
-from ....strategies.values.order import SegmentOrder
+from flwr_gossip.server_free.peers.tunnel.tickets import find_token
+from flwr_gossip.server_free.peers.types import MAX_HOLD_S
+from flwr_gossip.server_free.support.logs import WaitLog, log, node_list
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import SegmentOrder
+
 from .journal import Caller
 
 _LAST_ROUNDS = 2
@@ -37,9 +38,9 @@ def ending_order(
         yield lambda: False
         return
     # Not at the top: runs in one process need no gRPC.
-    from ....server_free.peers.client.stop import Recall, SegmentStop
-    from ....server_free.peers.event_loop import LoopThread
-    from ....server_free.peers.orders.ways import NO_NODE, PeerAddress
+    from flwr_gossip.server_free.peers.client.stop import Recall, SegmentStop
+    from flwr_gossip.server_free.peers.event_loop import LoopThread
+    from flwr_gossip.server_free.peers.orders.ways import NO_NODE, PeerAddress
 
     order = order or SegmentOrder.after(0, {})
     identity = caller.key.encode(), caller.certificate.encode()

@@ -11,25 +11,26 @@ from typing import Any
 
 from flwr.serverapp import Grid
 
-from ....server_free.flower_internals import to_record
-from ....server_free.plans import Plan
-from ....server_free.runs.events import Event, still_absent
-from ....server_free.support.logs import log
-from ....strategies.loop.contract import SegmentStrategy
-from ....strategies.loop.start_arguments import CurrentModel, Resuming, StartArguments
-from ....strategies.loop.training_run import Checkpointer
-from ....strategies.nodes.roster import Roster
-from ....strategies.records.recording import Recording
-from ....strategies.results import GossipResult
-from ....strategies.settings import Settings
-from ....strategies.values.initial import InitialModel
-from ....strategies.values.outcome import MetricChange, NewEvents, merged
-from ....strategies.values.spec import RunSpec
-from ...privacy.server.ledger import lacks_quorum
-from ..own_state.snapshots import OwnState
-from ..own_state.values import Unstorable
-from ..supervised.training import current_training
-from ..supervised.wrap_up import wrap_up
+from flwr_gossip.addons.privacy.server.ledger import lacks_quorum
+from flwr_gossip.addons.resume.own_state.snapshots import OwnState
+from flwr_gossip.addons.resume.own_state.values import Unstorable
+from flwr_gossip.addons.resume.supervised.training import current_training
+from flwr_gossip.addons.resume.supervised.wrap_up import wrap_up
+from flwr_gossip.server_free.flower_internals import to_record
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.events import Event, still_absent
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.loop.contract import SegmentStrategy
+from flwr_gossip.strategies.loop.start_arguments import CurrentModel, Resuming, StartArguments
+from flwr_gossip.strategies.loop.training_run import Checkpointer
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.records.recording import Recording
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.outcome import MetricChange, NewEvents, merged
+from flwr_gossip.strategies.values.spec import RunSpec
+
 from .checkpoint import Checkpoint, open_checkpoint
 from .checkpointer import RunCheckpointer
 from .history import fill_history

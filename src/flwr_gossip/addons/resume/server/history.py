@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from ....strategies.values.outcome import HistoryEntry, HistoryMethod
-from ..own_state.state_files import StoredValue
-from ..own_state.values import ValueReader, ValueWriter
+from flwr_gossip.addons.resume.own_state.state_files import StoredValue
+from flwr_gossip.addons.resume.own_state.values import ValueReader, ValueWriter
+from flwr_gossip.strategies.values.outcome import HistoryEntry, HistoryMethod
 
 _MAX_BYTES, _MAX_ITEMS = 1 << 16, 10_000
 """Limits for the metrics of one call, since the journal keeps those of all rounds."""

@@ -15,20 +15,21 @@ import msgspec
 from flwr.app import ArrayRecord, MetricRecord
 from msgspec.structs import replace
 
-from ....server_free.algorithms import name_of, options_of
-from ....server_free.arrays.layouts import Names
-from ....server_free.arrays.parts import Cutting
-from ....server_free.backoff import Backoff
-from ....server_free.decisions import Decision
-from ....server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
-from ....server_free.plans import Plan
-from ....server_free.rules import NodeStatus
-from ....server_free.runs.events import Event
-from ....server_free.runs.verdict import Verdict
-from ....server_free.schedules import Batches, Turns
-from ....server_free.sections.ordered_models import ModelAtNodes, Update
-from ....server_free.sections.secure_sums import SharedNoise
-from ....strategies.results import (
+from flwr_gossip.addons.resume.migrations import CHECKPOINT
+from flwr_gossip.server_free.algorithms import name_of, options_of
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.parts import Cutting
+from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.decisions import Decision
+from flwr_gossip.server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.rules import NodeStatus
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.verdict import Verdict
+from flwr_gossip.server_free.schedules import Batches, Turns
+from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes, Update
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.strategies.results import (
     METRICS,
     LateUpdate,
     NodeEvaluation,
@@ -36,9 +37,9 @@ from ....strategies.results import (
     TrafficTotal,
     storable,
 )
-from ....strategies.settings import Settings
-from ....strategies.values.order import SegmentOrder, Task
-from ....strategies.values.outcome import (
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import SegmentOrder, Task
+from flwr_gossip.strategies.values.outcome import (
     Contributions,
     CostChange,
     HistoryEntry,
@@ -57,8 +58,7 @@ from ....strategies.values.outcome import (
     ServedModel,
     merged,
 )
-from ....strategies.values.spec import Reshaped
-from ..migrations import CHECKPOINT
+from flwr_gossip.strategies.values.spec import Reshaped
 
 
 class RunHead(msgspec.Struct):

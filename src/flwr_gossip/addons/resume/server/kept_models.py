@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from ....strategies.bridge.arrays.deferred import Deferred, is_unread
-from ....strategies.bridge.arrays.sums import SumOfReplies
-from ..own_state.values import Untouched
+from flwr_gossip.addons.resume.own_state.values import Untouched
+from flwr_gossip.strategies.bridge.arrays.deferred import Deferred, is_unread
+from flwr_gossip.strategies.bridge.arrays.sums import SumOfReplies
 
 
 @dataclass(frozen=True, slots=True)

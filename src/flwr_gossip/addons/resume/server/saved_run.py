@@ -12,26 +12,26 @@ import msgspec
 from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 
-from ....server_free import outages
-from ....server_free.arrays.model_files import read_model
-from ....server_free.arrays.models import Model, check_signature, signature
-from ....server_free.arrays.serialization import decode
-from ....server_free.decisions import Decision
-from ....server_free.errors import CheckpointError, ModelError, PeerError, WireError
-from ....server_free.files import Record
-from ....server_free.flower_internals import from_record, to_record
-from ....server_free.invited import revoked_identities
-from ....server_free.plans import Plan, with_turns
-from ....server_free.sections.secure_sums import SharedNoise
-from ....server_free.support.logs import log
-from ....strategies.nodes.connections import Connections
-from ....strategies.nodes.joining import Member, reassemble
-from ....strategies.nodes.roster import Roster
-from ....strategies.planning.site_names import by_name
-from ....strategies.results import GossipResult
-from ....strategies.settings import Settings
-from ....strategies.values.order import SegmentOrder
-from ....strategies.values.outcome import (
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.arrays.model_files import read_model
+from flwr_gossip.server_free.arrays.models import Model, check_signature, signature
+from flwr_gossip.server_free.arrays.serialization import decode
+from flwr_gossip.server_free.decisions import Decision
+from flwr_gossip.server_free.errors import CheckpointError, ModelError, PeerError, WireError
+from flwr_gossip.server_free.files import Record
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.invited import revoked_identities
+from flwr_gossip.server_free.plans import Plan, with_turns
+from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.nodes.connections import Connections
+from flwr_gossip.strategies.nodes.joining import Member, reassemble
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.planning.site_names import by_name
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import SegmentOrder
+from flwr_gossip.strategies.values.outcome import (
     Members,
     ModelChange,
     NewEvents,
@@ -41,7 +41,8 @@ from ....strategies.values.outcome import (
     compacted,
     merged,
 )
-from ....strategies.values.state import RunState
+from flwr_gossip.strategies.values.state import RunState
+
 from .earlier_order import ending_order
 from .journal import (
     LATER_SETTINGS,

@@ -13,9 +13,9 @@ from functools import partial
 
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from ....server_free.messages import RECORD, STAMP_RECORD, Stamp
-from ....strategies.control.grid import Hooks, intercepting
-from ....strategies.loop.training_run import TrainingRun
+from flwr_gossip.server_free.messages import RECORD, STAMP_RECORD, Stamp
+from flwr_gossip.strategies.control.grid import Hooks, intercepting
+from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 
 def stamping(run: TrainingRun) -> AbstractContextManager[None]:

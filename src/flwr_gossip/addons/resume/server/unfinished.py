@@ -8,12 +8,13 @@ from dataclasses import dataclass
 
 from flwr.app import ArrayRecord, RecordDict
 
-from ....server_free.plans import VACANT, Plan
-from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
-from ....server_free.support.logs import node_list
-from ....strategies.settings import Settings
-from ....strategies.values.order import SegmentOrder, UserRecords
-from ..section import SiteProgress
+from flwr_gossip.addons.resume.section import SiteProgress
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.support.logs import node_list
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords
+
 from .weights import Weights, lacks_most, weights_of
 
 Survey = Mapping[int, SiteProgress]

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean
 
-from ....server_free.support.logs import listed
-from ....server_free.support.names import node_name
-from ....strategies.nodes.joining import Member
+from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.names import node_name
+from flwr_gossip.strategies.nodes.joining import Member
 
 Weights = Mapping[int, float]
 """Node -> its weight in the common model."""

@@ -13,9 +13,9 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from ....server_free.errors import RunError
-from ....server_free.files import flower_home, to_json, write_whole
-from ....server_free.migrations.formats import SUPERVISION
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import flower_home, to_json, write_whole
+from flwr_gossip.server_free.migrations.formats import SUPERVISION
 
 NOTE = "training.json"
 

@@ -17,15 +17,16 @@ from __future__ import annotations
 import time
 from logging import INFO
 
-from ....server_free.errors import GossipError, PeerUnreachable
-from ....server_free.peers.late_models import RELEASE
-from ....server_free.peers.types import CLEARED, EXPIRING, RELEASED
-from ....server_free.support.logs import log, node_list
-from ....strategies.loop.carrier import Briefing
-from ....strategies.loop.training_run import TrainingRun
-from ....strategies.planning.mean_model import is_shared
-from ....strategies.values.order import EvaluationOrder, EvaluationTask, UserRecords
-from ..server.checkpoint import Checkpoint
+from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
+from flwr_gossip.server_free.errors import GossipError, PeerUnreachable
+from flwr_gossip.server_free.peers.late_models import RELEASE
+from flwr_gossip.server_free.peers.types import CLEARED, EXPIRING, RELEASED
+from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.strategies.loop.carrier import Briefing
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.planning.mean_model import is_shared
+from flwr_gossip.strategies.values.order import EvaluationOrder, EvaluationTask, UserRecords
+
 from .training import current_training
 
 WAIT_S = 60.0

@@ -10,9 +10,17 @@ from logging import ERROR, INFO, WARNING
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
 
-from ....server_free.errors import GossipError, ModError, PlanError, RosterError, causes, one_line
-from ....server_free.flower_internals import is_exit_of_flower, is_from_superlink
-from ....server_free.support.logs import log
+from flwr_gossip.server_free.errors import (
+    GossipError,
+    ModError,
+    PlanError,
+    RosterError,
+    causes,
+    one_line,
+)
+from flwr_gossip.server_free.flower_internals import is_exit_of_flower, is_from_superlink
+from flwr_gossip.server_free.support.logs import log
+
 from .notes import LOST_SUPERLINK, SITES_UNUSABLE
 from .training import SupervisedTraining, TrainingStopped, working_on
 

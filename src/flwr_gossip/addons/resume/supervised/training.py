@@ -13,15 +13,16 @@ from typing import cast
 
 from msgspec import structs
 
-from ....server_free import outages
-from ....server_free.errors import RunError
-from ....server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
-from ....server_free.runs.reader import STOP
-from ....server_free.support.logs import WaitLog, log
-from ....strategies.records.recording import Recording
-from ....strategies.seams import supervisions
-from ....strategies.settings import Settings
-from ..server.checkpoint import Checkpoint, open_checkpoint
+from flwr_gossip.addons.resume.server.checkpoint import Checkpoint, open_checkpoint
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
+from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.support.logs import WaitLog, log
+from flwr_gossip.strategies.records.recording import Recording
+from flwr_gossip.strategies.seams import supervisions
+from flwr_gossip.strategies.settings import Settings
+
 from .notes import (
     FIRST_ATTEMPT,
     NOTE,

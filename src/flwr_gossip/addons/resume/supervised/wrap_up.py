@@ -9,18 +9,19 @@ from typing import Any
 
 from flwr.serverapp import Grid
 
-from ....server_free.arrays.models import signature
-from ....server_free.errors import GossipError
-from ....server_free.runs.reader import RunConfig
-from ....server_free.support.logs import log
-from ....strategies.assembly import default_policy, description_of, open_run
-from ....strategies.loop.contract import SegmentStrategy
-from ....strategies.loop.start_arguments import Resuming, StartArguments
-from ....strategies.nodes.joining import Member
-from ....strategies.records.recording import Recording, config_of
-from ....strategies.records.run_log import RunLog
-from ..server.checkpoint import Checkpoint
-from ..server.saved_run import SavedRun
+from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
+from flwr_gossip.addons.resume.server.saved_run import SavedRun
+from flwr_gossip.server_free.arrays.models import signature
+from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.runs.reader import RunConfig
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.assembly import default_policy, description_of, open_run
+from flwr_gossip.strategies.loop.contract import SegmentStrategy
+from flwr_gossip.strategies.loop.start_arguments import Resuming, StartArguments
+from flwr_gossip.strategies.nodes.joining import Member
+from flwr_gossip.strategies.records.recording import Recording, config_of
+from flwr_gossip.strategies.records.run_log import RunLog
+
 from .release import NOT_RELEASED, WAIT_S
 from .training import SupervisedTraining
 

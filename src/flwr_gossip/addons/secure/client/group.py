@@ -11,20 +11,21 @@ from typing import Any
 from flwr.app import ArrayRecord, RecordDict
 from msgspec import structs
 
-from ....clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
-from ....clients.seams import Pooled
-from ....clients.session import Session
-from ....clients.user.user_code import UserCode
-from ....server_free.arrays.models import Model, content_digest
-from ....server_free.errors import ModelError
-from ....server_free.plans import VACANT
-from ....server_free.schedules import SMALLEST_GROUP
-from ....server_free.sections.secure_sums import Secure, SumReport
-from ....server_free.support.logs import RateLimitedLog, brief
-from ..metrics import Reply
-from ..pooling import NO_MODEL, Heads, Input
-from ..protocol import Skipped, Terms
-from ..updates import USUAL_CHANGE, StartModel, swallowed
+from flwr_gossip.addons.secure.metrics import Reply
+from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
+from flwr_gossip.addons.secure.protocol import Skipped, Terms
+from flwr_gossip.addons.secure.updates import USUAL_CHANGE, StartModel, swallowed
+from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
+from flwr_gossip.clients.seams import Pooled
+from flwr_gossip.clients.session import Session
+from flwr_gossip.clients.user.user_code import UserCode
+from flwr_gossip.server_free.arrays.models import Model, content_digest
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.sections.secure_sums import Secure, SumReport
+from flwr_gossip.server_free.support.logs import RateLimitedLog, brief
+
 from . import site_rules
 from .ledger import Ledger
 from .sums import NodeSums, digest, transport_of

@@ -7,20 +7,25 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from ....clients.exchange.averaging import Averaging, Company, Mixed, SentModel
-from ....clients.exchange.fallback import Fallback, NotArrived, missing_models, report_dead_nodes
-from ....clients.exchange.fetcher import Fetcher
-from ....clients.exchange.notes import NOTHING_HEARD, Heard, Notes
-from ....clients.exchange.publisher import Outgoing, Publisher
-from ....clients.exchange.validator import ValidModel, heard_in
-from ....server_free.arrays.models import Model
-from ....server_free.compression import Base
-from ....server_free.messages import MissingModel, replaced_by
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.client.interface import Publication
-from ....server_free.peers.types import FAILED, Missing, ModelId
-from ....server_free.plans import VACANT, Plan, in_turn
-from ....server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
+from flwr_gossip.clients.exchange.averaging import Averaging, Company, Mixed, SentModel
+from flwr_gossip.clients.exchange.fallback import (
+    Fallback,
+    NotArrived,
+    missing_models,
+    report_dead_nodes,
+)
+from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.exchange.notes import NOTHING_HEARD, Heard, Notes
+from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
+from flwr_gossip.clients.exchange.validator import ValidModel, heard_in
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.compression import Base
+from flwr_gossip.server_free.messages import MissingModel, replaced_by
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
+from flwr_gossip.server_free.plans import VACANT, Plan, in_turn
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,15 +13,16 @@ from dataclasses import dataclass, replace
 from flwr.app import RecordDict
 from msgspec import structs
 
-from ....clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
-from ....clients.seams import Pooled
-from ....clients.session import Session
-from ....server_free.arrays.models import Model, content_digest
-from ....server_free.errors import ModelError
-from ....server_free.sections.secure_sums import Secure, SumReport, Unsummed
-from ..metrics import Reply
-from ..pooling import Input
-from ..updates import StartModel
+from flwr_gossip.addons.secure.metrics import Reply
+from flwr_gossip.addons.secure.pooling import Input
+from flwr_gossip.addons.secure.updates import StartModel
+from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
+from flwr_gossip.clients.seams import Pooled
+from flwr_gossip.clients.session import Session
+from flwr_gossip.server_free.arrays.models import Model, content_digest
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.sections.secure_sums import Secure, SumReport, Unsummed
+
 from .group import plain_contents, training_input
 
 

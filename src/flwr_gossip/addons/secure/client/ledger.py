@@ -27,12 +27,13 @@ from functools import partial
 import msgspec
 import numpy as np
 
-from ....server_free.arrays.models import metadata_of, with_metadata
-from ....server_free.errors import PeerError
-from ....server_free.membership import Membership
-from ....server_free.migrations.formats import SUM_LEDGER
-from ....server_free.peers.client.connect import PeerClient, connect
-from ....server_free.peers.types import (
+from flwr_gossip.addons.secure.protocol import OTHER_CONDITIONS, STRANGER
+from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.membership import Membership
+from flwr_gossip.server_free.migrations.formats import SUM_LEDGER
+from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
+from flwr_gossip.server_free.peers.types import (
     KEY_BYTES,
     FetchTimeouts,
     Kind,
@@ -41,7 +42,6 @@ from ....server_free.peers.types import (
     PeerInfo,
     RunContext,
 )
-from ..protocol import OTHER_CONDITIONS, STRANGER
 
 _DIGEST_BYTES = 12
 _MOST_MODELS = 1 << 15

@@ -11,13 +11,14 @@ from collections.abc import Mapping
 
 from flwr.app import MessageType
 
-from ....server_free.errors import ModError
-from ....server_free.peers.types import PeerInfo
-from ....server_free.requests import Request, RunSetup, SegmentRequest
-from ....server_free.schedules import SMALLEST_GROUP
-from ....server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
-from ....server_free.support.logs import brief
-from ..insisting import site_objection
+from flwr_gossip.addons.secure.insisting import site_objection
+from flwr_gossip.server_free.errors import ModError
+from flwr_gossip.server_free.peers.types import PeerInfo
+from flwr_gossip.server_free.requests import Request, RunSetup, SegmentRequest
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
+from flwr_gossip.server_free.support.logs import brief
+
 from .ledger import OF_THE_SITE
 
 _HARMLESS = (MessageType.QUERY, "get_properties")

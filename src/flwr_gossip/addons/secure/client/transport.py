@@ -11,15 +11,15 @@ from dataclasses import dataclass
 from enum import IntEnum
 from logging import DEBUG
 
-from ....clients.exchange.fallback import report_dead_nodes
-from ....server_free.errors import WireError
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.client.interface import Publication
-from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
-from ....server_free.plans import Source
-from ....server_free.support.logs import brief, log
-from ..notes import PASS, SumMessage, from_model, to_model
-from ..protocol import ATTEMPTS, Member, Opened, Skipped, Step, Turn
+from flwr_gossip.addons.secure.notes import PASS, SumMessage, from_model, to_model
+from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Opened, Skipped, Step, Turn
+from flwr_gossip.clients.exchange.fallback import report_dead_nodes
+from flwr_gossip.server_free.errors import WireError
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.plans import Source
+from flwr_gossip.server_free.support.logs import brief, log
 
 _STEPS = len(Step)
 _NODES = 1 << 20

@@ -12,34 +12,34 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from ....clients.exchange.averaging import Company, Mixed, SentModel
-from ....clients.exchange.fallback import NotArrived, missing_models
-from ....clients.exchange.fetcher import Fetcher, initial_arrays
-from ....clients.exchange.notes import Heard, Notes
-from ....clients.exchange.omissions import OmittingLink
-from ....clients.exchange.publisher import Outgoing, Publisher
-from ....clients.exchange.validator import ValidModel, heard_in, not_trained
-from ....clients.user.records import split
-from ....server_free.arrays.models import Model, Signature, num_bytes
-from ....server_free.compression import Base
-from ....server_free.errors import PeerError
-from ....server_free.messages import (
+from flwr_gossip.addons.secure.masks import Vector, added_up
+from flwr_gossip.addons.secure.metrics import Reply
+from flwr_gossip.addons.secure.noise import NoisyBodies, noise_key
+from flwr_gossip.addons.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
+from flwr_gossip.addons.secure.protocol import Terms
+from flwr_gossip.addons.secure.updates import StartModel
+from flwr_gossip.clients.exchange.averaging import Company, Mixed, SentModel
+from flwr_gossip.clients.exchange.fallback import NotArrived, missing_models
+from flwr_gossip.clients.exchange.fetcher import Fetcher, initial_arrays
+from flwr_gossip.clients.exchange.notes import Heard, Notes
+from flwr_gossip.clients.exchange.omissions import OmittingLink
+from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
+from flwr_gossip.clients.exchange.validator import ValidModel, heard_in, not_trained
+from flwr_gossip.clients.user.records import split
+from flwr_gossip.server_free.arrays.models import Model, Signature, num_bytes
+from flwr_gossip.server_free.compression import Base
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.messages import (
     FROM_SCRATCH,
     Arrived,
     ExchangeOptions,
     Replacement,
     replaced_by,
 )
-from ....server_free.peers.client.interface import Publication
-from ....server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
-from ....server_free.plans import Plan, Source, in_turn
-from ....server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED, Secure
-from ..masks import Vector, added_up
-from ..metrics import Reply
-from ..noise import NoisyBodies, noise_key
-from ..pooling import NO_MODEL, Bodies, Heads, Input, group_of
-from ..protocol import Terms
-from ..updates import StartModel
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
+from flwr_gossip.server_free.plans import Plan, Source, in_turn
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED, Secure
 
 
 class _Sum(NamedTuple):

@@ -6,19 +6,19 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from logging import INFO
 
-from ....server_free.arrays.weighting import EXAMPLES
-from ....server_free.errors import ModelError, PlanError, RosterError
-from ....server_free.messages import JoinReply
-from ....server_free.schedules import SMALLEST_GROUP, Batches, Schedule
-from ....server_free.sections.secure_sums import MIN_GROUP_KEY
-from ....server_free.support.logs import counted, listed, log, node_list
-from ....server_free.support.names import current_names
-from ....strategies.nodes.joining import Member
-from ....strategies.nodes.roster import Roster
-from ....strategies.settings import Settings
-from ....strategies.values.initial import InitialModel
-from ....strategies.values.spec import RunSpec
-from ..insisting import site_objection
+from flwr_gossip.addons.secure.insisting import site_objection
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.errors import ModelError, PlanError, RosterError
+from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP, Batches, Schedule
+from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY
+from flwr_gossip.server_free.support.logs import counted, listed, log, node_list
+from flwr_gossip.server_free.support.names import current_names
+from flwr_gossip.strategies.nodes.joining import Member
+from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.settings import Settings
+from flwr_gossip.strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.spec import RunSpec
 
 Members = Mapping[int, Member]
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from ....server_free.messages import MissingModel, Replacement
-from ....server_free.peers.types import FAILED, MAX_REASON
-from ....server_free.plans import Plan
-from ....server_free.reports import Report
-from ....server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
-from ....server_free.support.logs import brief
-from ....strategies.results import SecureSum
+from flwr_gossip.server_free.messages import MissingModel, Replacement
+from flwr_gossip.server_free.peers.types import FAILED, MAX_REASON
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.strategies.results import SecureSum
 
 
 @dataclass(slots=True)

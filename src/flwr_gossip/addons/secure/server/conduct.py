@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ....server_free.schedules import SMALLEST_GROUP
-from ....server_free.support.logs import counted
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.support.logs import counted
 
 
 class Offence(NamedTuple):

@@ -11,10 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from logging import WARNING
 
-from ....server_free.reports import Report
-from ....server_free.schedules import SMALLEST_GROUP
-from ....server_free.support.logs import log, node_list
-from ....strategies.values.outcome import Classes, Participation
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.strategies.values.outcome import Classes, Participation
 
 
 def standing_out(sums: Participation) -> set[int]:

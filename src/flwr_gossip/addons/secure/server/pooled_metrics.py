@@ -26,10 +26,10 @@ from typing import Any
 import numpy as np
 from flwr.app import RecordDict
 
-from ....server_free.flower_internals import metrics_of, record_with
-from ....server_free.flower_internals.record_contents import WatchedValues
-from ....server_free.messages import OLD_RESULT
-from ....server_free.support.logs import brief, warn_once
+from flwr_gossip.server_free.flower_internals import metrics_of, record_with
+from flwr_gossip.server_free.flower_internals.record_contents import WatchedValues
+from flwr_gossip.server_free.messages import OLD_RESULT
+from flwr_gossip.server_free.support.logs import brief, warn_once
 
 _SPREAD = 1e-6
 """Its square must exceed the tolerance, or a root mean square would pass for the mean."""

@@ -18,13 +18,14 @@ from typing import Any
 
 from flwr.app import RecordDict
 
-from ....server_free.arrays.weighting import EXAMPLES
-from ....server_free.sections.secure_sums import SUM_SKIPPED
-from ....strategies.bridge.arrays.sealed import TrainedModels, Weights
-from ....strategies.bridge.refusals import Refusals
-from ....strategies.bridge.rounds import Reply, Rounds, Sent
-from ....strategies.bridge.traits import Traits
-from ....strategies.loop.training_run import TrainingRun
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
+from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
+from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights
+from flwr_gossip.strategies.bridge.refusals import Refusals
+from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent
+from flwr_gossip.strategies.bridge.traits import Traits
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+
 from .conduct import offence_in
 from .pooled_metrics import PooledMetrics, count_in
 from .secure_run import SecureRun

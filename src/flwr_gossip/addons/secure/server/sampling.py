@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from logging import INFO
 
-from ....server_free.plans import VACANT, batches_of, num_first_nodes
-from ....server_free.schedules import Batches, batch_size, batches_text, warn_of_waiting
-from ....server_free.support.logs import log
-from ....strategies.bridge.refusals import Refusals
-from ....strategies.bridge.rounds import Sent
-from ....strategies.bridge.traits import Traits
-from ....strategies.loop.training_run import TrainingRun
+from flwr_gossip.server_free.plans import VACANT, batches_of, num_first_nodes
+from flwr_gossip.server_free.schedules import Batches, batch_size, batches_text, warn_of_waiting
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.bridge.refusals import Refusals
+from flwr_gossip.strategies.bridge.rounds import Sent
+from flwr_gossip.strategies.bridge.traits import Traits
+from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 _WHY = "Comparing secure sums over changing sets of nodes can reveal single nodes."
 

@@ -7,17 +7,18 @@ from functools import partial
 
 from flwr.app import Message, MessageType, MetricRecord, RecordDict
 
-from ....server_free.messages import MissingModel
-from ....server_free.peers.types import FAILED
-from ....server_free.sections.secure_sums import SUM_SKIPPED
-from ....strategies.loop.contract import mean_metrics
-from ....strategies.nodes.interims import EndedRounds
-from ....strategies.nodes.messenger import Answers
-from ....strategies.seams import AddOn, Aggregate
-from ....strategies.values.order import Order, SegmentOrder
-from ....strategies.values.outcome import Outcome, SecureChange, merged
-from ....strategies.values.spec import RunSpec
-from ....strategies.values.state import RunState
+from flwr_gossip.server_free.messages import MissingModel
+from flwr_gossip.server_free.peers.types import FAILED
+from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
+from flwr_gossip.strategies.loop.contract import mean_metrics
+from flwr_gossip.strategies.nodes.interims import EndedRounds
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.seams import AddOn, Aggregate
+from flwr_gossip.strategies.values.order import Order, SegmentOrder
+from flwr_gossip.strategies.values.outcome import Outcome, SecureChange, merged
+from flwr_gossip.strategies.values.spec import RunSpec
+from flwr_gossip.strategies.values.state import RunState
+
 from .causes import Causes
 from .conduct import offence_in, unequal
 from .participation import add_sums

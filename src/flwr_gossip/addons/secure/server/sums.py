@@ -17,14 +17,14 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from logging import WARNING
 
-from ....server_free.messages import MAX_TEXT
-from ....server_free.reports import Report
-from ....server_free.runs.events import Event
-from ....server_free.sections.secure_sums import MOST_WITHHELD, SumReport
-from ....server_free.support.logs import brief, counted, listed, log, node_list, warn_once
-from ....server_free.support.names import node_name
-from ....strategies.results import GossipResult, SecureSum
-from ....strategies.values.outcome import NewEvents, Outcome, SecureChange
+from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, SumReport
+from flwr_gossip.server_free.support.logs import brief, counted, listed, log, node_list, warn_once
+from flwr_gossip.server_free.support.names import node_name
+from flwr_gossip.strategies.results import GossipResult, SecureSum
+from flwr_gossip.strategies.values.outcome import NewEvents, Outcome, SecureChange
 
 MOST_SKIPPED = 10
 MOST_REFUSED = 2

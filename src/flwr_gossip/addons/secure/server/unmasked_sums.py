@@ -17,22 +17,22 @@ from weakref import WeakKeyDictionary
 from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from msgspec import structs
 
-from ....server_free.flower_internals import from_record
-from ....server_free.messages import RECORD, Arrived
-from ....server_free.plans import VACANT
-from ....server_free.reports import ModelFacts, Report
-from ....server_free.requests import SegmentRequest, WorkRequest
-from ....server_free.schedules import SMALLEST_GROUP
-from ....server_free.sections.secure_sums import LEFT_OUT, Secure, SumReport, Unsummed
-from ....strategies.nodes.messenger import Answers
-from ....strategies.nodes.replies import Reported, read_reply
-from ....strategies.values.spec import RunSpec
-from ..masks import Vector, added_up
-from ..metrics import Reply
-from ..pooling import NO_MODEL, Heads, Input, group_of
-from ..protocol import Terms
-from ..sizes import SumSizes, pair_bytes
-from ..updates import swallowed
+from flwr_gossip.addons.secure.masks import Vector, added_up
+from flwr_gossip.addons.secure.metrics import Reply
+from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input, group_of
+from flwr_gossip.addons.secure.protocol import Terms
+from flwr_gossip.addons.secure.sizes import SumSizes, pair_bytes
+from flwr_gossip.addons.secure.updates import swallowed
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import RECORD, Arrived
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.reports import ModelFacts, Report
+from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, Secure, SumReport, Unsummed
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.replies import Reported, read_reply
+from flwr_gossip.strategies.values.spec import RunSpec
 
 Result = tuple[Reply | None, SumReport]
 """A node's reply after its sum, and its report on that sum."""

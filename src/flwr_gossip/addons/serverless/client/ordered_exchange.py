@@ -6,20 +6,20 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
-from ....clients.exchange.averaging import Company, Mixed
-from ....clients.exchange.fetcher import Fetcher, without_waiting
-from ....clients.exchange.mean import Compute, Ordered
-from ....clients.exchange.notes import Notes
-from ....clients.user.records import travels_alone
-from ....server_free.arrays.models import Model
-from ....server_free.errors import PeerError
-from ....server_free.messages import ExchangeOptions
-from ....server_free.peers.client.connect import PeerClient
-from ....server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
-from ....server_free.plans import Plan
-from ....server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS
-from ....server_free.support.logs import RateLimitedLog, brief, node_list
-from ..holders import Holders
+from flwr_gossip.addons.serverless.holders import Holders
+from flwr_gossip.clients.exchange.averaging import Company, Mixed
+from flwr_gossip.clients.exchange.fetcher import Fetcher, without_waiting
+from flwr_gossip.clients.exchange.mean import Compute, Ordered
+from flwr_gossip.clients.exchange.notes import Notes
+from flwr_gossip.clients.user.records import travels_alone
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS
+from flwr_gossip.server_free.support.logs import RateLimitedLog, brief, node_list
 
 
 @dataclass(frozen=True, slots=True)

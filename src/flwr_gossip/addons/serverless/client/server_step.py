@@ -24,17 +24,17 @@ from dataclasses import dataclass
 import numpy as np
 from msgspec.structs import replace
 
-from ....clients.exchange.averaging import Mixed
-from ....clients.exchange.fallback import missing_models
-from ....clients.exchange.fetcher import Fetcher
-from ....clients.user.records import join, split
-from ....server_free.algorithms.algorithm import START
-from ....server_free.algorithms.server_optimizers import ServerOptimizer
-from ....server_free.arrays.models import Model, content_digest
-from ....server_free.arrays.roles import Roles
-from ....server_free.messages import Arrived, Finding, Findings, MissingModel, Replacement
-from ....server_free.peers.types import Missing, ModelId
-from ....server_free.plans import Plan, in_turn
+from flwr_gossip.clients.exchange.averaging import Mixed
+from flwr_gossip.clients.exchange.fallback import missing_models
+from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.user.records import join, split
+from flwr_gossip.server_free.algorithms.algorithm import START
+from flwr_gossip.server_free.algorithms.server_optimizers import ServerOptimizer
+from flwr_gossip.server_free.arrays.models import Model, content_digest
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.messages import Arrived, Finding, Findings, MissingModel, Replacement
+from flwr_gossip.server_free.peers.types import Missing, ModelId
+from flwr_gossip.server_free.plans import Plan, in_turn
 
 _REACH = 3
 """Rounds to go back if all holders of a round are gone, and the state with them."""

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from ....server_free.errors import ModelError
-from ....server_free.flower_internals import content_of
-from ....server_free.sections.ordered_models import ModelAtNodes
-from ....strategies.bridge.arrays.deferred import (
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.flower_internals import content_of
+from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes
+from flwr_gossip.strategies.bridge.arrays.deferred import (
     Deferred,
     content_in,
     deferred,
@@ -18,7 +18,8 @@ from ....strategies.bridge.arrays.deferred import (
     is_unread,
     record_of,
 )
-from ....strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.initial import InitialModel
+
 from .model_store import ModelRef, ModelStore
 from .uploads import shared_form
 

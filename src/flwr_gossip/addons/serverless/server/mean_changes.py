@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Set
 from dataclasses import dataclass, field
 
-from ....server_free.arrays.models import Model
-from ....server_free.compression import Codec
-from ....server_free.compression.changes import unpack_mean
-from ....server_free.errors import ModelError, WireError
-from ....server_free.flower_internals import from_record
-from ....server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
-from ....server_free.support.logs import warn_once
-from ....strategies.values.spec import RunSpec
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.compression.changes import unpack_mean
+from flwr_gossip.server_free.errors import ModelError, WireError
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.support.logs import warn_once
+from flwr_gossip.strategies.values.spec import RunSpec
 
 _UNUSABLE = "The compressed mean of round %d cannot be used, so the server fetches it whole: %s"
 

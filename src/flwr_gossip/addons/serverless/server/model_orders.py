@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from ....server_free.plans import VACANT, has_repeats
-from ....server_free.sections.ordered_models import COPIES, ModelAtNodes, ModelOrder
-from ....strategies.loop.training_run import TrainingRun
-from ..holders import KEEPERS, passing_tree
+from flwr_gossip.addons.serverless.holders import KEEPERS, passing_tree
+from flwr_gossip.server_free.plans import VACANT, has_repeats
+from flwr_gossip.server_free.sections.ordered_models import COPIES, ModelAtNodes, ModelOrder
+from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,19 +11,20 @@ from weakref import WeakSet, WeakValueDictionary
 
 from flwr.app import ArrayRecord, RecordDict
 
-from ....server_free.arrays.layouts import Names
-from ....server_free.compression.codec import NONE
-from ....server_free.errors import ModelError, PeerError
-from ....server_free.flower_internals import record_with
-from ....strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
-from ....strategies.bridge.project_strategy import ProjectStrategy
-from ....strategies.bridge.refusals import Refusals
-from ....strategies.bridge.rounds import Reply, Rounds, Sent, records_of
-from ....strategies.loop.evaluating import Evaluated, add_evaluation
-from ....strategies.loop.preparation import readmit
-from ....strategies.loop.segments import SegmentLoop
-from ....strategies.values.outcome import MixingChange, ModelChange, ProgressChange
-from ...secure.server.conduct import unequal
+from flwr_gossip.addons.secure.server.conduct import unequal
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.compression.codec import NONE
+from flwr_gossip.server_free.errors import ModelError, PeerError
+from flwr_gossip.server_free.flower_internals import record_with
+from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
+from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
+from flwr_gossip.strategies.bridge.refusals import Refusals
+from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent, records_of
+from flwr_gossip.strategies.loop.evaluating import Evaluated, add_evaluation
+from flwr_gossip.strategies.loop.preparation import readmit
+from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, ProgressChange
+
 from .known_models import KnownModels
 from .model_store import ModelRef
 from .ordered_steps import OrderedSteps, Silent, Wave

@@ -14,13 +14,18 @@ from functools import partial
 from typing import Any, NoReturn
 from unittest.mock import patch
 
-from ....server_free.algorithms import Algorithm
-from ....server_free.algorithms.server_optimizers import FedAdagrad, FedAdam, FedAvgM, FedYogi
-from ....server_free.errors import PlanError
-from ....strategies.bridge.arrays.deferred import deferred, is_unread
-from ....strategies.bridge.arrays.stand_ins import own_methods
-from ....strategies.bridge.refusals import Refusals
-from ....strategies.bridge.traits import Traits
+from flwr_gossip.server_free.algorithms import Algorithm
+from flwr_gossip.server_free.algorithms.server_optimizers import (
+    FedAdagrad,
+    FedAdam,
+    FedAvgM,
+    FedYogi,
+)
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.strategies.bridge.arrays.deferred import deferred, is_unread
+from flwr_gossip.strategies.bridge.arrays.stand_ins import own_methods
+from flwr_gossip.strategies.bridge.refusals import Refusals
+from flwr_gossip.strategies.bridge.traits import Traits
 
 _BY_NAME = {kind.__name__: kind for kind in (FedAvgM, FedAdam, FedYogi, FedAdagrad)}
 

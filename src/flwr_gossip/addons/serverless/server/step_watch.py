@@ -15,11 +15,11 @@ from logging import INFO, WARNING
 import numpy as np
 from flwr.app import ArrayRecord
 
-from ....server_free.arrays.roles import Array
-from ....server_free.compression import Codec
-from ....server_free.flower_internals import from_record
-from ....server_free.support.logs import log
-from ....strategies.settings import Settings
+from flwr_gossip.server_free.arrays.roles import Array
+from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.settings import Settings
 
 _ROUNDED_MODELS = (
     "%s changes the mean as a server optimizer does, which amplifies the errors of the codec %r, "

@@ -7,26 +7,27 @@ from dataclasses import replace
 from logging import INFO
 from typing import Any
 
-from ....server_free.algorithms import DSGD
-from ....server_free.algorithms.server_optimizers import FedAdagrad
-from ....server_free.arrays.weighting import EQUAL, EXAMPLES
-from ....server_free.compression import Codec
-from ....server_free.compression.codec import AUTO
-from ....server_free.errors import PlanError
-from ....server_free.plans import Plan
-from ....server_free.schedules import SMALLEST_GROUP, Chosen, batch_size
-from ....server_free.support.logs import log
-from ....server_free.topologies import Topology, from_spec
-from ....strategies.bridge.project_strategy import ProjectStrategy
-from ....strategies.bridge.refusals import Refusals
-from ....strategies.bridge.rounds import Rounds
-from ....strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
-from ....strategies.gossip import Gossip
-from ....strategies.loop.segments import SegmentLoop
-from ....strategies.settings import Options, Settings
-from ....strategies.strategy import Decentralized
-from ....strategies.teleportation import Teleportation
-from ...privacy.server.central_dp import CentralDp
+from flwr_gossip.addons.privacy.server.central_dp import CentralDp
+from flwr_gossip.server_free.algorithms import DSGD
+from flwr_gossip.server_free.algorithms.server_optimizers import FedAdagrad
+from flwr_gossip.server_free.arrays.weighting import EQUAL, EXAMPLES
+from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.compression.codec import AUTO
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP, Chosen, batch_size
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies import Topology, from_spec
+from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
+from flwr_gossip.strategies.bridge.refusals import Refusals
+from flwr_gossip.strategies.bridge.rounds import Rounds
+from flwr_gossip.strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
+from flwr_gossip.strategies.gossip import Gossip
+from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.settings import Options, Settings
+from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.strategies.teleportation import Teleportation
+
 from .ordered_rounds import OrderedRounds
 from .server_steps import (
     STEPS_AT_NODES,

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from weakref import WeakSet
 
-from ....server_free.arrays.models import content_digest
-from ....server_free.flower_internals import from_record
+from flwr_gossip.server_free.arrays.models import content_digest
+from flwr_gossip.server_free.flower_internals import from_record
+
 from .model_store import ModelRef, ModelStore
 
 

@@ -7,12 +7,12 @@ from typing import NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord
 
-from ....server_free.arrays.layouts import Names
-from ....server_free.arrays.models import Model
-from ....server_free.errors import ModelError
-from ....server_free.flower_internals import from_record
-from ....server_free.support.logs import brief
-from ....strategies.values.initial import InitialModel
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.strategies.values.initial import InitialModel
 
 
 class Shared(NamedTuple):

@@ -6,13 +6,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import pairwise
 
-from ....server_free.files import write_whole
-from ....server_free.plans import VACANT
-from ....server_free.runs.reader import METRICS, Run
-from ....server_free.runs.rows import EvaluationRow, ServerEvaluationRow, parse_row, to_line
-from ....server_free.simulation.network.networks import Network
-from ....server_free.simulation.network.transfer_clock import TransferClock, collect
-from ..values import Point
+from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.plans import VACANT
+from flwr_gossip.server_free.runs.reader import METRICS, Run
+from flwr_gossip.server_free.runs.rows import EvaluationRow, ServerEvaluationRow, parse_row, to_line
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.transfer_clock import TransferClock, collect
+from flwr_gossip.tools.compare.values import Point
+
 from .evaluators import Metrics
 
 

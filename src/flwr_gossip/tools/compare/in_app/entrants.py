@@ -9,16 +9,25 @@ from typing import Any
 import numpy as np
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
-from ....addons.serverless.function import serverless
-from ....addons.serverless.server.server_steps import server_optimizer
-from ....server_free.algorithms.server_optimizers import FedAdagrad
-from ....server_free.errors import PlanError
-from ....server_free.flower_internals import old
-from ....strategies.bridge.choice import adapt
-from ....strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
-from ....strategies.strategy import Decentralized
-from ..values import PLAIN, Entrant, Mixing, StrategyFacts, call_of, fraction_for, sampling
-from ..wrappers import WRAPPERS
+from flwr_gossip.addons.serverless.function import serverless
+from flwr_gossip.addons.serverless.server.server_steps import server_optimizer
+from flwr_gossip.server_free.algorithms.server_optimizers import FedAdagrad
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import old
+from flwr_gossip.strategies.bridge.choice import adapt
+from flwr_gossip.strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
+from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.compare.values import (
+    PLAIN,
+    Entrant,
+    Mixing,
+    StrategyFacts,
+    call_of,
+    fraction_for,
+    sampling,
+)
+from flwr_gossip.tools.compare.wrappers import WRAPPERS
+
 from .takeover import Start, with_server
 
 _SHARED_ARGUMENTS = ("fraction_evaluate", "weighted_by_key", "arrayrecord_key", "configrecord_key")

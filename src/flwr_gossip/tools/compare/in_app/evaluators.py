@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from ....server_free.aggregation import aggregate
-from ....server_free.arrays.models import Model
-from ....server_free.errors import PlanError
-from ....server_free.flower_internals import (
+from flwr_gossip.server_free.aggregation import aggregate
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import (
     is_old,
     metrics_of,
     old,
@@ -26,8 +26,8 @@ from ....server_free.flower_internals import (
     old_metrics_of,
     to_record,
 )
-from ....strategies.bridge.message_api import takes_flowers_arguments
-from ....strategies.bridge.traits import unwrapped
+from flwr_gossip.strategies.bridge.message_api import takes_flowers_arguments
+from flwr_gossip.strategies.bridge.traits import unwrapped
 
 PANEL_SIZE = 24
 

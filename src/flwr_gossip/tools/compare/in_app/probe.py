@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import Context, Message, MessageType, RecordDict
 
-from ....server_free.arrays.models import Model, num_bytes
-from ....server_free.errors import PlanError
-from ....server_free.flower_internals import from_record, metrics_of
-from ..values import Work
+from flwr_gossip.server_free.arrays.models import Model, num_bytes
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import from_record, metrics_of
+from flwr_gossip.tools.compare.values import Work
 
 
 @dataclass

@@ -12,13 +12,13 @@ from unittest.mock import patch
 
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from ....server_free.errors import FlowerVersionError, PlanError
-from ....server_free.flower_internals import old
-from ....server_free.support.patching import wrapped
-from ....strategies.bridge.facade import Facade
-from ....strategies.bridge.message_api import MessageApiStrategy, start_arguments
-from ....strategies.bridge.traits import unwrapped
-from ....strategies.strategy import Decentralized
+from flwr_gossip.server_free.errors import FlowerVersionError, PlanError
+from flwr_gossip.server_free.flower_internals import old
+from flwr_gossip.server_free.support.patching import wrapped
+from flwr_gossip.strategies.bridge.facade import Facade
+from flwr_gossip.strategies.bridge.message_api import MessageApiStrategy, start_arguments
+from flwr_gossip.strategies.bridge.traits import unwrapped
+from flwr_gossip.strategies.strategy import Decentralized
 
 _FLOWERS = [*signature(Strategy.start).parameters][1:]
 _DEFAULT_ROUNDS = signature(Strategy.start).parameters["num_rounds"].default

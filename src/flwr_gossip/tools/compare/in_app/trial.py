@@ -16,22 +16,23 @@ from flwr.clientapp import ClientApp
 from msgspec import structs
 from safetensors.numpy import load_file
 
-from ....server_free.arrays.models import Model
-from ....server_free.arrays.weighting import EQUAL
-from ....server_free.errors import PlanError
-from ....server_free.flower_internals import Mod, with_first_mods
-from ....server_free.runs.reader import CONFIG, MODEL, STOP, Run, read_run
-from ....server_free.runs.writer import RUNS_VARIABLE
-from ....server_free.simulation.app_folder import load_flower_app
-from ....server_free.simulation.baselines.timing import timing_of
-from ....server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
-from ....server_free.simulation.network.networks import Network
-from ....server_free.support.generators import global_generators
-from ....strategies.bridge.traits import unwrapped
-from ....strategies.strategy import Decentralized
-from ...report import read_all
-from ...report.contestants import how_isolated
-from ..values import Trial, TrialResult
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.weighting import EQUAL
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import Mod, with_first_mods
+from flwr_gossip.server_free.runs.reader import CONFIG, MODEL, STOP, Run, read_run
+from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
+from flwr_gossip.server_free.simulation.app_folder import load_flower_app
+from flwr_gossip.server_free.simulation.baselines.timing import timing_of
+from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.support.generators import global_generators
+from flwr_gossip.strategies.bridge.traits import unwrapped
+from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.tools.compare.values import Trial, TrialResult
+from flwr_gossip.tools.report import read_all
+from flwr_gossip.tools.report.contestants import how_isolated
+
 from .curves import curve_of, replace_evaluations
 from .entrants import Project
 from .evaluators import Evaluator, Evaluators, Metrics

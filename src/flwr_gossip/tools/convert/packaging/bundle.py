@@ -25,12 +25,18 @@ from typing import Any
 
 import tomlkit
 
-from ....server_free.errors import PlanError
-from ....server_free.files import LOCK_FILE, read_text
-from ....server_free.flower_internals.bundles import bundled_names
-from ..conversion import Conversion
-from ..scripts.script_project import configured_modules, escaped, has_scripts, hydra_patterns
-from ..source.modules import Module, find_module, read_modules
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import LOCK_FILE, read_text
+from flwr_gossip.server_free.flower_internals.bundles import bundled_names
+from flwr_gossip.tools.convert.conversion import Conversion
+from flwr_gossip.tools.convert.scripts.script_project import (
+    configured_modules,
+    escaped,
+    has_scripts,
+    hydra_patterns,
+)
+from flwr_gossip.tools.convert.source.modules import Module, find_module, read_modules
+
 from .dependency import table_in
 from .project_table import some_of
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from packaging.requirements import InvalidRequirement, Requirement
 
-from ....server_free.errors import PlanError
-from ....server_free.files import read_saved_text
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
 
 _MAX_BYTES = 1 << 20
 _OPTION = re.compile(r"(--[\w-]+|-\w)[\s=]*(.*)")

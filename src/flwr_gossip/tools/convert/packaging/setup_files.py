@@ -11,8 +11,9 @@ from os.path import isfile
 from pathlib import Path
 from typing import Any
 
-from ....server_free.errors import PlanError
-from ....server_free.files import read_saved_text
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+
 from .dependency import table_in
 from .requirements import Declared, portable, read_requirements
 

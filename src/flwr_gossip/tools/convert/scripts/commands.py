@@ -8,8 +8,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ....server_free.support.shells import for_shell
-from ..source.project_settings import ProjectSetting, Settings, file_settings, hydra_settings, typed
+from flwr_gossip.server_free.support.shells import for_shell
+from flwr_gossip.tools.convert.source.project_settings import (
+    ProjectSetting,
+    Settings,
+    file_settings,
+    hydra_settings,
+    typed,
+)
+
 from .launches import Launch
 from .script_arguments import Input, Purpose, Script
 from .shell import UNKNOWN

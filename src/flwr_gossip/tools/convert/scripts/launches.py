@@ -12,9 +12,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from ....server_free.errors import PlanError
-from ..source.modules import project_files
-from ..source.project_settings import read_table
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.tools.convert.source.modules import project_files
+from flwr_gossip.tools.convert.source.project_settings import read_table
+
 from .shell import UNKNOWN, Invocation, Shell
 
 _SHELL = re.compile(r".*\.(sh|bash|zsh|slurm|sbatch)")

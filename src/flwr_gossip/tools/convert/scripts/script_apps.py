@@ -13,17 +13,18 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from ....server_free.errors import PlanError
-from ....server_free.support.shells import for_shell, keep_backslashes, split_command
-from ..app_edits import app_modules, change_apps
-from ..conversion import Conversion
-from ..node_count import Count, minimum, settle_count
-from ..obstacles import SCRIPTS, judge
-from ..outside_values import note_environment
-from ..source.configured_code import ConfiguredCode
-from ..source.modules import Module, name_in, project_files, sources
-from ..source.project_code import Code
-from ..source.project_settings import strategy_files
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.shells import for_shell, keep_backslashes, split_command
+from flwr_gossip.tools.convert.app_edits import app_modules, change_apps
+from flwr_gossip.tools.convert.conversion import Conversion
+from flwr_gossip.tools.convert.node_count import Count, minimum, settle_count
+from flwr_gossip.tools.convert.obstacles import SCRIPTS, judge
+from flwr_gossip.tools.convert.outside_values import note_environment
+from flwr_gossip.tools.convert.source.configured_code import ConfiguredCode
+from flwr_gossip.tools.convert.source.modules import Module, name_in, project_files, sources
+from flwr_gossip.tools.convert.source.project_code import Code
+from flwr_gossip.tools.convert.source.project_settings import strategy_files
+
 from .commands import Command, as_flags, command_of, script_settings
 from .launches import Launch, LaunchGroup, find_runs
 from .script_arguments import Script, read_script, script_modules

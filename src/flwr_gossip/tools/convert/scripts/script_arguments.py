@@ -15,8 +15,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from ..source.modules import Module, argument_of, read_modules
-from ..source.project_settings import hydra_settings
+from flwr_gossip.tools.convert.source.modules import Module, argument_of, read_modules
+from flwr_gossip.tools.convert.source.project_settings import hydra_settings
+
 from .subcommands import TOP, subcommand_of
 
 SITE = (

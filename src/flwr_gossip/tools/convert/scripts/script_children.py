@@ -8,10 +8,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..conversion import Conversion
-from ..node_count import Count
-from ..source.configured_code import ConfiguredCode
-from ..source.modules import Module, argument_of
+from flwr_gossip.tools.convert.conversion import Conversion
+from flwr_gossip.tools.convert.node_count import Count
+from flwr_gossip.tools.convert.source.configured_code import ConfiguredCode
+from flwr_gossip.tools.convert.source.modules import Module, argument_of
+
 from .script_arguments import Script
 from .script_roles import roles_of
 

@@ -25,7 +25,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ..node_count import Count
+from flwr_gossip.tools.convert.node_count import Count
+
 from .commands import Command, as_flags, command_of, for_all_nodes, node_number
 from .launches import Launch, LaunchGroup
 from .script_arguments import Input, Purpose, Script

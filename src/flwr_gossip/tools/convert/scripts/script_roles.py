@@ -10,9 +10,10 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
-from ....server_free.errors import PlanError
-from ..source.modules import Module, argument_of, importers, sources
-from ..source.project_settings import constant_text
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.tools.convert.source.modules import Module, argument_of, importers, sources
+from flwr_gossip.tools.convert.source.project_settings import constant_text
+
 from .launches import LaunchGroup
 from .script_arguments import SITE, Input, Script, script_modules
 from .shell import UNKNOWN

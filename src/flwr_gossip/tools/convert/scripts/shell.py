@@ -16,7 +16,8 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
-from ....server_free.errors import PlanError
+from flwr_gossip.server_free.errors import PlanError
+
 from .shell_syntax import Branches, Function, ShellLoop, Simple, Statement, Subshell, end_of, parse
 
 UNKNOWN = "\0"

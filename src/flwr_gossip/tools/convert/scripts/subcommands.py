@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 
-from ..source.modules import Module, argument_of
+from flwr_gossip.tools.convert.source.modules import Module, argument_of
 
 TOP = "^"
 """Stands for the main parser, whose arguments come before a subcommand."""

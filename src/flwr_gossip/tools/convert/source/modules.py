@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from platform import python_version
 
-from ....server_free.errors import PlanError
-from ....server_free.files import read_text
-from ..packaging.dependency import VENDORED
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_text
+from flwr_gossip.tools.convert.packaging.dependency import VENDORED
 
 Node = ast.expr | ast.stmt | ast.keyword | ast.alias
 
