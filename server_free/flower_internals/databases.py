@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing, suppress
+from importlib.resources import files
 from pathlib import Path
-
-import flwr
 
 
 def is_from_later_flower(database: Path) -> bool:
     """Return True if the database has a revision for which this Flower has no migration."""
-    migrations = [*Path(flwr.__file__).parent.glob("supercore/state/alembic/versions/*.py")]
+    migrations = [*Path(str(files("flwr"))).glob("supercore/state/alembic/versions/*.py")]
     read_only = f"{database.absolute().as_uri()}?mode=ro"
     with suppress(sqlite3.Error), closing(sqlite3.connect(read_only, uri=True)) as connection:
         known = "".join(file.read_text("utf-8") for file in migrations)
