@@ -23,28 +23,17 @@ from flwr_gossip.server_free.algorithms import Algorithm
 from flwr_gossip.server_free.support.logs import log
 
 _MIXES = 42  # an exit code
+_CRASHED = (-signal.SIGSEGV, -signal.SIGABRT)
 
 
 def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
     """Warn if the algorithm mixes up the nodes; ``model`` has the shape (width,)."""
     if sys.platform != "linux" or algorithm.__module__.startswith("flwr_gossip."):
         return
-    import resource
-
     with suppress(OSError):  # a run must not depend on room for another process
-        if not (child := os.fork()):
-            try:
-                # The trial must reach none of the program's files, connections and output.
-                sys.stdout = None
-                os.closerange(0, 65536)
-                resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
-                signal.signal(signal.SIGALRM, signal.SIG_DFL)
-                signal.alarm(30)
-                torch.set_num_threads(1)  # a fork has lost the others
-                os._exit(_MIXES * _mixes(algorithm, model))
-            finally:
-                os._exit(0)
-        if os.WEXITSTATUS(os.waitpid(child, 0)[1]) == _MIXES:
+        # A fork of a process with threads, such as gRPC's, crashes now and then.
+        codes = (_forked_trial(algorithm, model) for _ in range(3))
+        if next((code for code in codes if code not in _CRASHED), 0) == _MIXES:
             text = (
                 "Algorithm %s mixes up the nodes: what one publishes depends on another's update, "
                 "which real nodes cannot see. Here it gets one torch matrix with a row for each "
@@ -52,6 +41,36 @@ def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
                 "x.topk(k, dim=1) or x.norm(dim=1, keepdim=True), and do not flatten it."
             )
             log(WARNING, text, type(algorithm).__name__)
+
+
+def _forked_trial(algorithm: Algorithm, model: torch.Tensor) -> int:
+    """Return the exit code of a child process that tries the algorithm."""
+    import resource
+
+    if not (child := os.fork()):
+        try:
+            # The trial must reach none of the program's files, connections and output.
+            sys.stdout = None
+            _close_files()
+            resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(30)
+            torch.set_num_threads(1)  # a fork has lost the others
+            os._exit(_MIXES * _mixes(algorithm, model))
+        finally:
+            os._exit(0)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
+def _close_files() -> None:
+    """Close all descriptors except those for polling, which are no way out of the process.
+
+    gRPC restarts its threads after a fork, and they abort the process if they lose theirs.
+    """
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):  # the descriptor of the listing itself is gone
+            if not os.readlink(f"/proc/self/fd/{name}").startswith("anon_inode:[event"):
+                os.close(int(name))
 
 
 def _mixes(algorithm: Algorithm, model: torch.Tensor) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 import re
+import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -17,6 +18,7 @@ import torch
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.algorithms import Algorithm, State
 from flwr_gossip.server_free.simulation import NodeData, simulate
+from flwr_gossip.server_free.simulation.vectorized import row_check
 from support.logs import warnings_in
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs fork")]
@@ -39,6 +41,15 @@ def train(change: Callable[[Any], Any], num_active: int = 0) -> torch.Tensor:
 
 def top_of_all(x: Any) -> Any:
     return x * (x.abs() >= x.abs().flatten().topk(x.numel() // 10).values[-1])
+
+
+def test_a_trial_that_crashes_is_repeated(caplog, monkeypatch) -> None:
+    crashes, trial = [-signal.SIGABRT, -signal.SIGSEGV], row_check._forked_trial
+    monkeypatch.setattr(
+        row_check, "_forked_trial", lambda *given: crashes.pop() if crashes else trial(*given)
+    )
+    train(top_of_all)
+    assert len(warnings_in(caplog)) == 1
 
 
 @pytest.mark.parametrize("change", [top_of_all, lambda x: x / (1 + np.linalg.norm(x.numpy()))])
