@@ -22,4 +22,4 @@ def test_convert_adds_only_the_copy(app: Path, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")  # packing takes long
     planned = plan_conversion(app)
     assert not planned.obstacles
-    assert list(planned.changes) == [app / dependency.VENDORED / "setup.py"]
+    assert list(planned.changes) == [app / dependency.COPY, app / ".gitattributes"]
