@@ -13,7 +13,7 @@ def is_from_later_flower(database: Path) -> bool:
     migrations = [*Path(str(files("flwr"))).glob("supercore/state/alembic/versions/*.py")]
     read_only = f"{database.absolute().as_uri()}?mode=ro"
     with suppress(sqlite3.Error), closing(sqlite3.connect(read_only, uri=True)) as connection:
-        known = "".join(file.read_text("utf-8") for file in migrations)
+        source = "".join(file.read_text("utf-8") for file in migrations)
         rows = connection.execute("SELECT version_num FROM alembic_version")
-        return bool(known) and any(str(revision) not in known for (revision,) in rows)
+        return bool(source) and any(str(revision) not in source for (revision,) in rows)
     return False

@@ -26,7 +26,7 @@ SWITCH, KEEP = "Switch.", "Keep your strategy."
 
 
 @dataclass(frozen=True)
-class Advice:
+class StrategyAdvice:
     """One of the two answers; :class:`.Answer` describes the fields."""
 
     headline: str
@@ -40,7 +40,7 @@ class Advice:
 
 
 class _Cost(NamedTuple):
-    """What an entrant needs to reach the target, or what it has spent in vain."""
+    """The cost of a run up to the target, or up to its end if it has missed the target."""
 
     seconds: float
     rounds: float
@@ -48,17 +48,20 @@ class _Cost(NamedTuple):
     traffic: float
 
 
-def advice_of(standings: Standings) -> Advice:
+def advice_of(standings: Standings) -> StrategyAdvice:
     """Return the answer."""
     baseline, goal = standings.baseline, standings.goal
     if not standings.is_complete:
         is_lost = any(run.result.cause == "lost" for run in standings.runs)
         cause = "A run has died" if is_lost else "The budget has run out"
-        return Advice(KEEP, f"{cause}, so nothing is decided. Run the same command again to go on.")
+        reason = f"{cause}, so nothing is decided. Run the same command again to go on."
+        return StrategyAdvice(KEEP, reason)
     if standings.fresh and not standings.failure(baseline):
         runs, baseline_runs = standings.fresh.values()
         pairs = zip(runs, baseline_runs, strict=True)
-        if all(faster([a.finish(goal).seconds], [b.finish(goal).not_before]) for a, b in pairs):
+        if all(
+            faster([new.finish(goal).seconds], [old.finish(goal).not_before]) for new, old in pairs
+        ):
             return _switch(standings, runs, baseline_runs)
     turning = ""
     if mbits := switching_mbits(standings):
@@ -67,7 +70,7 @@ def advice_of(standings: Standings) -> Advice:
             "is computed; check it with --server-mbits."
         )
     rounds = max(standings.rounds(baseline), default=None)
-    return Advice(KEEP, _reason_to_keep(standings), baseline, rounds, turning)
+    return StrategyAdvice(KEEP, _reason_to_keep(standings), baseline, rounds, turning)
 
 
 def _reason_to_keep(standings: Standings) -> str:
@@ -78,7 +81,8 @@ def _reason_to_keep(standings: Standings) -> str:
         name = standings.name(next(iter(standings.fresh)))
         return f"{name} was ahead with three seeds, but not clearly with two fresh ones."
     rivals = sorted(
-        standings.results.keys() - {baseline}, key=lambda one: (standings.score(one), repr(one))
+        standings.results.keys() - {baseline},
+        key=lambda rival: (standings.score(rival), repr(rival)),
     )
     rivals = [entrant for entrant in rivals if not standings.cannot_run(entrant)]
     if all(entrant.has_server for entrant in [baseline, *rivals]):
@@ -91,7 +95,7 @@ def _reason_to_keep(standings: Standings) -> str:
 
 def _switch(
     standings: Standings, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
-) -> Advice:
+) -> StrategyAdvice:
     goal, strategy, winner = standings.goal, standings.forecast.strategy, runs[0].trial.entrant
     new, old = _cost(runs, goal), _cost(baseline_runs, goal)
     over = "" if all(run.result.arrival(goal) for run in baseline_runs) else "over "
@@ -116,11 +120,13 @@ def _switch(
     # The trials have had lower minimums if the project's own are never reached.
     as_tried = structs.replace(winner, least=winner.least or standings.setup.least)
     code = code_of(as_tried, strategy, standings.forecast.num_nodes, num_rounds)
-    return Advice(SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code)
+    return StrategyAdvice(
+        SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code
+    )
 
 
 def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
-    """Return the medians of some runs."""
+    """Return the median of each cost over some runs."""
     costs = []
     for run in runs:
         result, finish = run.result, run.finish(goal)

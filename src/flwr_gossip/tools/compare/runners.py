@@ -91,7 +91,7 @@ class LocalRunner:
                     pipe.close()
 
     def _start(self) -> subprocess.Popen[bytes] | None:
-        # Libraries prefer different ones of these, so adding any would override a user's limit.
+        # Each library prefers another of these variables, so adding one could override a user's.
         names = () if os.environ.keys() & _THREADS else _THREADS
         threads = dict.fromkeys(names, str(max(1, num_cores() // self.width)))
         # The trials have another working directory.

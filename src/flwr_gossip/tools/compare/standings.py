@@ -21,8 +21,9 @@ _PROTECTING = ("secure", "robust", "max_epsilon")
 class Standings:
     """The results so far, as entrant -> its trials in the order of the draws.
 
-    ``fresh`` has those of the challenger and the baseline on further draws, if the challenger was
-    clearly ahead. They play no part in choosing it.
+    A failure after the first draw counts as a slow run, but rules out a switch if it is the
+    baseline's. ``fresh`` has the trials of the challenger and then of the baseline on further
+    draws, if the challenger was clearly ahead. These trials play no part in choosing it.
     """
 
     goal: Goal
@@ -50,7 +51,9 @@ class Standings:
 
     def best_s(self) -> float:
         """Return the best time in the first draw among the entrants that could be advised."""
-        return min((self.score(one, 1) for one in self.advisable(1)), default=self.horizon_s)
+        return min(
+            (self.score(entrant, 1) for entrant in self.advisable(1)), default=self.horizon_s
+        )
 
     def objection(self, entrant: Entrant) -> str:
         """Return a clause on why an entrant is never advised, or "" if it may be."""
@@ -81,13 +84,13 @@ class Standings:
     def contestant(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> Contestant[Finish]:
         """Return an entrant in its first draws, as the judge sees it."""
         runs = self.results[entrant][:num_draws]
-        draws: dict[object, Finish] = {one.trial.seed: one.finish(self.goal) for one in runs}
+        draws: dict[object, Finish] = {run.trial.seed: run.finish(self.goal) for run in runs}
         return Contestant(self.name(entrant), entrant.has_server, draws)
 
     def mixing(self, entrant: Entrant) -> Mixing:
         """Return the momentum and the evaluations of any entrant."""
-        found = self.forecast.strategy.converted if entrant.is_converted else entrant.mixing
-        return found or PLAIN
+        mixing = self.forecast.strategy.converted if entrant.is_converted else entrant.mixing
+        return mixing or PLAIN
 
     def counts(self, entrant: Entrant) -> bool:
         """Return False for an entrant with momentum that the server cannot get."""
@@ -95,9 +98,11 @@ class Standings:
 
     def ranked(self, num_draws: int) -> list[Entrant]:
         """Return the entrants that count and have so many draws, the fastest in these first."""
-        able = [one for one, own in self.results.items() if len(own) >= num_draws]
-        able = [one for one in able if self.counts(one) and not self.cannot_run(one)]
-        return sorted(able, key=lambda one: self.contestant(one, num_draws).rank)
+        able = [entrant for entrant, runs in self.results.items() if len(runs) >= num_draws]
+        able = [
+            entrant for entrant in able if self.counts(entrant) and not self.cannot_run(entrant)
+        ]
+        return sorted(able, key=lambda entrant: self.contestant(entrant, num_draws).rank)
 
     def score(self, entrant: Entrant, num_draws: int = NUM_DRAWS) -> float:
         """Return the median time of the first draws."""
@@ -105,8 +110,10 @@ class Standings:
 
     def leaders(self, num_draws: int = NUM_DRAWS) -> list[Entrant]:
         """Return the fastest entrant of each side that has one, the faster of them first."""
-        entrants = {self.contestant(one, num_draws): one for one in self.ranked(num_draws)}
-        return [entrants[one] for one in finalists(entrants)]
+        entrants = {
+            self.contestant(entrant, num_draws): entrant for entrant in self.ranked(num_draws)
+        }
+        return [entrants[finalist] for finalist in finalists(entrants)]
 
     def rounds(self, entrant: Entrant) -> list[int]:
         """Return the rounds to the target in those runs of an entrant that reach it."""
@@ -114,11 +121,11 @@ class Standings:
         return [point.round for run in runs if (point := run.result.arrival(self.goal))]
 
     def cannot_run(self, entrant: Entrant) -> bool:
-        """Return True if an entrant fails in its first draw. A later failure counts as slow."""
+        """Return True if an entrant fails in its first draw."""
         return self.failure(entrant) is self.results[entrant][0]
 
     def failure(self, entrant: Entrant) -> FinishedTrial | None:
         """Return the first trial of an entrant that has ended with an error."""
         runs = [*self.results[entrant], *self.fresh.get(entrant, ())]
         failed = (run for run in runs if run.result.error)
-        return next((one for one in failed if one.result.cause != "too slow"), None)
+        return next((run for run in failed if run.result.cause != "too slow"), None)

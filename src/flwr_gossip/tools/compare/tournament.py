@@ -55,7 +55,7 @@ _STAGES = (3, 4, 2, 1, 3, 3, 4)
 class Tournament:
     """A comparison. ``on_stage`` is told how many trials will probably follow each stage.
 
-    With ``has_added_wrapper``, the project itself has no ``serverless``, but only its copy.
+    ``has_added_wrapper`` is True if only the project's copy has ``serverless``.
     """
 
     trials: Trials
@@ -81,7 +81,7 @@ class Tournament:
             lambda: self._challenges(standings, [one for one in others if one not in first]),
             lambda: self._variations(standings),
             lambda: [self._trial(standings, one, 1) for one in _survivors(standings, 1)],
-            lambda: [self._trial(standings, one, 2) for one in _survivors(standings, 2)],
+            lambda: [self._trial(standings, entrant, 2) for entrant in _survivors(standings, 2)],
             lambda: self._confirmations(standings),
         ]
         for number, choose in enumerate(stages, start=1):
@@ -203,7 +203,7 @@ def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
         fastest = standings.advisable(num_draws)[:2]
         survivors += [
             baseline,
-            *(one for one in fastest if standings.score(one, num_draws) < limit_s),
+            *(entrant for entrant in fastest if standings.score(entrant, num_draws) < limit_s),
         ]
     return [entrant for entrant in dict.fromkeys(survivors) if entrant != OWN]
 

@@ -21,7 +21,7 @@ _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
 
 def turning_mbits(standings: Standings) -> float | None:
     """Return the Mbit/s at which the leaders of both sides take equally long, if there are any."""
-    server, *rivals = sorted(standings.leaders(), key=lambda one: not one.has_server)
+    server, *rivals = sorted(standings.leaders(), key=lambda leader: not leader.has_server)
     return _threshold(standings, server, rivals, NUM_DRAWS, 1.0, _FASTEST_MBITS)
 
 
@@ -42,9 +42,9 @@ def _threshold(
 ) -> float | None:
     """Return the Mbit/s, below ``high``, under which a rival beats an entrant by a factor."""
 
-    def seconds(one: Entrant, mbits: float) -> float:
-        measured_s = standings.score(one, num_draws)
-        return measured_s + _added_s(standings, one, mbits) if measured_s < inf else inf
+    def seconds(candidate: Entrant, mbits: float) -> float:
+        measured_s = standings.score(candidate, num_draws)
+        return measured_s + _added_s(standings, candidate, mbits) if measured_s < inf else inf
 
     def is_beaten(mbits: float) -> bool:
         return any(seconds(entrant, mbits) > margin * seconds(rival, mbits) for rival in rivals)
