@@ -17,7 +17,7 @@ APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
 DECISION_MARKER_VARIABLE = "FLWR_GOSSIP_DECISION_MARKER"
 """The variable with a random token that marks the site's decisions in its programs' output."""
 
-_BUILT_IN = f"{__package__}.algorithms"
+_BUILT_IN = "flwr_gossip.server_free.algorithms"
 
 
 def is_approving() -> bool:

@@ -36,7 +36,7 @@ from typer.testing import CliRunner
 
 from flwr_gossip.clients.session import named_peer
 from flwr_gossip.server_free.algorithms import get_algorithm
-from flwr_gossip.server_free.approved_site import APPS_VARIABLE
+from flwr_gossip.server_free.approved_site import APPS_VARIABLE, is_approved
 from flwr_gossip.server_free.errors import GossipError, ModError, PlanError
 from flwr_gossip.server_free.flower_internals import ErrorCode, admission
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle
@@ -637,6 +637,13 @@ def test_an_order_may_name_the_apps_classes_and_ours(node):
     assert not node.marker.exists()
     import_module("other_library")  # as the error advises
     assert repr(MixerSpec("other_library:Mine").make()) == "Mine()"
+
+
+def test_a_built_in_algorithm_is_approved_before_it_is_imported(node, monkeypatch):
+    node.approve()
+    module = type(get_algorithm("momentum")).__module__
+    monkeypatch.delitem(sys.modules, module)
+    assert is_approved(module)
 
 
 def test_an_order_cannot_give_the_client_another_peer(node):
