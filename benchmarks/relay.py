@@ -36,7 +36,6 @@ from statistics import median
 import numpy as np
 
 from flwr_gossip.server_free.arrays.models import Model
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.limits import allow_more_files
@@ -44,6 +43,7 @@ from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel
 from flwr_gossip.server_free.peers.tunnel.tickets import Token
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess
+from flwr_gossip.server_free.sites.membership import Membership
 from support.machines import Link, Machine, machines, why_not
 from support.tunnels import Relay, echo_site, open_tunnel
 from support.workers import Worker, cpu_s, peak_bytes, reset_peak, rss_bytes

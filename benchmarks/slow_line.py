@@ -43,11 +43,11 @@ from flwr_gossip.clients.exchange import HalfStep
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models
 from flwr_gossip.server_free.messages import ExchangeOptions, Sharing
+from flwr_gossip.server_free.messages.reports import Measured, Report
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.reports import Measured, Report
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import Network, Timeline
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds

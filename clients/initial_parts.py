@@ -8,11 +8,11 @@ from flwr_gossip.server_free.arrays import broadcast, parts
 from flwr_gossip.server_free.arrays.models import Model, content_digest, signature
 from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages.reports import Measured, Report, TrafficFacts
+from flwr_gossip.server_free.messages.requests import InitialRequest
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.reachability import tunnels_at_once
-from flwr_gossip.server_free.reports import Measured, Report, TrafficFacts
-from flwr_gossip.server_free.requests import InitialRequest
 
 from .session import context_of, own_peer
 

@@ -6,7 +6,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec import Struct
 
 from flwr_gossip.server_free.messages import EVALUATION_RECORD, GIVEN_RECORD, RECORD
-from flwr_gossip.server_free.requests import Request, SegmentRequest
+from flwr_gossip.server_free.messages.requests import Request, SegmentRequest
 
 from .user.records import record_of, records_of, users_records
 

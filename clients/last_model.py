@@ -16,9 +16,9 @@ from msgspec.structs import replace
 from flwr_gossip.server_free.arrays.models import Model, content_digest, short
 from flwr_gossip.server_free.errors import one_line
 from flwr_gossip.server_free.flower_internals import message_with
+from flwr_gossip.server_free.messages.requests import EvaluationRequest, Request, SegmentRequest
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.late_models import AwaitedModel, awaited_path
-from flwr_gossip.server_free.requests import EvaluationRequest, Request, SegmentRequest
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
 from flwr_gossip.server_free.support.logs import log
 

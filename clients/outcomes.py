@@ -18,7 +18,7 @@ from flwr.app import Error, RecordDict
 
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names
 from flwr_gossip.server_free.arrays.models import Signature
-from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.connectivity.backoff import Backoff
 from flwr_gossip.server_free.messages import (
     Findings,
     MeanParts,

@@ -9,6 +9,8 @@ from pathlib import Path
 from flwr.app import Context
 
 from flwr_gossip.server_free.arrays.models import with_metadata
+from flwr_gossip.server_free.messages.reports import EvaluationFacts, Report
+from flwr_gossip.server_free.messages.requests import EvaluationRequest
 from flwr_gossip.server_free.peers.client.connect import connect, describe
 from flwr_gossip.server_free.peers.late_models import (
     RELEASE,
@@ -17,8 +19,6 @@ from flwr_gossip.server_free.peers.late_models import (
     release_id,
 )
 from flwr_gossip.server_free.peers.types import CLEARED, EXPIRING, RELEASED
-from flwr_gossip.server_free.reports import EvaluationFacts, Report
-from flwr_gossip.server_free.requests import EvaluationRequest
 from flwr_gossip.server_free.runs.saved_models import has_whole_model
 from flwr_gossip.server_free.support.logs import log
 

@@ -14,7 +14,7 @@ from flwr.app import Context, Message, RecordDict
 
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.messages import Stamp
-from flwr_gossip.server_free.requests import EvaluationRequest, SegmentRequest
+from flwr_gossip.server_free.messages.requests import EvaluationRequest, SegmentRequest
 
 from .outcomes import (
     EvaluationOutcome,

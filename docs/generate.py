@@ -26,11 +26,11 @@ from typer.models import ArgumentInfo
 
 from flwr_gossip.addons.resume.migrations import CHECKPOINT
 from flwr_gossip.server_free import compat
-from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.migrations import formats as stored
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.prometheus import PeerMetrics
+from flwr_gossip.server_free.support.aggregation import aggregate
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, serverless
 from flwr_gossip.tools.cli.app import app
 

@@ -17,9 +17,9 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from .approved_site import is_approved, is_approving
 from .errors import PlanError, one_line
 from .files import to_json
+from .sites.approved_site import is_approved, is_approving
 
 
 @dataclass(frozen=True)

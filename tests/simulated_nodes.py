@@ -11,11 +11,11 @@ from random import Random
 
 from flwr.app import Error, RecordDict
 
+from flwr_gossip.server_free.connectivity.quorum import PauseState, has_majority
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.lease_messages import LeaseReply
 from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
-from flwr_gossip.server_free.quorum import PauseState, has_majority
 from flwr_gossip.strategies.control.machine import actions
 from flwr_gossip.strategies.control.machine.arbiter import OrderState
 from flwr_gossip.strategies.control.machine.control import REPEAT_S, Control

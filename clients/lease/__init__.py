@@ -1,4 +1,4 @@
-"""The client's side of a lease; see :mod:`...server_free.lease_messages`."""
+"""The client's side of a lease; see :mod:`...server_free.messages.leases`."""
 
 from .serving import (
     has_lease,

@@ -9,14 +9,14 @@ from logging import INFO, WARNING
 import msgspec
 from flwr.app import ConfigRecord, Metadata, RecordDict
 
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.lease_messages import Absences
 from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.messages.leases import Absences
+from flwr_gossip.server_free.messages.reports import PauseReport
+from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.peers.client.connect import Pausing
 from flwr_gossip.server_free.peers.types import LeftBehind
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.reports import PauseReport
-from flwr_gossip.server_free.requests import RunSetup
 from flwr_gossip.server_free.support.logs import log, node_list, time_text
 
 from .serving import expect_call, has_lease, is_dismissed, is_hung_up, send_interim, told

@@ -14,7 +14,7 @@ from flwr.app import Metadata
 from flwr_gossip.clients.outcomes import RoundOutcome, Usage
 from flwr_gossip.clients.reports import interim_report
 from flwr_gossip.clients.seams import RoundSaver
-from flwr_gossip.server_free.requests import SegmentRequest
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 
 from .serving import has_lease, send_interim
 

@@ -15,8 +15,8 @@ from flwr.clientapp import ClientApp
 from flwr_gossip.clients.user.withheld_errors import error_reply, screened
 from flwr_gossip.server_free.errors import GossipError, PeerError, one_line
 from flwr_gossip.server_free.flower_internals import message_with, pack, unpack, without_lifespan
-from flwr_gossip.server_free.lease_messages import Ending, LeaseReply, LeaseRequest
 from flwr_gossip.server_free.messages import INITIAL_RECORD
+from flwr_gossip.server_free.messages.leases import Ending, LeaseReply, LeaseRequest
 from flwr_gossip.server_free.peers.client.connect import describe
 from flwr_gossip.server_free.peers.client.spares import keep_connections
 from flwr_gossip.server_free.support.garbage import frozen_imports

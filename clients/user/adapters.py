@@ -28,7 +28,7 @@ from flwr_gossip.server_free.flower_internals import (
     to_record,
 )
 from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT, Findings, PlainRecords
-from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.messages.requests import RunSetup
 
 from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order

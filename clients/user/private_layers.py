@@ -16,7 +16,7 @@ from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import ModelError, ModError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import PRIVATE_RECORD
-from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.messages.requests import RunSetup
 
 from .records import record_of, state_key
 

@@ -15,7 +15,7 @@ from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.flower_internals import ClientAppCallable, filled, message_with
-from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.support.garbage import collector
 
 from .adapters import Adapter, checked_reply

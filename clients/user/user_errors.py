@@ -15,7 +15,7 @@ from flwr.app import ConfigRecord, RecordDict
 from flwr_gossip.clients.outcomes import Fault
 from flwr_gossip.server_free.errors import GossipError, ModelError
 from flwr_gossip.server_free.messages import MIXER_FAILED
-from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import last_frame, short_traceback, with_place
 

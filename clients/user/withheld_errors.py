@@ -10,9 +10,9 @@ from logging import ERROR
 
 from flwr.app import Error, Message
 
-from flwr_gossip.server_free.approved_site import is_approving
 from flwr_gossip.server_free.errors import GossipError, causes
 from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.sites.approved_site import is_approving
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import is_from_user_code
 

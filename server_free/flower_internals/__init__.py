@@ -23,8 +23,8 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
   client. Only these warn instead of failing.
 
 Some files also depend on how Flower behaves: ``strategies/nodes/replies.py``,
-``strategies/nodes/client_errors.py`` and ``server_free/needs_server.py`` recognise its error
-texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``, and
+``strategies/nodes/client_errors.py`` and ``server_free/options/needs_server.py`` recognise its
+error texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``, and
 ``tools/cli/peer.py`` and ``tools/deploy/`` start Flower's programs.
 """
 

@@ -10,8 +10,8 @@ from enum import StrEnum
 
 from flwr_gossip.server_free.arrays.serialization import ModelBuffer
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import NO_MEMBERS, Membership
 from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 
 WIRE_VERSION = 18
 """Version of the protocol between peers; peers with different versions refuse each other."""

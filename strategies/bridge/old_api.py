@@ -34,7 +34,7 @@ from flwr_gossip.server_free.flower_internals import (
 )
 from flwr_gossip.server_free.flower_internals.record_contents import OWN_BYTES, WatchedValues
 from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT
-from flwr_gossip.server_free.needs_server import SECAGG_WORKFLOW
+from flwr_gossip.server_free.options.needs_server import SECAGG_WORKFLOW
 from flwr_gossip.server_free.support.logs import listed, log
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.strategies.control.grid import Hooks, intercepting

@@ -12,9 +12,9 @@ from flwr.app import Message, MetricRecord, RecordDict
 from flwr_gossip.server_free.algorithms.algorithm import Algorithm
 from flwr_gossip.server_free.arrays.layouts import DROP
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.options import obstacle_to_averages
 from flwr_gossip.server_free.plans import Plan, num_first_nodes
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.schedules import Chosen, Schedule
 from flwr_gossip.server_free.sections.secure_sums import OwnAggregation
 from flwr_gossip.strategies.loop.segments import SegmentLoop

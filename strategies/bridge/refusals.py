@@ -11,7 +11,7 @@ from types import FrameType
 from typing import NoReturn
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.needs_server import INSTEAD
+from flwr_gossip.server_free.options.needs_server import INSTEAD
 
 READS = "reads the arrays of a single node"
 

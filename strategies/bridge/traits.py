@@ -10,7 +10,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx, Strategy
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import old
-from flwr_gossip.server_free.needs_server import FIXED_CLIPPING, base_advice
+from flwr_gossip.server_free.options.needs_server import FIXED_CLIPPING, base_advice
 
 _HARMLESS = {"summary", "initialize_parameters"}
 """Methods of Flower's strategies that a class may override without a say in any round."""

@@ -1,7 +1,7 @@
 """The channel to the nodes, and the ServerApp's side of leases.
 
 Code that sends messages does not know which way they take. See :mod:`.machine` for the decisions,
-and :mod:`...server_free.lease_messages` for the messages of a lease.
+and :mod:`...server_free.messages.leases` for the messages of a lease.
 
 Before its first lease, a node gets one more Flower message, to which it replies with its peer's
 address; :mod:`..nodes.known_peers` saves later runs that message. While ``start`` runs, whatever

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable, unpack
-from flwr_gossip.server_free.lease_messages import LAST_REPLY, LeaseReply, LeaseRequest
 from flwr_gossip.server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
+from flwr_gossip.server_free.messages.leases import LAST_REPLY, LeaseReply, LeaseRequest
 from flwr_gossip.server_free.peers.orders.lines import Lines
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.support.logs import log

@@ -13,8 +13,8 @@ from flwr.serverapp import Grid
 from flwr_gossip.server_free.errors import ModError, WireError
 from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode, message_with, refuses_app
 from flwr_gossip.server_free.flower_internals.joined_arrays import JOINED, joined, separated
-from flwr_gossip.server_free.invited import invited_name
 from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.sites.invited import invited_name
 from flwr_gossip.server_free.support.logs import listed
 
 from .channel import Channel, is_own_grid

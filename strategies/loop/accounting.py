@@ -9,9 +9,9 @@ from functools import partial
 
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.messages import MissingModel
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.reports import Report
-from flwr_gossip.server_free.requests import SegmentRequest
 from flwr_gossip.server_free.runs.rows import Metrics
 from flwr_gossip.strategies.nodes.large_records import warn_of_large_records
 from flwr_gossip.strategies.nodes.messenger import Answers

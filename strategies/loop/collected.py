@@ -16,7 +16,7 @@ from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.arrays.sketches import estimate
 from flwr_gossip.server_free.flower_internals import to_record
 from flwr_gossip.server_free.messages import MeanParts
-from flwr_gossip.server_free.requests import SegmentRequest
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.initial import InitialModel
 from flwr_gossip.strategies.values.order import Order, SegmentOrder

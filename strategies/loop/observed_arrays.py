@@ -30,7 +30,7 @@ from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names, left_out
 from flwr_gossip.server_free.arrays.models import Signature
 from flwr_gossip.server_free.arrays.roles import Role, Roles
 from flwr_gossip.server_free.messages import Finding
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.support.logs import listed, log, node_list
 
 _ROUNDED = (

@@ -12,7 +12,7 @@ from flwr.app import Error
 
 from flwr_gossip.server_free.errors import ModError
 from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode
-from flwr_gossip.server_free.needs_server import why_unsupported
+from flwr_gossip.server_free.options.needs_server import why_unsupported
 from flwr_gossip.server_free.support.logs import brief
 
 _MAX_REASON = 400

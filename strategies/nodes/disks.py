@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from flwr_gossip.server_free.invited import note_error
 from flwr_gossip.server_free.messages import MAX_TEXT
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.sites.invited import note_error
 from flwr_gossip.server_free.support.logs import brief, warn_once
 from flwr_gossip.server_free.support.names import node_name
 

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 
 from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
 from flwr_gossip.server_free.errors import ModelError
-from flwr_gossip.server_free.reports import Report
-from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
 from flwr_gossip.server_free.support.logs import brief, listed, node_list
 from flwr_gossip.server_free.support.names import node_name
 

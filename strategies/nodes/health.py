@@ -14,8 +14,8 @@ from logging import INFO
 from math import inf
 from statistics import median_low
 
-from flwr_gossip.server_free.invited import note_status
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.sites.invited import note_status
 from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, node_list, time_text, warn_once
 from flwr_gossip.server_free.support.names import node_name
 

@@ -16,13 +16,13 @@ from typing import Any, TypeVar
 from flwr.app import Message
 from numpy.typing import NDArray
 
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD, read
+from flwr_gossip.server_free.messages.reports import PauseReport, Report
+from flwr_gossip.server_free.messages.requests import WorkRequest
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.reports import PauseReport, Report
-from flwr_gossip.server_free.requests import WorkRequest
 from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.support.names import node_name
 

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from flwr_gossip.server_free.arrays import speeds
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.reachability import hard_to_reach
-from flwr_gossip.server_free.reports import Report
 
 _RELAYED = 0.6
 """The speed of a node whose models pass a relay, unless it is slower: they share one line."""

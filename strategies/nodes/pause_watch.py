@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from typing import TYPE_CHECKING
 
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.connectivity.quorum import PauseState
+from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.support.logs import log, node_list, time_text
 from flwr_gossip.server_free.support.names import node_name

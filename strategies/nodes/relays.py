@@ -14,9 +14,10 @@ from logging import INFO, WARNING
 
 from flwr.app import ConfigRecord
 
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import PeerUnreachable, RosterError
 from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.addresses import is_closed_to
 from flwr_gossip.server_free.peers.tunnel.tickets import Token, find_token
 from flwr_gossip.server_free.reachability import (
@@ -25,7 +26,6 @@ from flwr_gossip.server_free.reachability import (
     pair_list,
     tunnels_at_once,
 )
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.support.logs import WaitLog, brief, log, node_list, warn_once
 
 from .joining import Member, join_request

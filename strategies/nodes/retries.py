@@ -39,9 +39,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
-from flwr_gossip.server_free.backoff import PATIENCE, Backoff
+from flwr_gossip.server_free.connectivity.backoff import PATIENCE, Backoff
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.support.logs import log, node_list
 from flwr_gossip.server_free.support.names import node_name
 

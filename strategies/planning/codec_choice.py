@@ -41,8 +41,8 @@ from flwr_gossip.server_free.compression.codec import (
     warn_if_useless,
 )
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages.reports import Measured, Report
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.reports import Measured, Report
 from flwr_gossip.server_free.support.logs import log, time_text
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.initial import InitialModel

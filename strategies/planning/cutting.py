@@ -16,7 +16,7 @@ from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.arrays.models import signature_bytes
 from flwr_gossip.server_free.arrays.parts import Cutting, Cuttings, cutting_in
 from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from logging import WARNING
 
 from flwr_gossip.server_free.errors import GossipError, OrderNotTaken, one_line
-from flwr_gossip.server_free.requests import WorkRequest
+from flwr_gossip.server_free.messages.requests import WorkRequest
 from flwr_gossip.server_free.support.logs import log
 
 AGAIN_S = 5.0

@@ -17,8 +17,8 @@ from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.decisions import held_in
 from flwr_gossip.server_free.messages import MeanTeam
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.stored_averages import StoredAverages, any_holder_serves
 from flwr_gossip.server_free.schedules import AllActive, Teleport
-from flwr_gossip.server_free.stored_averages import StoredAverages, any_holder_serves
 from flwr_gossip.server_free.topologies.live import num_parts_in_run
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.order import Task

@@ -17,11 +17,11 @@ from flwr.app import ArrayRecord, MetricRecord
 
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.parts import Cutting
-from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.connectivity.backoff import Backoff
 from flwr_gossip.server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import Unreachable
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.rules import NodeStatus
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.rows import DevicesRow, Metrics

@@ -10,7 +10,7 @@ from flwr.app import ArrayRecord
 
 from flwr_gossip.server_free.arrays.layouts import KEEP, ArrayLayout, Names
 from flwr_gossip.server_free.arrays.parts import Cutting
-from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.connectivity.backoff import Backoff
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.rules import NodeStatus
 from flwr_gossip.server_free.runs.rows import DevicesRow

@@ -20,12 +20,12 @@ from flwr_gossip.server_free.algorithms import GradientTracking, Momentum
 from flwr_gossip.server_free.arrays import models
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout
 from flwr_gossip.server_free.messages import ExchangeOptions, MeanTeam
+from flwr_gossip.server_free.messages.requests import RunAttempt, RunNodes, RunSetup, SegmentRequest
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer, InProcessPeerClient
 from flwr_gossip.server_free.peers.server.training_state import TrainingState
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId, RunContext
-from flwr_gossip.server_free.plan_content import PlanContent
 from flwr_gossip.server_free.plans import Plan, Source
-from flwr_gossip.server_free.requests import RunAttempt, RunNodes, RunSetup, SegmentRequest
+from flwr_gossip.server_free.plans.serialization import PlanContent
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation

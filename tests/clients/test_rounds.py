@@ -12,8 +12,8 @@ from flwr_gossip.clients import reports, segment
 from flwr_gossip.clients.outcomes import Usage, Work
 from flwr_gossip.server_free.errors import MailboxFull
 from flwr_gossip.server_free.messages import RECORD, read
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.strategies import Gossip, Teleportation
 from support.apps import play, quadratic_app
 

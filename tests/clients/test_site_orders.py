@@ -32,7 +32,8 @@ from flwr_gossip.server_free.arrays.models import (
     content_digest,
     signature,
 )
-from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.connectivity.backoff import Backoff
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import (
     MailboxFull,
     PeerError,
@@ -43,7 +44,6 @@ from flwr_gossip.server_free.flower_internals import (
     to_record,
     unpack,
 )
-from flwr_gossip.server_free.lease_messages import LeaseReply, LeaseRequest
 from flwr_gossip.server_free.messages import (
     BUDGET_RECORD,
     RECORD,
@@ -51,6 +51,18 @@ from flwr_gossip.server_free.messages import (
     JoinReply,
     JoinRequest,
     read,
+)
+from flwr_gossip.server_free.messages.leases import LeaseReply, LeaseRequest
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.messages.requests import (
+    EvaluationRequest,
+    InitialRequest,
+    Routes,
+    RunAttempt,
+    RunNodes,
+    RunSetup,
+    Save,
+    SegmentRequest,
 )
 from flwr_gossip.server_free.peers.late_models import RELEASE, awaited_path, release_id
 from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded
@@ -67,19 +79,7 @@ from flwr_gossip.server_free.peers.types import (
     SegmentEnded,
     final_id,
 )
-from flwr_gossip.server_free.plan_content import PlanContent
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.reports import Report
-from flwr_gossip.server_free.requests import (
-    EvaluationRequest,
-    InitialRequest,
-    Routes,
-    RunAttempt,
-    RunNodes,
-    RunSetup,
-    Save,
-    SegmentRequest,
-)
+from flwr_gossip.server_free.plans.serialization import PlanContent
 from flwr_gossip.server_free.rules import MixerSpec
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.sections.ordered_models import ModelOrder

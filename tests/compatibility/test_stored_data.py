@@ -19,13 +19,13 @@ from flwr_gossip.server_free import simulation, topologies
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.compression import Direct, Float16, codec
-from flwr_gossip.server_free.invited import InvitedSite, read_record
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind, ModelId
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
+from flwr_gossip.server_free.sites.invited import InvitedSite, read_record
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.deploy import certificates
 from flwr_gossip.tools.deploy.invitations import read_invitation

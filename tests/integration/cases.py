@@ -18,9 +18,9 @@ from safetensors.numpy import load_file
 from flwr_gossip.server_free.algorithms import get_algorithm
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.schedules import AllActive, Teleport
-from flwr_gossip.server_free.searches import Search
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec
 from integration.app.gossip_cases.task import PROBE, initial, local_update, to_record, to_vector

@@ -19,7 +19,6 @@ from unittest.mock import patch
 
 import msgspec
 
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -30,6 +29,7 @@ from flwr_gossip.server_free.peers.tunnel.protocol import Read
 from flwr_gossip.server_free.peers.tunnel.tickets import Ticket, Token
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess
+from flwr_gossip.server_free.sites.membership import Membership
 
 OPEN, REMOVED, CLOSED, VICTIM, MEMBER = range(5)
 TIMEOUTS = FetchTimeouts(silence_s=60.0, start_s=3.0)

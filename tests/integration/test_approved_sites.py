@@ -25,7 +25,7 @@ OPTIONS = {"paris": ["--app=own"], "oslo": ["--app=own", "--allow-config=note"],
 HOLD = """
 def hold(message, context, call_next):
     import pathlib, time
-    from flwr_gossip.server_free.approved_site import is_approving
+    from flwr_gossip.server_free.sites.approved_site import is_approving
 
     if message.metadata.message_type == "train" and "home" in context.node_config:
         home = pathlib.Path(context.node_config["home"])

@@ -4,7 +4,7 @@ import pytest
 from flwr.server import strategy as old
 from flwr.serverapp import strategy as new
 
-from flwr_gossip.server_free.needs_server import base_advice
+from flwr_gossip.server_free.options.needs_server import base_advice
 
 READ_NO_SINGLE_MODEL = {
     *("Strategy", "FedAvg", "FedProx", "FaultTolerantFedAvg"),

@@ -10,11 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from flwr_gossip.server_free import options, own_plans, plan_rounds, reachability, schedules
+from flwr_gossip.server_free import options, reachability, schedules
 from flwr_gossip.server_free.algorithms.for_devices import ForDevices
 from flwr_gossip.server_free.decisions import checked_row
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan, with_turn, with_turns
+from flwr_gossip.server_free.plans import custom as own_plans
+from flwr_gossip.server_free.plans import rounds as plan_rounds
 from flwr_gossip.server_free.rules import Mixer, MixerSpec
 from flwr_gossip.server_free.schedules import AllActive, Batches, Chosen, Teleport, checked_active
 from flwr_gossip.server_free.topologies import ring

@@ -11,7 +11,7 @@ import pytest
 
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.topologies import from_spec
 
 NODES = 8

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from flwr_gossip.server_free.quorum import (
+from flwr_gossip.server_free.connectivity.quorum import (
     NO_MAJORITY_S,
     Headcount,
     PauseState,

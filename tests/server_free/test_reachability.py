@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import read
+from flwr_gossip.server_free.messages.reports import Report, TrafficFacts
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import (
     KINDS,
@@ -20,7 +21,6 @@ from flwr_gossip.server_free.reachability import (
     pairs_table,
     targets,
 )
-from flwr_gossip.server_free.reports import Report, TrafficFacts
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.topologies import from_spec
 
 

@@ -11,9 +11,9 @@ import pytest
 from flwr.app import ArrayRecord, Message
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.messages.reports import Measured
 from flwr_gossip.server_free.peers import in_process_peer as memory
 from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.reports import Measured
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized

@@ -9,10 +9,10 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.plan_content import PlanContent
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.serialization import PlanContent
+from flwr_gossip.server_free.plans.uplinks import with_speeds
 from flwr_gossip.server_free.simulation import Network
-from flwr_gossip.server_free.uplinks import with_speeds
 from support.apps import (
     SIZE,
     initial,

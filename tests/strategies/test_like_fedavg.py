@@ -15,7 +15,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.backoff import PATIENCE
+from flwr_gossip.server_free.connectivity.backoff import PATIENCE
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.strategies import Gossip
 from support.apps import over_grpc, peers, play

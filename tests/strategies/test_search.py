@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import SearchResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.search_metric import best_accuracies

@@ -6,8 +6,8 @@ A field is named without the part that has it, such as ``clipped`` for ``mixings
 import msgspec
 
 from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.reports import Report
-from flwr_gossip.server_free.requests import SegmentRequest
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 
 PARTS = {
     Report: ("trainings", "evaluations", "mixings", "model", "traffic", "disk"),

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.flower_internals import set_message_id, set_task_identity
 from flwr_gossip.server_free.messages import RECORD, JoinReply
-from flwr_gossip.server_free.reports import Report
-from flwr_gossip.server_free.requests import read_request
+from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.messages.requests import read_request
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.support.names import naming
 from flwr_gossip.strategies import Gossip

@@ -9,13 +9,13 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from unittest.mock import patch
 
+from flwr_gossip.server_free.connectivity.quorum import Headcount
 from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.peers.client.fetch import Fetch
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext
-from flwr_gossip.server_free.quorum import Headcount
 from support.patience import PATIENCE_S, patient_with
 from support.proxies import Nat
 

@@ -253,7 +253,7 @@ def write_home(home):
 
 def write_coordinator(folder):
     """Write the record of a coordinator, and the invitation of its second site."""
-    from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite
+    from flwr_gossip.server_free.sites.invited import CoordinatorRecord, InvitedSite
     from flwr_gossip.tools.deploy import certificates, invitations
 
     folder.mkdir()
@@ -369,11 +369,12 @@ def declared_fields():
     from flwr_gossip.addons.resume.server import journal
     from flwr_gossip.addons.resume.supervised import notes
     from flwr_gossip.addons.secure.client import ledger
-    from flwr_gossip.server_free import invited, plan_content
     from flwr_gossip.server_free.arrays import model_files
     from flwr_gossip.server_free.peers import late_models, site_folders
     from flwr_gossip.server_free.peers.server import store
+    from flwr_gossip.server_free.plans import serialization as plan_content
     from flwr_gossip.server_free.runs import reader, rows, saved_models
+    from flwr_gossip.server_free.sites import invited
     from flwr_gossip.tools.deploy import invitations
     from flwr_gossip.tools.supervisor import submission
 
@@ -404,16 +405,12 @@ def declared_fields():
 def numbers():
     """Return the numbers of all formats and protocols, with their fields or a digest of them."""
     from flwr_gossip.addons.resume import section
-    from flwr_gossip.server_free import (
-        lease_messages,
-        messages,
-        plan_content,
-        reachability,
-        reports,
-        requests,
-    )
+    from flwr_gossip.server_free import messages, reachability
     from flwr_gossip.server_free.arrays import roles
+    from flwr_gossip.server_free.messages import leases as lease_messages
+    from flwr_gossip.server_free.messages import reports, requests
     from flwr_gossip.server_free.peers import peer_pb2, types
+    from flwr_gossip.server_free.plans import serialization as plan_content
     from flwr_gossip.server_free.sections import ordered_models, secure_sums
 
     def digest(content):

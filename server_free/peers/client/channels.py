@@ -10,13 +10,13 @@ import grpc
 
 from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import NO_MEMBERS
 from flwr_gossip.server_free.peers.addresses import grpc_target, parse_host_port
 from flwr_gossip.server_free.peers.own_keys import name_of
 from flwr_gossip.server_free.peers.tls import channel_credentials
 from flwr_gossip.server_free.peers.tunnel.site import gateway_channel
 from flwr_gossip.server_free.peers.types import PeerInfo, RunContext, TlsFiles
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS, keepalive_options
+from flwr_gossip.server_free.sites.membership import NO_MEMBERS
 
 CLIENT_OPTIONS = (
     *CHANNEL_OPTIONS,

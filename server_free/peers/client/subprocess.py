@@ -32,6 +32,7 @@ from flwr_gossip.server_free.arrays.models import (
     signature,
 )
 from flwr_gossip.server_free.arrays.serialization import DTYPES
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import (
     MailboxFull,
     ModelError,
@@ -49,7 +50,6 @@ from flwr_gossip.server_free.peers.types import (
     SegmentEnded,
     Traffic,
 )
-from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.support.child_imports import main_command
 from flwr_gossip.server_free.support.platforms import process_bytes

@@ -13,21 +13,21 @@ from collections.abc import Collection, Set
 from dataclasses import replace
 from functools import partial
 
-from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.arrays.models import Model
-from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.peers.client.fetch import FetchState, Wanted
-from flwr_gossip.server_free.peers.client.interface import Pausing
-from flwr_gossip.server_free.peers.client.node_peers import NodePeers, is_silence
-from flwr_gossip.server_free.peers.client.own_peer import OwnPeer
-from flwr_gossip.server_free.peers.types import FetchTimeouts, LeftBehind, Missing, ModelId
-from flwr_gossip.server_free.quorum import (
+from flwr_gossip.server_free.connectivity import outages
+from flwr_gossip.server_free.connectivity.quorum import (
     Headcount,
     PauseState,
     is_cut_off,
     is_left_behind,
     may_go_on,
 )
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.peers.client.fetch import FetchState, Wanted
+from flwr_gossip.server_free.peers.client.interface import Pausing
+from flwr_gossip.server_free.peers.client.node_peers import NodePeers, is_silence
+from flwr_gossip.server_free.peers.client.own_peer import OwnPeer
+from flwr_gossip.server_free.peers.types import FetchTimeouts, LeftBehind, Missing, ModelId
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.support.logs import node_list, time_text
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 import grpc
 
+from flwr_gossip.server_free.connectivity.quorum import Headcount
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client.channels import Target
@@ -19,7 +20,6 @@ from flwr_gossip.server_free.peers.event_loop import in_thread
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.tunnel.connection import cancel
 from flwr_gossip.server_free.peers.types import RunContext
-from flwr_gossip.server_free.quorum import Headcount
 
 _REFUSALS = ("refused", "certificate", "plain-text")
 """The diagnoses of a machine that answers, but serves no model."""

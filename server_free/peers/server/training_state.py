@@ -15,7 +15,6 @@ from dataclasses import dataclass, field, replace
 
 from flwr_gossip.server_free.arrays.serialization import EncodedModel, ModelBuffer, encode
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import NO_MEMBERS, Membership
 from flwr_gossip.server_free.peers.inventory import to_inventory
 from flwr_gossip.server_free.peers.types import (
     SUM_KINDS,
@@ -26,6 +25,7 @@ from flwr_gossip.server_free.peers.types import (
     NotReady,
     Ready,
 )
+from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from logging import INFO
 
-from flwr_gossip.server_free.membership import NO_MEMBERS, Membership
 from flwr_gossip.server_free.peers.auth import fingerprint
 from flwr_gossip.server_free.peers.types import (
     CLEARED,
@@ -18,6 +17,7 @@ from flwr_gossip.server_free.peers.types import (
     StaleRun,
     Unregistered,
 )
+from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import return_free_memory
 

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from flwr.app import Message, MessageType
 
-from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.flower_internals import (
     content_bytes,
     is_old,
@@ -28,6 +27,7 @@ from flwr_gossip.server_free.runs.rows import (
     ServerEvaluationRow,
 )
 from flwr_gossip.server_free.simulation.network.server_clock import OutOfTime
+from flwr_gossip.server_free.support.aggregation import aggregate
 
 from .round_trips import kind_of
 from .timing import ServerTiming

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from flwr_gossip.server_free.forecast import fetches_per_node
-from flwr_gossip.server_free.overlap_advice import compare
+from flwr_gossip.server_free.options.overlap_advice import compare
 from flwr_gossip.server_free.plans import Plan
 
 from .networks import Network

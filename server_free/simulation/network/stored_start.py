@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from flwr_gossip.server_free.stored_averages import StoredAverages
+from flwr_gossip.server_free.plans.stored_averages import StoredAverages
 
 from .clock import Clock
 from .jobs import Job, RoundJobs, Transfer

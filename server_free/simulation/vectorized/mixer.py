@@ -21,8 +21,8 @@ from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.arrays.mixing import kept_parts
 from flwr_gossip.server_free.arrays.parts import Part
 from flwr_gossip.server_free.compression import Quantizer, as_decoded, coding_words
-from flwr_gossip.server_free.plan_rounds import weights_read
 from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.plans.rounds import weights_read
 from flwr_gossip.server_free.simulation.network.distributions import Floats, Ints
 from flwr_gossip.server_free.simulation.network.networks import Network, cutting_on
 from flwr_gossip.server_free.simulation.network.pairs import MissingEdge

@@ -18,9 +18,9 @@ from flwr_gossip.server_free.options import (
     refuse,
     warn_without_averages,
 )
-from flwr_gossip.server_free.own_plans import check_graph
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.plans.custom import check_graph
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.topologies.specs import warn_of_seed

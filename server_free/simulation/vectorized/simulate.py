@@ -23,7 +23,6 @@ from logging import INFO, WARNING
 import torch
 from torch import nn
 
-from flwr_gossip.server_free import overlap_advice
 from flwr_gossip.server_free.algorithms import check_algorithm
 from flwr_gossip.server_free.algorithms.registry import warn_of_bias
 from flwr_gossip.server_free.arrays import parts
@@ -31,7 +30,7 @@ from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import coded_bytes
 from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.options import Place, refuse
+from flwr_gossip.server_free.options import Place, overlap_advice, refuse
 from flwr_gossip.server_free.plans import Plan, auto_period
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.verdict import Verdict, few_trainers

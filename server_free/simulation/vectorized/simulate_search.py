@@ -18,9 +18,9 @@ from torch import nn
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.searches import Search, warn_of_direction
 from flwr_gossip.server_free.runs.metric_names import metric_kind
 from flwr_gossip.server_free.schedules import Schedule
-from flwr_gossip.server_free.searches import Search, warn_of_direction
 from flwr_gossip.server_free.support.validation import check_int, check_number
 from flwr_gossip.server_free.topologies import from_spec
 

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from flwr_gossip.server_free.algorithms import State
-from flwr_gossip.server_free.contact_runs import warn_if_behind
 from flwr_gossip.server_free.decisions import held_in
 from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.plans.contact_runs import warn_if_behind
 from flwr_gossip.server_free.runs.verdict import MissingTally
 from flwr_gossip.server_free.schedules import check_seed
 from flwr_gossip.server_free.simulation.network.distributions import Floats, Ints, Words

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from flwr.app import ArrayRecord, Error, RecordDict
 from msgspec import Struct
 
-from flwr_gossip.server_free.lease_messages import Absences
 from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.messages.leases import Absences
 
 
 class LeaseSite(NamedTuple):

@@ -1,4 +1,4 @@
-"""Decides which of the nodes that have paused go on; see :mod:`....server_free.quorum`.
+"""Decides which of the paused nodes continue; see :mod:`.connectivity.quorum`.
 
 The other nodes become absent before any is told to go on. So even if they train on unheard, only
 one side has a part in the result.
@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from logging import WARNING
 from typing import NamedTuple
 
-from flwr_gossip.server_free.lease_messages import Absences
-from flwr_gossip.server_free.quorum import (
+from flwr_gossip.server_free.connectivity.quorum import (
     Nodes,
     PauseState,
     Standstill,
     has_majority,
     side_to_go_on,
 )
+from flwr_gossip.server_free.messages.leases import Absences
 from flwr_gossip.server_free.support.logs import node_list, time_text
 
 from .actions import Action, Log, Tell

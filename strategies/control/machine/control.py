@@ -13,8 +13,8 @@ from flwr.app import ArrayRecord, Error
 
 from flwr_gossip.server_free.arrays.speeds import SLOW_BYTES_PER_S
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.lease_messages import LeaseReply
 from flwr_gossip.server_free.messages import MAX_COUNT, MAX_TEXT
+from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.peers.orders.events import Connected, Event, Gone, Unanswered
 from flwr_gossip.server_free.support.causes import without_details
 from flwr_gossip.server_free.support.logs import brief, listed

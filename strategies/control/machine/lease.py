@@ -11,8 +11,8 @@ from enum import Enum, auto
 from flwr.app import Error
 
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.lease_messages import LeaseReply
 from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.support.logs import brief
 
 from .actions import Answer, LeaseSite, PackedMessage

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from logging import INFO, WARNING
 
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.support.logs import listed, time_text
 

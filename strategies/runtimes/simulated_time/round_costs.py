@@ -14,7 +14,7 @@ from flwr_gossip.server_free.compression import Codec, coded_bytes
 from flwr_gossip.server_free.compression.choco import WHOLE_EVERY
 from flwr_gossip.server_free.compression.codec import AUTO, NONE
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.simulation.network.app_timeline import Cost
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.simulation.network.secure_sum import ONLY_ZEROS

@@ -26,9 +26,9 @@ from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
-from flwr_gossip.server_free.requests import SegmentRequest
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.runs.saved_models import list_models

@@ -24,7 +24,7 @@ from safetensors.numpy import load_file
 from flwr_gossip.addons.resume.supervised.notes import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.addons.resume.supervised.server_app import supervised
 from flwr_gossip.addons.resume.supervised.training import working_on
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import CheckpointError, RosterError, RunError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store

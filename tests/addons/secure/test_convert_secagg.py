@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError, RosterError
-from flwr_gossip.server_free.needs_server import why_unsupported
+from flwr_gossip.server_free.options.needs_server import why_unsupported
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.cli.app import app

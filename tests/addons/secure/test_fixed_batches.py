@@ -11,11 +11,11 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx
 
 from flwr_gossip.addons.secure.server.participation import add_sums
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.server import training_state
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.plans import VACANT, Plan
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.schedules import Batches
 from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace

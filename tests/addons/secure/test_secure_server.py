@@ -25,10 +25,10 @@ from flwr_gossip.server_free.errors import (
     RosterError,
 )
 from flwr_gossip.server_free.messages import RECORD, read
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import TlsFiles
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.simulation import InProcessGrid

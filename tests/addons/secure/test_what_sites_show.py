@@ -19,13 +19,13 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import GossipError, ModError
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages.requests import SegmentRequest, Wishes
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
-from flwr_gossip.server_free.requests import SegmentRequest, Wishes
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier

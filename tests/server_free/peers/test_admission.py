@@ -13,7 +13,6 @@ import pytest
 
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import fingerprint, make_token, stop_text
 from flwr_gossip.server_free.peers.lasting import WRITE_TIMEOUT_S, StreamEnded
@@ -34,6 +33,7 @@ from flwr_gossip.server_free.peers.types import (
 )
 from flwr_gossip.server_free.peers.wire import fetch_request, unpack
 from flwr_gossip.server_free.reachability import Relayed
+from flwr_gossip.server_free.sites.membership import Membership
 from support.skipped_time import never, now, skipping_time
 
 KEY, FIRST, SECOND = b"k" * 32, ModelId(1, 0, 0), ModelId(2, 0, 0)

@@ -14,7 +14,7 @@ from unittest.mock import MagicMock, Mock
 import grpc
 import pytest
 
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import NONCE_BYTES

@@ -16,13 +16,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from safetensors.numpy import load_file
 
 from flwr_gossip.server_free.arrays.models import Model, content_digest, with_metadata
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.late_models import AwaitedModel, final_metadata, signed_text
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext, final_id
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
+from flwr_gossip.server_free.sites.membership import Membership
 from support.patience import wait_until
 from support.proxies import free_port
 

@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import own_keys
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client import fetch
@@ -32,6 +31,7 @@ from flwr_gossip.server_free.peers.tls import channel_credentials
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS, fetch_request, raw_fetch
 from flwr_gossip.server_free.reachability import Relayed
+from flwr_gossip.server_free.sites.membership import Membership
 from support.offices import Office
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")

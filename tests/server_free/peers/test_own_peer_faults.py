@@ -17,7 +17,6 @@ import pytest
 
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable, WireError
 from flwr_gossip.server_free.files import FolderInUse
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client import (
     auto,
@@ -40,6 +39,7 @@ from flwr_gossip.server_free.peers.types import (
     SegmentEnded,
     Traffic,
 )
+from flwr_gossip.server_free.sites.membership import Membership
 from support.scripted_peers import EOF, Call, Channel, in_turn, status
 from support.skipped_time import elapsed, skipping_time
 

@@ -14,7 +14,6 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.client import node_peers, redial
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
@@ -24,6 +23,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.sites.membership import Membership
 from support.patience import wait_until
 from support.proxies import Nat
 from support.tunnels import running_relay

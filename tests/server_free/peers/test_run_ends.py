@@ -12,7 +12,6 @@ import pytest
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.files import FolderLock
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer, InProcessPeerClient
 from flwr_gossip.server_free.peers.server import auto_process, training_state, trainings
@@ -33,6 +32,7 @@ from flwr_gossip.server_free.peers.types import (
     RunContext,
     final_id,
 )
+from flwr_gossip.server_free.sites.membership import Membership
 from support.skipped_time import never, skipping_time
 
 KEY, NEW_KEY = b"k" * 32, b"n" * 32

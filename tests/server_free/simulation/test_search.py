@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.errors import ModelError, PlanError
-from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.simulation import Network, NodeData, simulate_search
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch

@@ -10,8 +10,8 @@ import pytest
 from flwr_gossip.server_free import theory, topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.schedules import AllActive, Teleport
-from flwr_gossip.server_free.searches import Search
 from flwr_gossip.server_free.support.validation import check_int, check_number
 from flwr_gossip.strategies import Gossip, Teleportation
 

@@ -15,9 +15,9 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.support.aggregation import aggregate
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from support.apps import initial, over_grpc, peers, play, quadratic_app, to_vector
 

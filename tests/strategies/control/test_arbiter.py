@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from flwr_gossip.server_free.quorum import PauseState
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.strategies.control.machine import arbiter
 from flwr_gossip.strategies.control.machine.actions import Tell
 

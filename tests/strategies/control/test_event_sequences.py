@@ -7,9 +7,9 @@ from random import Random
 
 import pytest
 
+from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
+from flwr_gossip.server_free.connectivity.quorum import NO_MAJORITY_S
 from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.server_free.outages import OUTAGE_S
-from flwr_gossip.server_free.quorum import NO_MAJORITY_S
 from flwr_gossip.strategies.control import machine
 from simulated_nodes import TIMEOUT_S, Deployment
 

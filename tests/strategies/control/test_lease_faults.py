@@ -9,12 +9,12 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from flwr.app import Error, Message, RecordDict
 
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.flower_internals import ErrorCode, set_message_id
 from flwr_gossip.server_free.flower_internals.packed_messages import pack
-from flwr_gossip.server_free.lease_messages import LeaseReply
+from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.peers.own_keys import make_key
-from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.strategies.control import lease_manager, reply_box
 from flwr_gossip.strategies.control.leases import Leases
 from flwr_gossip.strategies.control.machine.actions import (

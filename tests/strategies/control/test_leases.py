@@ -27,9 +27,9 @@ from flwr_gossip.clients.lease import has_lease, send_interim
 from flwr_gossip.server_free.errors import ModError, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode, pack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
+from flwr_gossip.server_free.messages.requests import InitialRequest
 from flwr_gossip.server_free.peers.orders import lines
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
-from flwr_gossip.server_free.requests import InitialRequest
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from flwr_gossip.server_free.lease_messages import LeaseReply
+from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.strategies.control.machine.actions import LeaseSite, PackedMessage
 from flwr_gossip.strategies.control.machine.lease import Lease
 

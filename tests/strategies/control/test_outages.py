@@ -23,7 +23,7 @@ from safetensors.numpy import load_file
 from flwr_gossip.clients import gossip_mod, last_model
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.offers import Offers
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.orders import service
 from flwr_gossip.server_free.peers.types import Kind, Missing

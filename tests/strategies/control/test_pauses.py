@@ -20,7 +20,7 @@ from grpc.aio import AioRpcError, Metadata
 
 from flwr_gossip.clients import assembly
 from flwr_gossip.clients.lease import pauses, serving
-from flwr_gossip.server_free import outages, quorum
+from flwr_gossip.server_free.connectivity import outages, quorum
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED

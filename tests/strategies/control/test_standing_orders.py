@@ -17,10 +17,15 @@ from flwr.app import ConfigRecord, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients.lease import reporter
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
 from flwr_gossip.server_free.messages import RECORD, MissingModel
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.reports import EvaluationFacts, PauseReport, Report, TrainFacts
+from flwr_gossip.server_free.messages.reports import (
+    EvaluationFacts,
+    PauseReport,
+    Report,
+    TrainFacts,
+)
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail

@@ -17,7 +17,6 @@ from msgspec import structs
 
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import stop_text
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -30,6 +29,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import MAX_HOLD_S, Kind, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.sites.membership import Membership
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import Calls, initial, local_update, over_grpc, quadratic_app, to_vector

@@ -18,8 +18,8 @@ from flwr_gossip import Gossip, InProcessGrid, Teleportation, gossip_mod, server
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import ModError, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.invited import InvitedSite
 from flwr_gossip.server_free.simulation import app_folder
+from flwr_gossip.server_free.sites.invited import InvitedSite
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from support.apps import (
@@ -276,7 +276,9 @@ def test_a_revocation_before_a_resume_does_not_shut_out_the_absent_site(monkeypa
         Gossip(checkpoint=tmp_path).start(grid, X0, 2)
     with Broken(monkeypatch, []) as grid:
         joining.invited_sites()["lima"] = InvitedSite(3, 4, 1003, is_revoked=True)
-        monkeypatch.setattr("flwr_gossip.server_free.invited.invited_sites", joining.invited_sites)
+        monkeypatch.setattr(
+            "flwr_gossip.server_free.sites.invited.invited_sites", joining.invited_sites
+        )
         result = Gossip(resume=tmp_path).start(grid, X0, 4)
     assert result.plan.joined == (3,) and result.verdict.absent_sites == ("berlin",)
 

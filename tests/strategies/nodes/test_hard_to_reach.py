@@ -7,8 +7,8 @@ import pytest
 
 from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.messages.reports import Measured, Report, TrafficFacts
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
-from flwr_gossip.server_free.reports import Measured, Report, TrafficFacts
 from flwr_gossip.strategies.nodes.joining import Member
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from flwr_gossip.strategies.nodes.relays import Relays

@@ -20,10 +20,10 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.errors import PeerUnreachable
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import RECORD, SERVER, read
+from flwr_gossip.server_free.messages.requests import InitialRequest, SegmentRequest
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
-from flwr_gossip.server_free.requests import InitialRequest, SegmentRequest
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages

@@ -3,11 +3,11 @@
 import pytest
 from flwr.app import Message
 
+from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import MissingModel, missing_to_table
-from flwr_gossip.server_free.outages import OUTAGE_S
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.reports import PauseReport, Report
+from flwr_gossip.server_free.messages.reports import PauseReport, Report
 from flwr_gossip.strategies.nodes.interims import Interims
 from support.scripted_nodes import NODES, ROUNDS, content_of, report, request_to
 

@@ -16,11 +16,11 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.messages.requests import read_request
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.requests import read_request
 from flwr_gossip.server_free.runs.reader import read_config, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless

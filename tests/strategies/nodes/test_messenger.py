@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 from flwr.app import Error, Message, MetricRecord, RecordDict
 
-from flwr_gossip.server_free import outages
-from flwr_gossip.server_free.backoff import PATIENCE, Backoff
+from flwr_gossip.server_free.connectivity import outages
+from flwr_gossip.server_free.connectivity.backoff import PATIENCE, Backoff
 from flwr_gossip.server_free.errors import NoNodesLeft, PeerUnreachable
 from flwr_gossip.server_free.messages import MissingModel, missing_to_table
 from flwr_gossip.server_free.reachability import Probed, Unreachable

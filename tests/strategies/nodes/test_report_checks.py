@@ -9,7 +9,7 @@ from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.arrays.sketches import sent_buckets
 from flwr_gossip.server_free.errors import ModError, PlanError
 from flwr_gossip.server_free.messages import StaleModel
-from flwr_gossip.server_free.requests import Mix
+from flwr_gossip.server_free.messages.requests import Mix
 from flwr_gossip.strategies.nodes.replies import asked_in, per_round, read_reply
 from support.apps import SIZE, initial, to_record
 from support.scripted_nodes import NODES, ROUNDS, report, request_to

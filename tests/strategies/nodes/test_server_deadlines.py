@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import pytest
 from flwr.app import ConfigRecord, Error, Message, RecordDict
 
+from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
+from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import (
@@ -18,12 +20,10 @@ from flwr_gossip.server_free.messages import (
     missing_to_table,
     read,
 )
-from flwr_gossip.server_free.outages import OUTAGE_S
-from flwr_gossip.server_free.plan_content import PlanContent
+from flwr_gossip.server_free.messages.reports import MixFacts, PauseReport, Report
+from flwr_gossip.server_free.messages.requests import RunAttempt, RunNodes, RunSetup, SegmentRequest
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.quorum import PauseState
-from flwr_gossip.server_free.reports import MixFacts, PauseReport, Report
-from flwr_gossip.server_free.requests import RunAttempt, RunNodes, RunSetup, SegmentRequest
+from flwr_gossip.server_free.plans.serialization import PlanContent
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec

@@ -13,21 +13,21 @@ from msgspec.structs import replace
 from flwr_gossip import Gossip, serverless
 from flwr_gossip.server_free.errors import ModError, NoNodesLeft, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.invited import (
-    RECORD_VARIABLE,
-    CoordinatorRecord,
-    InvitedSite,
-    read_status,
-)
 from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.messages.reports import Report, TrafficFacts, TrainFacts
 from flwr_gossip.server_free.peers.server import store
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.reports import Report, TrafficFacts, TrainFacts
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.rows import EventRow, SegmentRow, to_line
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.sites.invited import (
+    RECORD_VARIABLE,
+    CoordinatorRecord,
+    InvitedSite,
+    read_status,
+)
 from flwr_gossip.server_free.support.logs import node_list
 from flwr_gossip.server_free.support.names import naming, with_names
 from flwr_gossip.server_free.support.versions import plugin_version

@@ -19,9 +19,9 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import signature as signature_of
 from flwr_gossip.server_free.arrays.parts import Cutting
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages.reports import Measured, ModelFacts, Report, TrafficFacts
 from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
-from flwr_gossip.server_free.reports import Measured, ModelFacts, Report, TrafficFacts
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds

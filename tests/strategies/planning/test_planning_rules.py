@@ -11,7 +11,7 @@ from flwr_gossip import Gossip, Round, Teleportation
 from flwr_gossip.server_free.algorithms.dsgd import DSGD
 from flwr_gossip.server_free.algorithms.server_optimizers import FedAvgM
 from flwr_gossip.server_free.errors import OrderNotTaken, PlanError
-from flwr_gossip.server_free.reports import Measured, ModelFacts, Report
+from flwr_gossip.server_free.messages.reports import Measured, ModelFacts, Report
 from flwr_gossip.server_free.topologies import from_matrix
 from flwr_gossip.strategies import search
 from flwr_gossip.strategies.loop import accounting, evaluating, minimum, segments, training_run

@@ -10,10 +10,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Gossip, Teleportation, serverless
 from flwr_gossip.server_free.errors import RosterError
-from flwr_gossip.server_free.invited import RECORD_VARIABLE, CoordinatorRecord, InvitedSite
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.sites.invited import RECORD_VARIABLE, CoordinatorRecord, InvitedSite
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages

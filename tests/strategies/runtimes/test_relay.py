@@ -21,7 +21,7 @@ import pytest
 from msgspec import structs
 
 from flwr_gossip.addons.resume.supervised.training import working_on
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
 from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.peers import late_models

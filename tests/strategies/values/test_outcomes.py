@@ -9,8 +9,8 @@ import pytest
 from flwr.app import MetricRecord
 
 from flwr_gossip.addons.resume.server.journal import SavedOrder
-from flwr_gossip.server_free.backoff import Backoff
-from flwr_gossip.server_free.requests import EvaluationRequest, Mix, SegmentRequest, Train
+from flwr_gossip.server_free.connectivity.backoff import Backoff
+from flwr_gossip.server_free.messages.requests import EvaluationRequest, Mix, SegmentRequest, Train
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun

@@ -36,11 +36,11 @@ from typer.testing import CliRunner
 
 from flwr_gossip.clients.session import named_peer
 from flwr_gossip.server_free.algorithms import get_algorithm
-from flwr_gossip.server_free.approved_site import APPS_VARIABLE, is_approved
 from flwr_gossip.server_free.errors import GossipError, ModError, PlanError
 from flwr_gossip.server_free.flower_internals import ErrorCode, admission
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle
 from flwr_gossip.server_free.rules import MixerSpec
+from flwr_gossip.server_free.sites.approved_site import APPS_VARIABLE, is_approved
 from flwr_gossip.server_free.support import versions
 from flwr_gossip.tools.cli.app import app as command
 from flwr_gossip.tools.deploy import app_content, approval, certificates

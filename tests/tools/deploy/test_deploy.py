@@ -24,8 +24,8 @@ from msgspec.structs import asdict
 from typer.testing import CliRunner
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite
 from flwr_gossip.server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.sites.invited import CoordinatorRecord, InvitedSite
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.deploy import (
     certificates,

@@ -11,12 +11,12 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 from scipy.stats import binomtest
 
-from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.reader import ALONE
 from flwr_gossip.server_free.runs.rows import CrossSiteRow, EvaluationRow, Metrics, Row
 from flwr_gossip.server_free.runs.server_config import server_run_config
 from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.aggregation import aggregate
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.sites import (

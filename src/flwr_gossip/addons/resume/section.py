@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 
 NAME = "resume"
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from flwr_gossip.server_free.contact_runs import ids_text
+from flwr_gossip.server_free.plans.contact_runs import ids_text
 from flwr_gossip.server_free.support.logs import brief, listed, time_text
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.contacts import contacts_of

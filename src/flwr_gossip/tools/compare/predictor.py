@@ -18,7 +18,7 @@ from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.algorithms import DSGD
 from flwr_gossip.server_free.algorithms.overlap import Overlap
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.overlap_advice import MORE_ROUNDS
+from flwr_gossip.server_free.options.overlap_advice import MORE_ROUNDS
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation.network.networks import Network

@@ -17,7 +17,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from flwr_gossip.server_free.needs_server import FIXED_CLIPPING, base_advice, why_unsupported
+from flwr_gossip.server_free.options.needs_server import (
+    FIXED_CLIPPING,
+    base_advice,
+    why_unsupported,
+)
 
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed

@@ -23,13 +23,13 @@ from packaging.specifiers import SpecifierSet
 
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import flower_home, private_folder, read_text, write_whole
-from flwr_gossip.server_free.invited import (
+from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
+from flwr_gossip.server_free.sites.invited import (
     RECORD_VARIABLE,
     CoordinatorRecord,
     forget_offline,
     read_record,
 )
-from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
 from flwr_gossip.server_free.support.versions import flower_version
 from flwr_gossip.tools.cli.peer import find_program
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr

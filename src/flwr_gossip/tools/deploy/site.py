@@ -27,11 +27,11 @@ from typing import TYPE_CHECKING
 
 import tomlkit
 
-from flwr_gossip.server_free.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
 from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
 from flwr_gossip.server_free.runs.saved_models import sites_folder
+from flwr_gossip.server_free.sites.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
 from flwr_gossip.tools.cli.peer import FIELD, find_program
 
 from . import preflight, probes

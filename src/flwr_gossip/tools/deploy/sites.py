@@ -20,8 +20,13 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import flower_home, write_whole
-from flwr_gossip.server_free.invited import CoordinatorRecord, InvitedSite, read_record, read_status
 from flwr_gossip.server_free.runs.writer import is_held
+from flwr_gossip.server_free.sites.invited import (
+    CoordinatorRecord,
+    InvitedSite,
+    read_record,
+    read_status,
+)
 from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, listed, printable, time_text
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr
 

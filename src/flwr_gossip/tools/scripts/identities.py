@@ -23,8 +23,8 @@ from flwr.serverapp import Grid
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import REFUSES, old, refuses_app
-from flwr_gossip.server_free.invited import invited_name
 from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from flwr_gossip.server_free.sites.invited import invited_name
 from flwr_gossip.server_free.support.logs import brief, counted, log
 
 from .calls import StartCall

@@ -15,7 +15,7 @@ from flwr_gossip.addons.resume.supervised.notes import (
     SITES_UNUSABLE,
     trainings_folder,
 )
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.files import delete_folder
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
 from flwr_gossip.server_free.runs.reader import STOP

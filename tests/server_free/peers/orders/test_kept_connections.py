@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.client.fetch import Fetch
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
@@ -23,6 +22,7 @@ from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, ModelId, RunContext
 from flwr_gossip.server_free.reachability import RelayAccess
+from flwr_gossip.server_free.sites.membership import Membership
 from support.proxies import Nat
 
 pytestmark = pytest.mark.usefixtures("running_clock")

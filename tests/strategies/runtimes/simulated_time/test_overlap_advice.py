@@ -13,8 +13,8 @@ import pytest
 from flwr.app import ArrayRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from flwr_gossip.server_free import overlap_advice
 from flwr_gossip.server_free.forecast import Forecast
+from flwr_gossip.server_free.options import overlap_advice
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless

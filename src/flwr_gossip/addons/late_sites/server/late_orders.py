@@ -18,7 +18,7 @@ from flwr_gossip.addons.late_sites.closing import ReadyCount
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.flower_internals import unavailable
 from flwr_gossip.server_free.messages import MAX_TEXT
-from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
+from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
 from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
 from flwr_gossip.server_free.support.logs import brief
 from flwr_gossip.strategies.control.grid import Stopwatch

@@ -68,7 +68,7 @@ from flwr_gossip.server_free.flower_internals import (
     to_record,
     with_mods,
 )
-from flwr_gossip.server_free.requests import RunSetup
+from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.support.generators import fill_torch_state
 from flwr_gossip.server_free.support.import_hooks import ImportHook
 

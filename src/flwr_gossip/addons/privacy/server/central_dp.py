@@ -15,7 +15,7 @@ from typing import Any
 from flwr_gossip.addons.secure.noise import DELTA
 from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.needs_server import NOT_EXTENDED
+from flwr_gossip.server_free.options.needs_server import NOT_EXTENDED
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.validation import check_number

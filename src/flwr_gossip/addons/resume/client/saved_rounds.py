@@ -20,8 +20,8 @@ from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.errors import GossipError, MailboxFull
 from flwr_gossip.server_free.flower_internals.packed_records import as_builtin
 from flwr_gossip.server_free.messages import PROTOCOL, MissingModel
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
-from flwr_gossip.server_free.requests import SegmentRequest
 from flwr_gossip.server_free.support.versions import plugin_version
 
 from .bookmark import Bookmark

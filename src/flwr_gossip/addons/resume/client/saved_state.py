@@ -20,9 +20,9 @@ from flwr_gossip.clients.seams import RoundSaver, StateSaver
 from flwr_gossip.clients.session import Session, context_of, named_peer, own_peer
 from flwr_gossip.server_free.errors import GossipError, one_line
 from flwr_gossip.server_free.messages import Stamp
+from flwr_gossip.server_free.messages.requests import EvaluationRequest, SegmentRequest
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.types import RunContext
-from flwr_gossip.server_free.requests import EvaluationRequest, SegmentRequest
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 

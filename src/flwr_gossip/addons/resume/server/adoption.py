@@ -25,7 +25,7 @@ from flwr_gossip.addons.privacy.server.ledger import PrivacyLedger
 from flwr_gossip.addons.resume.section import section_in
 from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.server_free.messages import MAX_TEXT
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.support.logs import brief, log, node_list, rounds_text
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.loop.training_run import TrainingRun

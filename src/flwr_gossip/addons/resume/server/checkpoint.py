@@ -54,8 +54,8 @@ from flwr_gossip.server_free.files import (
 )
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import MAX_TEXT
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.plans import Plan, turns_of, with_turns
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.writer import RunFolder
 from flwr_gossip.server_free.support.logs import brief, log, warn_once

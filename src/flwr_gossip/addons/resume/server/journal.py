@@ -19,7 +19,7 @@ from flwr_gossip.addons.resume.migrations import CHECKPOINT
 from flwr_gossip.server_free.algorithms import name_of, options_of
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.parts import Cutting
-from flwr_gossip.server_free.backoff import Backoff
+from flwr_gossip.server_free.connectivity.backoff import Backoff
 from flwr_gossip.server_free.decisions import Decision
 from flwr_gossip.server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
 from flwr_gossip.server_free.plans import Plan

@@ -12,17 +12,17 @@ import msgspec
 from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 
-from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.arrays.model_files import read_model
 from flwr_gossip.server_free.arrays.models import Model, check_signature, signature
 from flwr_gossip.server_free.arrays.serialization import decode
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.decisions import Decision
 from flwr_gossip.server_free.errors import CheckpointError, ModelError, PeerError, WireError
 from flwr_gossip.server_free.files import Record
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.invited import revoked_identities
 from flwr_gossip.server_free.plans import Plan, with_turns
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
+from flwr_gossip.server_free.sites.invited import revoked_identities
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.nodes.connections import Connections
 from flwr_gossip.strategies.nodes.joining import Member, reassemble

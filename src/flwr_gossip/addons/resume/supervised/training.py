@@ -14,7 +14,7 @@ from typing import cast
 from msgspec import structs
 
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint, open_checkpoint
-from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
 from flwr_gossip.server_free.runs.reader import STOP

@@ -30,7 +30,6 @@ import numpy as np
 from flwr_gossip.addons.secure.protocol import OTHER_CONDITIONS, STRANGER
 from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.migrations.formats import SUM_LEDGER
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.types import (
@@ -42,6 +41,7 @@ from flwr_gossip.server_free.peers.types import (
     PeerInfo,
     RunContext,
 )
+from flwr_gossip.server_free.sites.membership import Membership
 
 _DIGEST_BYTES = 12
 _MOST_MODELS = 1 << 15

@@ -13,8 +13,8 @@ from flwr.app import MessageType
 
 from flwr_gossip.addons.secure.insisting import site_objection
 from flwr_gossip.server_free.errors import ModError
+from flwr_gossip.server_free.messages.requests import Request, RunSetup, SegmentRequest
 from flwr_gossip.server_free.peers.types import PeerInfo
-from flwr_gossip.server_free.requests import Request, RunSetup, SegmentRequest
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
 from flwr_gossip.server_free.support.logs import brief

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from flwr_gossip.server_free.messages import MissingModel, Replacement
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.types import FAILED, MAX_REASON
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.reports import Report
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
 from flwr_gossip.server_free.support.logs import brief
 from flwr_gossip.strategies.results import SecureSum

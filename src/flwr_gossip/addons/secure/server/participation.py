@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from logging import WARNING
 
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.support.logs import log, node_list
 from flwr_gossip.strategies.values.outcome import Classes, Participation

@@ -18,7 +18,7 @@ from itertools import islice, takewhile
 from logging import WARNING
 
 from flwr_gossip.server_free.messages import MAX_TEXT
-from flwr_gossip.server_free.reports import Report
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, SumReport
 from flwr_gossip.server_free.support.logs import brief, counted, listed, log, node_list, warn_once

@@ -25,9 +25,9 @@ from flwr_gossip.addons.secure.sizes import SumSizes, pair_bytes
 from flwr_gossip.addons.secure.updates import swallowed
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import RECORD, Arrived
+from flwr_gossip.server_free.messages.reports import ModelFacts, Report
+from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
 from flwr_gossip.server_free.plans import VACANT
-from flwr_gossip.server_free.reports import ModelFacts, Report
-from flwr_gossip.server_free.requests import SegmentRequest, WorkRequest
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, Secure, SumReport, Unsummed
 from flwr_gossip.strategies.nodes.messenger import Answers

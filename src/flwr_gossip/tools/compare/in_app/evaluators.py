@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
-from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import (
@@ -26,6 +25,7 @@ from flwr_gossip.server_free.flower_internals import (
     old_metrics_of,
     to_record,
 )
+from flwr_gossip.server_free.support.aggregation import aggregate
 from flwr_gossip.strategies.bridge.message_api import takes_flowers_arguments
 from flwr_gossip.strategies.bridge.traits import unwrapped
 

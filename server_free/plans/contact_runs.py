@@ -5,11 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from logging import INFO, WARNING
 
-from .errors import PlanError
-from .plans import Plan
-from .schedules import AllActive
-from .support.logs import brief, counted, log, node_list, time_text, warn_once
-from .topologies.contacts import contacts_of
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.logs import (
+    brief,
+    counted,
+    log,
+    node_list,
+    time_text,
+    warn_once,
+)
+from flwr_gossip.server_free.topologies.contacts import contacts_of
+
+from . import Plan
 
 ONLY_GOSSIP = (
     "a contact trace has links between fixed devices, but Teleportation and sampling move models "

@@ -14,16 +14,16 @@ from os import PathLike, fspath
 from pathlib import Path
 from typing import Any, ClassVar
 
-from .algorithms import Algorithm, get_algorithm
-from .algorithms.push_sum import PushSum
-from .algorithms.registry import keeps_noise
-from .compression.codec import AUTO, CHOICE, Codec
-from .errors import PlanError
-from .plans import Plan
-from .sections.secure_sums import UPDATE_BITS
-from .support.logs import log
-from .topologies import Topology, num_parts, resized
-from .topologies.contacts import has_contacts
+from flwr_gossip.server_free.algorithms import Algorithm, get_algorithm
+from flwr_gossip.server_free.algorithms.push_sum import PushSum
+from flwr_gossip.server_free.algorithms.registry import keeps_noise
+from flwr_gossip.server_free.compression.codec import AUTO, CHOICE, Codec
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.sections.secure_sums import UPDATE_BITS
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.topologies import Topology, num_parts, resized
+from flwr_gossip.server_free.topologies.contacts import has_contacts
 
 ChosenOptions = Mapping[str, Any]
 """Name -> value of the options that are not at their defaults."""

@@ -25,14 +25,15 @@ from fractions import Fraction
 from math import ceil
 from typing import NamedTuple
 
-from .algorithms import DSGD, Momentum
-from .algorithms.overlap import Overlap
-from .errors import PlanError
-from .options import ChosenOptions, Place, refuse
-from .plans import Plan
-from .run_forecast import WORTHWHILE
-from .schedules import AllActive
-from .support.logs import counted, time_text
+from flwr_gossip.server_free.algorithms import DSGD, Momentum
+from flwr_gossip.server_free.algorithms.overlap import Overlap
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.run_forecast import WORTHWHILE
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.logs import counted, time_text
+
+from . import ChosenOptions, Place, refuse
 
 MORE_ROUNDS = Fraction(7, 5)
 """Rounds with overlap that count as much as one without, at most; see benchmarks/overlap.py."""

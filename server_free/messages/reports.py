@@ -10,10 +10,15 @@ from typing import Annotated, ClassVar, TypeVar
 
 import msgspec
 
-from .arrays.layouts import Names
-from .arrays.models import Signature
-from .errors import PlanError
-from .messages import (
+from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.models import Signature
+from flwr_gossip.server_free.connectivity.quorum import PauseState
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.reachability import Probed
+from flwr_gossip.server_free.sections.secure_sums import SumReport
+from flwr_gossip.server_free.support.logs import brief
+
+from . import (
     MAX_COUNT,
     MAX_METRIC_NAME,
     MAX_TEXT,
@@ -30,10 +35,6 @@ from .messages import (
     Seconds,
     StaleModel,
 )
-from .quorum import PauseState
-from .reachability import Probed
-from .sections.secure_sums import SumReport
-from .support.logs import brief
 
 OddMetrics = dict[str, dict[int, int | float | list[int | float]]]
 """Metric -> round -> value, for metrics that are lists or absent in some rounds."""

@@ -7,20 +7,21 @@ from logging import WARNING
 
 import numpy as np
 
-from .algorithms import DSGD, Algorithm
-from .algorithms.push_sum import PushSum
+from flwr_gossip.server_free.algorithms import DSGD, Algorithm
+from flwr_gossip.server_free.algorithms.push_sum import PushSum
+from flwr_gossip.server_free.decisions import checked_row
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.options import ChosenOptions, refuse
+from flwr_gossip.server_free.schedules import VACANT, Chosen, Listed
+from flwr_gossip.server_free.support.logs import counted, log
+from flwr_gossip.server_free.support.validation import check_size
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.server_free.topologies.base import MAX_WEIGHTS, Weights, has_original_rows
+from flwr_gossip.server_free.topologies.explicit import from_rows
+from flwr_gossip.server_free.topologies.live import num_parts_in_run
+
+from . import Plan
 from .contact_runs import check_contacts
-from .decisions import checked_row
-from .errors import PlanError
-from .options import ChosenOptions, refuse
-from .plans import Plan
-from .schedules import VACANT, Chosen, Listed
-from .support.logs import counted, log
-from .support.validation import check_size
-from .topologies import Topology
-from .topologies.base import MAX_WEIGHTS, Weights, has_original_rows
-from .topologies.explicit import from_rows
-from .topologies.live import num_parts_in_run
 
 _PACKAGE = __name__.partition(".")[0] + "."
 _MOST_ROWS = MAX_WEIGHTS // 100

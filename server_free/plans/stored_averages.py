@@ -14,10 +14,11 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from .messages import MissingModel
-from .plans import VACANT, Plan, holders
-from .schedules import AllActive
-from .support.logs import node_list, warn_once
+from flwr_gossip.server_free.messages import MissingModel
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.logs import node_list, warn_once
+
+from . import VACANT, Plan, holders
 
 _MOST_SOURCES = 3
 """A node asks so many holders for the average. After that, it fetches all models itself."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from logging import WARNING
 from typing import Any
 
-from .support.logs import log
+from .logs import log
 
 
 def aggregate(

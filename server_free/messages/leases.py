@@ -11,7 +11,7 @@ from typing import ClassVar, Literal
 
 import msgspec
 
-from .messages import SERVER, Count, Payload, Seconds
+from . import SERVER, Count, Payload, Seconds
 
 LAST_REPLY = "flwr-gossip.last-reply"
 """The key of the array that carries ``LeaseReply.reply``. A proxy would refuse so large a value."""

@@ -21,13 +21,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from operator import attrgetter, itemgetter
 
-from . import topologies
-from .algorithms import DSGD, Algorithm
-from .decisions import Decision
-from .errors import PlanError
-from .plan_cache import _Members, _PlanCache
-from .rules import MixerSpec
-from .schedules import (
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.algorithms import DSGD, Algorithm
+from flwr_gossip.server_free.decisions import Decision
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plan_cache import _Members, _PlanCache
+from flwr_gossip.server_free.rules import MixerSpec
+from flwr_gossip.server_free.schedules import (
     VACANT,
     AllActive,
     Batches,
@@ -36,8 +36,8 @@ from .schedules import (
     Teleport,
     checked_active,
 )
-from .topologies import Topology
-from .topologies.live import extended
+from flwr_gossip.server_free.topologies import Topology
+from flwr_gossip.server_free.topologies.live import extended
 
 _MOST_BY_SPEED = 1024
 """Limit on the cached topologies of single rounds."""

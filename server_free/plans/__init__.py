@@ -18,20 +18,21 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from .algorithms import Algorithm, name_of
-from .compat.members import with_later_fields
-from .errors import PlanError
-from .migrations.formats import PLAN
+from flwr_gossip.server_free.algorithms import Algorithm, name_of
+from flwr_gossip.server_free.compat.members import with_later_fields
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.migrations.formats import PLAN
 
 # Plans that earlier releases have pickled look for these classes, and for Source, in this module.
-from .plan_cache import BoundedCache, _Members, _PlanCache  # noqa: F401
-from .plan_content import PlanContent, plan_to_json
-from .plan_rounds import BasePlan
-from .plan_rounds import Source as Source
-from .schedules import VACANT as VACANT
-from .schedules import AllActive, Batches, Chosen, Teleport, Turns
-from .support.validation import check_int
-from .topologies.live import NEAR_PHASES, is_given_sequence
+from flwr_gossip.server_free.plan_cache import BoundedCache, _Members, _PlanCache  # noqa: F401
+from flwr_gossip.server_free.schedules import VACANT as VACANT
+from flwr_gossip.server_free.schedules import AllActive, Batches, Chosen, Teleport, Turns
+from flwr_gossip.server_free.support.validation import check_int
+from flwr_gossip.server_free.topologies.live import NEAR_PHASES, is_given_sequence
+
+from .rounds import BasePlan
+from .rounds import Source as Source
+from .serialization import PlanContent, plan_to_json
 
 
 @with_later_fields

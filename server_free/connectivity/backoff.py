@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .plans import VACANT, Plan
+from flwr_gossip.server_free.plans import VACANT, Plan
 
 PATIENCE = 5
 """Failures in a row after which a node pauses. Until then it tries every round, as with FedAvg."""

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from statistics import fmean, median_low
 
-from .plans import VACANT, Plan
+from . import VACANT, Plan
 
 Timed = Mapping[tuple[int, int], tuple[int, float]]
 """(holder, reader) -> the number of models that were timed, and their seconds in all."""

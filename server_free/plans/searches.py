@@ -12,15 +12,16 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from logging import WARNING
 
-from .algorithms import DSGD, Algorithm
-from .errors import PlanError
-from .plans import Plan
-from .runs.metric_names import metric_kind
-from .schedules import Teleport, check_seed
-from .support.logs import log
-from .support.validation import check_int
-from .topologies import from_spec
-from .topologies.specs import SIDE_BY_SIDE, maker_of
+from flwr_gossip.server_free.algorithms import DSGD, Algorithm
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.runs.metric_names import metric_kind
+from flwr_gossip.server_free.schedules import Teleport, check_seed
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.validation import check_int
+from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.server_free.topologies.specs import SIDE_BY_SIDE, maker_of
+
+from . import Plan
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,15 +9,14 @@ from typing import Annotated, Any, TypeVar
 
 import msgspec
 
-from . import topologies
-from .algorithms import Algorithm, get_algorithm, name_of, options_of
-from .decisions import Decision
-from .errors import PlanError
-from .files import to_json
-from .migrations.formats import PLAN
-from .plan_rounds import BasePlan
-from .rules import MixerSpec
-from .schedules import (
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.algorithms import Algorithm, get_algorithm, name_of, options_of
+from flwr_gossip.server_free.decisions import Decision
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import to_json
+from flwr_gossip.server_free.migrations.formats import PLAN
+from flwr_gossip.server_free.rules import MixerSpec
+from flwr_gossip.server_free.schedules import (
     AllActive,
     Batches,
     Chosen,
@@ -26,8 +25,10 @@ from .schedules import (
     Teleport,
     Turns,
 )
-from .support.validation import check_int
-from .topologies.contacts import CONTACTS
+from flwr_gossip.server_free.support.validation import check_int
+from flwr_gossip.server_free.topologies.contacts import CONTACTS
+
+from .rounds import BasePlan
 
 _WITH_NEWCOMERS = 2
 """The first format that has ``joined``."""

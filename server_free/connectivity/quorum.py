@@ -27,7 +27,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from .support.logs import node_list
+from flwr_gossip.server_free.support.logs import node_list
 
 Nodes = frozenset[int]
 

@@ -16,11 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from .errors import RunError
-from .files import to_json, write_whole
-from .migrations.formats import COORDINATOR
-from .support.logs import brief
-from .support.names import identity_of, with_names
+from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.files import to_json, write_whole
+from flwr_gossip.server_free.migrations.formats import COORDINATOR
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.names import identity_of, with_names
 
 RECORD_VARIABLE = "FLWR_GOSSIP_COORDINATOR"
 """Has the path of the record, in the environment of the SuperLink."""

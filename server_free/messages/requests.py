@@ -9,16 +9,17 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from .arrays.layouts import ArrayLayout
-from .arrays.models import Signature, signature_bytes
-from .backoff import Backoff
-from .files import to_json
-from .membership import Membership
-from .messages import SERVER, Arrived, ExchangeOptions, MeanParts, MeanTeam, Payload, encoded, read
-from .plan_content import PlanContent
-from .plans import Plan
-from .reachability import RelayAccess, Relayed
-from .sections.ordered_models import ModelOrder
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.models import Signature, signature_bytes
+from flwr_gossip.server_free.connectivity.backoff import Backoff
+from flwr_gossip.server_free.files import to_json
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.serialization import PlanContent
+from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.sections.ordered_models import ModelOrder
+from flwr_gossip.server_free.sites.membership import Membership
+
+from . import SERVER, Arrived, ExchangeOptions, MeanParts, MeanTeam, Payload, encoded, read
 
 _MAX_SETUP_BYTES = 1 << 30
 

@@ -21,16 +21,16 @@ from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from .arrays.parts import Cutting
-from .arrays.roles import BY_NAME, Roles
-from .arrays.trees import MOST_IN_CELL
-from .compat.members import OldStaleModel
-from .errors import PlanError, PlanMismatch
-from .files import to_json
-from .migrations.fields import replacement_in
-from .sections.secure_sums import Secure
-from .support.logs import brief
-from .support.versions import mixed_versions, plugin_version
+from flwr_gossip.server_free.arrays.parts import Cutting
+from flwr_gossip.server_free.arrays.roles import BY_NAME, Roles
+from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
+from flwr_gossip.server_free.compat.members import OldStaleModel
+from flwr_gossip.server_free.errors import PlanError, PlanMismatch
+from flwr_gossip.server_free.files import to_json
+from flwr_gossip.server_free.migrations.fields import replacement_in
+from flwr_gossip.server_free.sections.secure_sums import Secure
+from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.versions import mixed_versions, plugin_version
 
 RECORD = "flwr-gossip"
 """Key of the plugin's own ConfigRecord in a message, both ways."""

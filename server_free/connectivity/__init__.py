@@ -1,0 +1,1 @@
+"""The rules for lost connections and failing nodes: who continues, and how long the others wait."""
