@@ -56,7 +56,7 @@ from rich.table import Table
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
+from flwr_gossip.server_free.peers.server.network_service import MAX_CHUNKS
 from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from support.workers import (
@@ -76,7 +76,7 @@ MAX_BYTES = 8 << 30
 IDLE_S, LEAVE_S = 10.0, 0.5
 UNLIMITED = (("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1))
 METHOD = "/bare.Stream/Get"
-MESSAGE_BYTES = MOST_CHUNKS * CHUNK_BYTES
+MESSAGE_BYTES = MAX_CHUNKS * CHUNK_BYTES
 BARE, BARE_LARGE, KEPT = "bare gRPC stream", "bare gRPC, 1 MiB", "bare gRPC, kept"
 TCP, FIRST = "raw TCP", "first fetch"
 

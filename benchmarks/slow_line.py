@@ -50,7 +50,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import Network, Timeline
-from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
 from support.machines import Link, as_script, machines
 from support.workers import Worker
 
@@ -116,7 +116,7 @@ def real(
         for number, machine in enumerate(network.all):
             with machine.inside():
                 sites.append(stack.enter_context(Worker(Site, number, addresses, parameters)))
-        lines, seconds = LineSpeeds(), []
+        lines, seconds = LinkSpeeds(), []
         for round in range(1, 2 * repeat + 2):
             speeds = lines.speeds() if round % 2 else {}
             for site in sites:

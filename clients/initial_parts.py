@@ -6,7 +6,7 @@ from flwr.app import ArrayRecord, Context, RecordDict
 
 from flwr_gossip.server_free.arrays import broadcast, parts
 from flwr_gossip.server_free.arrays.models import Model, content_digest, signature
-from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
+from flwr_gossip.server_free.arrays.trees import MAX_SUBGROUP_SIZE
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages.reports import Measured, Report, TrafficFacts
 from flwr_gossip.server_free.messages.requests import InitialRequest
@@ -14,12 +14,12 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.reachability import tunnels_at_once
 
-from .session import context_of, own_peer
+from .session import context_of, local_peer_address
 
 
 def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> Report:
     """Give the own peer the parts of a request, or the initial model if they are all its parts."""
-    with connect(own_peer(request, ctxt), context_of(request)) as link:
+    with connect(local_peer_address(request, ctxt), context_of(request)) as link:
         failure = _take(request, content, link)
         traffic = TrafficFacts(
             bytes_fetched=link.traffic.bytes_fetched, relayed=dict(link.traffic.relayed)
@@ -32,9 +32,9 @@ def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str
     """Get, check and publish the parts; return why that has failed, or ""."""
     run, sources = request.run, request.sources
     count = len(request.digests)
-    if not 0 < count <= MOST_IN_CELL or not set(sources) <= set(range(count)):
+    if not 0 < count <= MAX_SUBGROUP_SIZE or not set(sources) <= set(range(count)):
         return f"the ServerApp has asked for parts that a model of {count} parts cannot have"
-    all_parts = broadcast.cut(run.signature, count)
+    all_parts = broadcast.split_model(run.signature, count)
     model = parts.empty(run.signature)
     # The sources have their parts already, so one that asks for patience gets little.
     wait_s = run.options.silence_s

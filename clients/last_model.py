@@ -45,7 +45,7 @@ def save_final_model(
         is_whole=True,
     )
     try:
-        path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
+        path = save_model(folder, request.node, layout.arranged(code.full_model(model)), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
         _forget_discarded(folder, request)  # this node may have been absent since its first segment
@@ -83,7 +83,7 @@ def provide_for_final_model(
     request: SegmentRequest, session: Session, work: Work, code: UserCode
 ) -> None:
     """After the last segment of a run, have the final model saved if no further order comes."""
-    link = session.link
+    link = session.peer_client
     is_cut_short = 0 < link.context.last < request.last
     if not (request.save.save_as and link.info.save_models and work.rounds) or is_cut_short:
         return
@@ -113,7 +113,7 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
     try:
         with open_session(request, message_with(RecordDict(), code.metadata), code) as session:
             mean = session.exchange.mean.fetch(request.holders, request.round, "", layout)
-            folder = Path(session.link.info.save_models)
+            folder = Path(session.peer_client.info.save_models)
     except Exception as error:  # any error: the lease must go on, since the ServerApp may return
         log(WARNING, "gossip: no final model without the ServerApp: %s", one_line(error))
         return

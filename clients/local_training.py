@@ -37,7 +37,7 @@ class TrainedModel(NamedTuple):
     """A valid model after a training, the records beside it, and its arrays that are frozen."""
 
     model: Model
-    beside: dict[str, Model]
+    extra_records: dict[str, Model]
     frozen: Model
 
 
@@ -47,10 +47,10 @@ class Start(Struct, frozen=True):
     round: int
     layout: ArrayLayout
     model: dict[str, np.ndarray]
-    beside: dict[str, Model] = {}
+    extra_records: dict[str, Model] = {}
     # The mixed state, from which the slot continues if it publishes no model.
     unchanged: dict[str, np.ndarray] = {}
-    is_stand_in: bool = False  # see first_reply
+    is_placeholder: bool = False  # see first_reply
 
     @property
     def may_change_shapes(self) -> bool:
@@ -65,15 +65,15 @@ class Start(Struct, frozen=True):
         """
         model, beside = views_of(self.model, self.layout, content)
         views = join(model, beside)
-        for name, array in join(self.model, self.beside).items():
+        for name, array in join(self.model, self.extra_records).items():
             if self.unchanged.get(name) is array:
                 self.unchanged[name] = views[name]
         self.model.update(model)
-        self.beside.update(beside)
+        self.extra_records.update(beside)
 
     def untrained(self) -> TrainedModel:
         """Return the start as the result of a training that has not taken place."""
-        return TrainedModel(self.model, self.beside, {})
+        return TrainedModel(self.model, self.extra_records, {})
 
 
 class LocalTrainer(Struct, frozen=True):
@@ -83,7 +83,7 @@ class LocalTrainer(Struct, frozen=True):
     call: TrainCall
     budget: Budget
     check: Callable[[Model, str], None]
-    earlier: Calls  # those of a first segment that has begun again; each is used once
+    previous_calls: Calls  # those of a first segment that has begun again; each is used once
 
     def train(
         self, told: Instructions, start: Start
@@ -95,9 +95,9 @@ class LocalTrainer(Struct, frozen=True):
         """
         if told.request.train.sits_out or self.budget.is_used_up():
             return None, TrainingOutcome()
-        if start.is_stand_in and (told.given is None or start.round > told.request.first):
+        if start.is_placeholder and (told.given is None or start.round > told.request.first):
             return None, TrainingOutcome(fault=Fault(NO_START))
-        earlier = self.earlier.pop(start.round, None)
+        earlier = self.previous_calls.pop(start.round, None)
         if isinstance(earlier, Fault):
             return None, TrainingOutcome(fault=earlier)
         if earlier and not records_of(earlier.content, ArrayRecord):  # it had no examples
@@ -126,12 +126,12 @@ class LocalTrainer(Struct, frozen=True):
         config, shared = told.config, self._shared_noise
         if shared and shared.tells_norm:
             config = ConfigRecord({**config, "clipping_norm": shared.clipping_norm})
-        if start.is_stand_in and told.given is not None:
+        if start.is_placeholder and told.given is not None:
             given = from_record(told.given)
             content = self.code.content(kind, round, config, given, ArrayLayout(), {})
         else:
             content = self.code.content(
-                kind, round, config, start.model, start.layout, start.beside
+                kind, round, config, start.model, start.layout, start.extra_records
             )
             start.share_memory(content)
         content.update(told.added)
@@ -141,21 +141,23 @@ class LocalTrainer(Struct, frozen=True):
         """Return the valid model in a reply, if it has any weight, and keep its private layers."""
         code, options = self.code, self.code.run.options
         try:
-            returned = code.adapter.arrays(reply.content, code.whole(start.model), start.layout)
+            returned = code.adapter.arrays(
+                reply.content, code.full_model(start.model), start.layout
+            )
         except OtherShapes as error:
             return None, self._with_other_shapes(reply, start, error)
         model: Model = returned.model
         own: Model = {}
         if code.private:
             model, own = code.private.separate(model)
-        outcome = replace(self._completed(reply), travelled=tuple(returned.beside))
+        outcome = replace(self._completed(reply), travelled=tuple(returned.extra_records))
         if options.weighted_by and not outcome.examples and not self._may_count(model, start):
             return None, _without_examples(outcome, reply, start)
-        self.check(join(model, returned.beside), "its trained model")
+        self.check(join(model, returned.extra_records), "its trained model")
         if code.private:
             code.private.keep(own)
         trained = TrainedModel(
-            model, returned.beside, frozen_arrays(model, start.model, options.roles)
+            model, returned.extra_records, frozen_arrays(model, start.model, options.roles)
         )
         checksums = options.roles.watched_checksums(model)
         return trained, replace(
@@ -234,7 +236,7 @@ def half_step(
     """Return what the slot publishes and keeps after a training, as its algorithm says."""
     state, findings = algorithm.after_training(trained.model, kept)
     step = HalfStep(
-        model=join(state.model, {**trained.beside, **state.mixed}),
+        model=join(state.model, {**trained.extra_records, **state.mixed}),
         private=join({}, state.own),
         examples=outcome.examples,
         is_trained=outcome.metrics is not None,

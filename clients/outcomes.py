@@ -178,7 +178,7 @@ class Usage:
     traffic: Traffic = NO_TRAFFIC
     missing: Sequence[MissingModel] = ()
     probed: Probed = field(default_factory=Probed)
-    lacking: Sequence[int] = ()  # the slots that the ordered mean lacks
+    missing_slots: Sequence[int] = ()  # the slots that the ordered mean lacks
     child_memory: int = 0  # peak bytes of the process that fetches during a training, if any
     peer_memory: int = 0
     failed_writes: tuple[int, int] = (0, 0)  # of the peer's store, before and after

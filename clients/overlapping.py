@@ -30,12 +30,12 @@ from .session import Session
 from .steps import LocalStep, Participant, observe
 
 
-def own_start(session: Session, slot: int, round: int, before: Progress) -> Model | None:
+def overlap_start(session: Session, slot: int, round: int, before: Progress) -> Model | None:
     """Return the model to train while those for ``round`` arrive; None if it must wait for them."""
     # Whether a node pauses depends on the models that arrive.
     if not session.overlaps or before.backoff.pauses_in(round):
         return None
-    return session.exchange.fetcher.own_start(slot, round - 1)
+    return session.exchange.fetcher.overlap_start(slot, round - 1)
 
 
 def train_while_mixing(

@@ -22,13 +22,13 @@ from flwr_gossip.server_free.peers.types import CLEARED, EXPIRING, RELEASED
 from flwr_gossip.server_free.runs.saved_models import has_whole_model
 from flwr_gossip.server_free.support.logs import log
 
-from .session import context_of, own_peer
+from .session import context_of, local_peer_address
 
 
 def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
     """Pass the request's mark on to the own peer, or report that the final model is lacking."""
     run, node, mark = request.run, request.node, request.checkpoint
-    peer = own_peer(request, ctxt)
+    peer = local_peer_address(request, ctxt)
     has_private = any(one.shape == (0,) for one in run.signature)  # they travel as empty arrays
     if folder := describe(peer).save_models:
         if not has_whole_model(Path(folder), node, run.training, request.round, request.digest):

@@ -29,7 +29,7 @@ from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
 from .seams import Addition, Group
 from .session import Session
-from .user.first_reply import NO_START, awaits_shapes, is_stand_in
+from .user.first_reply import NO_START, awaits_shapes, is_placeholder
 from .user.records import join, split
 from .user.user_code import UserCode
 from .user.user_errors import mixer_fault
@@ -115,13 +115,17 @@ def train_mixed(
     if told.request.first == 1 and awaits_shapes(session.exchange, mixed, before):
         return NoModel(OTHER_SHAPES, mixed.model), LocalStep(TrainingOutcome(awaits_shapes=True))
     start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
-    if told.request.train.all_sit_out and session.plan._averages(round) and not start.is_stand_in:
+    if (
+        told.request.train.all_sit_out
+        and session.plan._averages(round)
+        and not start.is_placeholder
+    ):
         # The model keeps its weight in the mean, and momentum must not move it.
         model, state = split(start.unchanged, session.plan.algorithm.own)
-        h = HalfStep(model, join({}, state), mixed.notes.examples or 0.0, is_trained=False)
+        h = HalfStep(model, join({}, state), mixed.metadata.examples or 0.0, is_trained=False)
         return h, LocalStep(observation=observation)
     # If no neighbour trains either, a pause helps nobody, and all might pause at once.
-    others_train = bool(mixed.heard.trained_by - {told.request.node})
+    others_train = bool(mixed.received_metadata.trained_by - {told.request.node})
     pauses = before.backoff.pauses_in(start.round)
     with still_reporting(LocalStep(observation=observation), start.round, before):
         if pauses and others_train:
@@ -167,7 +171,7 @@ def _start_of(
 ) -> tuple[Start, Any, Observation]:
     """Return the start that the algorithm makes of a mixed model, and what it keeps meanwhile."""
     session = node.session
-    stands_in = is_stand_in(session.exchange, mixed, layout)
+    stands_in = is_placeholder(session.exchange, mixed, layout)
     unchanged = {} if session.plan._passes_on else dict(mixed.model)
     state, beside = session.take_state(mixed)
     observation = observe(session, node.code, told, round - 1, state, layout)
@@ -192,7 +196,7 @@ def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -
         return SITS_OUT
     if training.secure_sum and training.secure_sum.skipped:
         return f"{SUM_SKIPPED}: {training.secure_sum.skipped}"
-    if start.is_stand_in and training.metrics is None:
+    if start.is_placeholder and training.metrics is None:
         return NO_START
     return ""
 

@@ -37,7 +37,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def check(self, num_nodes: int, num_slots: int) -> None:
         """Raise ``PlanError`` unless a run can have made this decision."""
         where = f"round {self.round} of the plan"
-        held = set(held_in(checked_active(self.active, num_nodes, num_slots, where)))
+        held = set(occupied_slots_in(checked_active(self.active, num_nodes, num_slots, where)))
         if len(self.active) != num_slots or len(self.rows) not in (0, num_slots):
             raise PlanError(f"{where} does not have {num_slots} slots.")
         for slot, row in enumerate(self.rows):
@@ -47,7 +47,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, dict=True):
     def padded(self, num_slots: int) -> Decision:
         """Return the decision with the slots of later nodes, which start from the last held one."""
         more = num_slots - len(self.active)
-        rows = self.rows and self.rows + ({held_in(self.active)[-1]: 1.0},) * more
+        rows = self.rows and self.rows + ({occupied_slots_in(self.active)[-1]: 1.0},) * more
         return Decision(self.round, self.active + (VACANT,) * more, rows, self.is_fitted)
 
     @cached_property
@@ -98,11 +98,11 @@ def checked_row(row: Any, slot: int, slots: Sequence[int] | set[int], where: str
     return {int(other): float(weight) / scale for other, weight in sorted(row.items()) if weight}
 
 
-def over_held(
+def over_occupied_slots(
     given: Mapping[int, Weights], planned: Mapping[int, Mapping[int, float]], active: Sequence[int]
 ) -> tuple[Weights, ...]:
     """Return a row for each slot, without the slots that have no holder; see :class:`.Round`."""
-    held = set(held_in(active))
+    held = set(occupied_slots_in(active))
     rows = []
     for slot in range(len(active)):
         row = _only(given.get(slot, {}), held)
@@ -118,7 +118,7 @@ def over_held(
     return tuple(rows)
 
 
-def held_in(active: Sequence[int]) -> list[int]:
+def occupied_slots_in(active: Sequence[int]) -> list[int]:
     """Return the slots of an active set that have a holder."""
     return [slot for slot, node in enumerate(active) if node != VACANT]
 

@@ -114,7 +114,7 @@ def _read_bytes(path: str | os.PathLike[str], most: int) -> bytes:
     return content
 
 
-def write_whole(
+def write_atomic(
     path: Path, parts: Iterable[bytes | memoryview], *, durable: bool = False, mode: int = 0o600
 ) -> None:
     """Write a file atomically: it appears under its name when it is complete.
@@ -164,7 +164,7 @@ def sync_name(path: Path) -> None:
 
 
 def delete_unfinished(folder: Path) -> None:
-    """Delete what a killed :func:`write_whole` left in a folder; nobody may be writing there."""
+    """Delete what a killed :func:`write_atomic` left in a folder; nobody may be writing there."""
     for path in folder.glob(f"*.{'[0-9a-f]' * 8}{TEMPORARY}"):
         path.unlink(missing_ok=True)
 
@@ -378,9 +378,9 @@ class Journal:
         self._end += len(line)
 
     def replace(self, records: Iterable[Record]) -> None:
-        """Replace all records atomically; raises ``OSError`` as :func:`write_whole` does."""
+        """Replace all records atomically; raises ``OSError`` as :func:`write_atomic` does."""
         lines = [_line(record) for record in records]
-        write_whole(self._path, lines, durable=True)
+        write_atomic(self._path, lines, durable=True)
         self._end = sum(map(len, lines))
 
 

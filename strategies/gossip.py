@@ -40,7 +40,7 @@ from logging import WARNING
 from pathlib import Path
 from typing import Any, Literal, Unpack
 
-from flwr_gossip.server_free.arrays.mixing import kept_parts
+from flwr_gossip.server_free.arrays.mixing import clipping_factors
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import refuse
@@ -56,7 +56,7 @@ from .settings import (
     DefaultSpec,
     OtherOptions,
     check_topology,
-    given_options,
+    explicit_options,
     topology_for,
 )
 from .strategy import Decentralized
@@ -139,7 +139,7 @@ class Gossip(Decentralized):
         checkpoint: str | Path | bool | None = DEFAULT,
         **options: Unpack[OtherOptions],
     ) -> None:
-        given = given_options(
+        given = explicit_options(
             average_every=average_every,
             evaluate_every=evaluate_every,
             weighting=weighting,
@@ -274,7 +274,7 @@ def _check_degrees(topology: Topology, liars: int) -> None:
         for node in range(topology.num_nodes):
             weights = topology.weights(node, round)
             distances = dict.fromkeys(weights.keys() - {node}, 1.0)
-            if 1.0 not in kept_parts(distances, weights, liars).values():
+            if 1.0 not in clipping_factors(distances, weights, liars).values():
                 raise PlanError(
                     f"robust is {liars}, for which a node needs {2 * liars + 1} neighbours or "
                     f"more, of equal weight; node {node} of {topology.spec!r} has too few. Use "

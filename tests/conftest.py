@@ -175,7 +175,7 @@ def small_cells(small_parts: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[
     """Cut a model into three parts. More than three nodes then average in several levels."""
     from flwr_gossip.server_free.arrays import trees
 
-    monkeypatch.setattr(trees, "MOST_IN_CELL", 3)
+    monkeypatch.setattr(trees, "MAX_SUBGROUP_SIZE", 3)
     trees.tree.cache_clear()
     yield
     trees.tree.cache_clear()
@@ -209,7 +209,7 @@ def no_charts(monkeypatch: pytest.MonkeyPatch) -> None:
 def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let members change only at a segment's planned end, so that no round depends on timing."""
     has_changes = "flwr_gossip.strategies.nodes.arrivals.Arrivals.has_changes"
-    monkeypatch.setattr(has_changes, lambda arrivals: arrivals.look())
+    monkeypatch.setattr(has_changes, lambda arrivals: arrivals.invite_if_due())
 
 
 @pytest.fixture
@@ -218,10 +218,10 @@ def equal_lines(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Under load, a busy node would count as one with a slow line, and send and receive other bytes.
     """
-    from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+    from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
 
-    speeds = LineSpeeds.speeds
-    monkeypatch.setattr(LineSpeeds, "speeds", lambda lines: speeds(replace(lines, _rates={})))
+    speeds = LinkSpeeds.speeds
+    monkeypatch.setattr(LinkSpeeds, "speeds", lambda lines: speeds(replace(lines, _rates={})))
 
 
 @pytest.fixture

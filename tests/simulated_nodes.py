@@ -19,8 +19,8 @@ from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected,
 from flwr_gossip.strategies.control.machine import actions
 from flwr_gossip.strategies.control.machine.arbiter import OrderState
 from flwr_gossip.strategies.control.machine.control import REPEAT_S, Control
-from flwr_gossip.strategies.control.machine.failure_detector import HealthCheck, LineState
-from flwr_gossip.strategies.control.machine.terms import Terms
+from flwr_gossip.strategies.control.machine.failure_detector import ConnectionState, HealthCheck
+from flwr_gossip.strategies.control.machine.terms import LeaseConfig
 
 TIMEOUT_S, PEER_TIMEOUT_S = 900.0, 10.0
 START_S, WORK_S, OFFLINE_S = 4.0, 5.0, 45.0
@@ -92,7 +92,7 @@ class Deployment:
     """Node numbers and Flower node ids are the same here."""
 
     def __init__(self, num_nodes, script=(), *, rounds_per_lease=None, is_standing=False, seed=0):
-        self.terms = Terms(TIMEOUT_S, PEER_TIMEOUT_S, rounds_per_lease)
+        self.terms = LeaseConfig(TIMEOUT_S, PEER_TIMEOUT_S, rounds_per_lease)
         self.control = Control(self.terms, Random(seed))
         self.now = 0.0
         self.script = deque(sorted(script, key=lambda event: event[0]))
@@ -241,7 +241,7 @@ class Deployment:
             nodes={node: node for node in nodes},
             live=frozenset(self.live),
             voters=order.asked,
-            asked=order.asked,
+            recipients=order.asked,
             awaited=awaited,
             pauses=pauses,
             silence_s=PEER_TIMEOUT_S,
@@ -262,7 +262,7 @@ class Deployment:
 
     def _stopwatch(self):
         detector = self.control.detector
-        return detector.heard_at(self.now) - detector.stood_s(self.now)
+        return detector.last_seen_at(self.now) - detector.stood_s(self.now)
 
     # ----- the time
 
@@ -285,7 +285,7 @@ class Deployment:
             self._listen(node)
             self._take_actions()
         self._pull()
-        lines = {node: self._line_state(node) for node in self.control.with_line()}
+        lines = {node: self._line_state(node) for node in self.control.connected_nodes()}
         self.control.tick(
             HealthCheck(self._online(), lines, self.lacks_relay, self.is_stopped, self.now)
         )
@@ -359,9 +359,9 @@ class Deployment:
                     replies.append((sent, Error(ErrorCode.NODE_UNAVAILABLE, "the node is offline")))
         for (node, action, is_direct, _), body in replies:
             if is_direct:
-                self.answers[action.parcel.id].append(body)
+                self.answers[action.message.id].append(body)
             elif isinstance(action, actions.Forward):
-                self.control.answer([actions.Answer(action.parcel.id, body)])
+                self.control.answer([actions.Answer(action.message.id, body)])
             elif isinstance(action, actions.AskLease):
                 self.control.add_ending(node, action.number, body, "no answer")
             else:
@@ -384,7 +384,7 @@ class Deployment:
 
     def _line_state(self, node):
         line = self.lines[node]
-        return LineState(line.heard_at, self.sites[node].is_dead, "no answer")
+        return ConnectionState(line.heard_at, self.sites[node].is_dead, "no answer")
 
     def _listen(self, node):
         line = self.lines.get(node)
@@ -415,7 +415,7 @@ class Deployment:
         site.leases += isinstance(action, actions.AskLease)
         site.questions += isinstance(action, actions.AskWho)
         if isinstance(action, actions.Forward):
-            self.ran[action.parcel.id] += 1
+            self.ran[action.message.id] += 1
 
     def _serve(self, node, site, client):
         line = self._line_of(node)

@@ -26,7 +26,7 @@ from flwr_gossip.server_free.options import (
     Ignored,
     Limited,
     Option,
-    Place,
+    OptionScope,
     Refused,
     Rule,
     check_run,
@@ -231,18 +231,18 @@ def test_rules_name_only_options_that_exist() -> None:
 
 
 RUNTIMES = {
-    "deployment": (Place.DEPLOYMENT,),
-    "Flower's simulation": (Place.SIMULATION,),
-    "in-process": (Place.IN_PROCESS, Place.FEW_WORKERS),
-    "threads": (Place.IN_PROCESS,),
-    "sharded": (Place.SHARDED,),
-    "simulated network": (Place.IN_PROCESS, Place.FEW_WORKERS, Place.CLOCK),
-    "vectorized": (Place.SIMULATE, Place.NO_NETWORK),
-    "vectorized with a network": (Place.SIMULATE, Place.NETWORK),
+    "deployment": (OptionScope.DEPLOYMENT,),
+    "Flower's simulation": (OptionScope.SIMULATION,),
+    "in-process": (OptionScope.IN_PROCESS, OptionScope.FEW_WORKERS),
+    "threads": (OptionScope.IN_PROCESS,),
+    "sharded": (OptionScope.SHARDED,),
+    "simulated network": (OptionScope.IN_PROCESS, OptionScope.FEW_WORKERS, OptionScope.CLOCK),
+    "vectorized": (OptionScope.SIMULATE, OptionScope.NO_NETWORK),
+    "vectorized with a network": (OptionScope.SIMULATE, OptionScope.NETWORK),
 }
 
 
-def rules_in(option: str, places: Sequence[Place]) -> list[Rule]:
+def rules_in(option: str, places: Sequence[OptionScope]) -> list[Rule]:
     """Return the rules for an option that hold in one of the places."""
     in_places = (rule for rule in TABLE[option] if not isinstance(rule.where, Option))
     return [
@@ -313,7 +313,7 @@ def test_a_runtime_does_what_the_table_says(
 
 def test_flowers_simulation_looks_up_its_column() -> None:
     assert (
-        SharedPeer("simulation", True, host=None, policy=None, sums_of=None).places
+        SharedPeer("simulation", True, host=None, policy=None, sums_of=None).option_scopes
         == RUNTIMES["Flower's simulation"]
     )
 

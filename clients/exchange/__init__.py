@@ -5,17 +5,17 @@ from __future__ import annotations
 from .averaging import HalfStep, Mixed, Published
 from .exchange import Exchange
 from .frozen import frozen_arrays
-from .mean import Ordered
+from .mean import ReceivedModelOrder
 from .mean_sums import Mean
-from .notes import Notes
+from .notes import ModelMetadata
 
 __all__ = [
     "Exchange",
     "HalfStep",
     "Mean",
     "Mixed",
-    "Notes",
-    "Ordered",
+    "ModelMetadata",
     "Published",
+    "ReceivedModelOrder",
     "frozen_arrays",
 ]

@@ -14,11 +14,11 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.messages import Findings, MissingModel, StaleModel
 from flwr_gossip.server_free.peers.types import Traffic
 
-from .fetcher import Latest
-from .notes import NO_NOTES, NOTHING_HEARD, Heard, Notes
+from .fetcher import LatestPublication
+from .notes import NO_METADATA, NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 
 
-class Company(Enum):
+class MixingScope(Enum):
     """The nodes that mix a round at the same time as this one, so that they can share the work."""
 
     NEXT_HOLDERS = auto()
@@ -43,15 +43,15 @@ class Mixed(Struct, frozen=True):
     """The models of other rounds that were used."""
     missing: Sequence[MissingModel] = ()
     """The models that did not arrive."""
-    lacking: Sequence[int] = ()
+    missing_slots: Sequence[int] = ()
     """The slots whose models are not in an ordered mean, also if another node has computed it."""
     is_average: bool = True
     """False if none did, so that ``model`` is a replacement."""
-    heard: Heard = NOTHING_HEARD
+    received_metadata: ReceivedMetadata = NOTHING_RECEIVED
     """The notes of the models that were read."""
     findings: Findings = frozenset()
     """Those of a server optimizer's step."""
-    notes: Notes = NO_NOTES
+    metadata: ModelMetadata = NO_METADATA
     """The notes of ``model`` itself, for the next publication of the slot."""
     is_common: bool = False
     """True if it is the average of a team, with nothing that only this slot has."""
@@ -81,7 +81,7 @@ class HalfStep(Struct, frozen=True):
     failed: tuple[int, ...] = ()
     """Those of them whose training has failed."""
     metrics: Mapping[str, float] = {}
-    """As in :class:`.Notes`."""
+    """As in :class:`.ModelMetadata`."""
     local: Mapping[str, Model] = {}
     """``State.local``, which is not published."""
 
@@ -99,7 +99,7 @@ class SentModel(NamedTuple):
     """A publication, and what the node keeps of it until it has mixed the round."""
 
     published: Published
-    latest: Latest
+    latest: LatestPublication
 
 
 class Averaging(Protocol):
@@ -110,12 +110,14 @@ class Averaging(Protocol):
     models are missing.
     """
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+    ) -> SentModel:
         """Publish the half-step model ``h``; only the slot's next holder may get ``private``."""
 
-    def average(self, slot: int, round: int, company: Company) -> Mixed:
+    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``."""
 
-    def counted(self, traffic: Traffic) -> Traffic:
+    def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a link as that of a node which fetches the models of the plan."""
         return traffic

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
 from flwr_gossip.server_free.plans import VACANT, Plan
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .fetcher import without_waiting
 from .model_parts import ModelParts, in_models
@@ -59,7 +59,7 @@ class Bases:
     """
 
     plan: Plan
-    link: PeerClient
+    peer_client: PeerClient
     timeouts: FetchTimeouts
     parts: ModelParts
     roles: Roles
@@ -82,7 +82,7 @@ class Bases:
         """
         if self._start is None:
             return {}
-        roles, context = self.roles, self.link.context
+        roles, context = self.roles, self.peer_client.context
         weights = {
             name: self._start[name]
             for name in (spec.name for spec in self.parts.signature)
@@ -105,7 +105,7 @@ class Bases:
             stored = _Stored(id, arrays, quick_digest(arrays))
             self._own[id] = stored
             bases[part_slot] = stored.base
-        self.link.publish_all(publications, keep=round == context.last)
+        self.peer_client.publish_all(publications, keep=round == context.last)
         return bases
 
     def named(self, name: str, round: int) -> Base:
@@ -115,15 +115,15 @@ class Bases:
             slot, node = int(found[1]), int(found[2])
             if slot < len(active) and active[slot] != VACANT and node in active:
                 return self._find(ModelId(round, slot, node, Kind.BASE), found[3]).base
-        raise WireError(f"its base is {brief(name)!r}, which no node of round {round} can have")
+        raise WireError(f"its base is {sanitize(name)!r}, which no node of round {round} can have")
 
-    def counted(self, traffic: Traffic) -> Traffic:
+    def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return the traffic in which a base does not count as a further model."""
         return in_models(traffic, self._transfers)
 
     def _find(self, id: ModelId, digest: str) -> _Stored:
         """Return the base with this digest, which is fetched only if this node lacks it."""
-        reader = self.link.context.node
+        reader = self.peer_client.context.node
         own_id = self._counterpart(id, reader)
         part = id.slot if self.parts.group(id.slot, id.round) else 0
         if own_id and own_id not in self._own:  # after the end of a segment, only the peer has it
@@ -152,10 +152,10 @@ class Bases:
     def _fetch(self, id: ModelId, waits: bool) -> _Stored | None:
         """Return a base, or None. Only a node that has published an update is sure to have one."""
         timeouts = self.timeouts if waits else without_waiting(self.timeouts)
-        arrays = self.link.fetch([id], timeouts)[0]
+        arrays = self.peer_client.fetch([id], timeouts)[0]
         if isinstance(arrays, Missing):
             return None
-        if id.node != self.link.context.node:
+        if id.node != self.peer_client.context.node:
             self._transfers[id.node] += 1
             self.bytes_fetched += sent_bytes(arrays)
         return _Stored(id, arrays, quick_digest(arrays))

@@ -26,8 +26,8 @@ from flwr_gossip.server_free.topologies.live import is_given_sequence
 
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
-from .notes import NOTHING_HEARD, Heard
-from .validator import ValidModel, heard_in
+from .notes import NOTHING_RECEIVED, ReceivedMetadata
+from .validator import ValidModel, received_metadata_in
 
 _SLOT_REACH = 4
 """Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
@@ -85,13 +85,13 @@ class Fallback(Struct, frozen=True):
     """
 
     plan: Plan
-    link: PeerClient
+    peer_client: PeerClient
     timeouts: FetchTimeouts
     fetcher: Fetcher
     arrived: Arrived | None = None
 
     def replacement(
-        self, slot: int, round: int, reader_slot: int, missing: NotArrived, heard: Heard
+        self, slot: int, round: int, reader_slot: int, missing: NotArrived, heard: ReceivedMetadata
     ) -> Mixed:
         """Return the model from which ``reader_slot`` continues if the row of ``slot`` is missing.
 
@@ -104,7 +104,7 @@ class Fallback(Struct, frozen=True):
         for failed in (source.slot for source, why in missing if why.kind == FAILED):
             untrained = self.fetcher.untrained(failed, round)
             if untrained is not None:
-                model, found = untrained.model, heard_in(untrained)
+                model, found = untrained.model, received_metadata_in(untrained)
                 used = Replacement.untrained(failed)
                 missing = [(one, why) for one, why in missing if one.slot != failed] or missing
                 break
@@ -113,21 +113,21 @@ class Fallback(Struct, frozen=True):
         return Mixed(
             dict(model),
             next_round=round + 1,
-            missing=missing_models(missing, self.link.context.node, reader_slot, used),
+            missing=missing_models(missing, self.peer_client.context.node, reader_slot, used),
             is_average=False,
-            heard=heard | found,
+            received_metadata=heard | found,
         )
 
-    def _other_model(self, slot: int, round: int) -> tuple[Model, Replacement, Heard]:
+    def _other_model(self, slot: int, round: int) -> tuple[Model, Replacement, ReceivedMetadata]:
         """Return a model from outside the row, its description, and the notes read on the way."""
-        heard, node = NOTHING_HEARD, self.link.context.node
+        heard, node = NOTHING_RECEIVED, self.peer_client.context.node
         # Neighbours that return together have only old models, while the run has gone on.
         # They do so between two segments, when the others have published the round and keep it.
         num_timeouts = 0
         for other in () if self.arrived else further_away(self.plan, slot, round):
             id = ModelId(round, other, other)
             answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
-            heard |= heard_in(answer)
+            heard |= received_metadata_in(answer)
             if isinstance(answer, ValidModel):
                 return answer.model, Replacement.trained(round, other, other), heard
             num_timeouts += answer.kind in NO_ANSWER
@@ -136,22 +136,26 @@ class Fallback(Struct, frozen=True):
         holders = self.plan.holders_before(slot, round, _SLOT_REACH)
         if self.arrived:
             if self.arrived.fallback is None:
-                return initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH), heard
+                return (
+                    initial_arrays(self.peer_client, self.timeouts),
+                    Replacement(FROM_SCRATCH),
+                    heard,
+                )
             holders = (self.arrived.fallback,)
             if isinstance(self.plan.schedule, AllActive):  # the model may be of another slot
                 _, slot = self.arrived.fallback
         for earlier, holder in holders:
             # An idle node notices an absence ahead of its turn, when this model may still be due.
-            may_be_due = self.plan.has_idle_nodes and earlier >= self.link.context.first > 0
+            may_be_due = self.plan.has_idle_nodes and earlier >= self.peer_client.context.first > 0
             timeouts = self.timeouts if may_be_due else without_waiting(self.timeouts)
             answer = self.fetcher.fetch(ModelId(earlier, slot, holder), timeouts)
-            heard |= heard_in(answer)
+            heard |= received_metadata_in(answer)
             if isinstance(answer, ValidModel):
                 return answer.model, Replacement.trained(earlier, slot, holder), heard
         own: ValidModel | Missing | None = self.fetcher.latest
         if own is None:
             own = self._own_last_model(round)
-            heard |= heard_in(own) if own else NOTHING_HEARD
+            heard |= received_metadata_in(own) if own else NOTHING_RECEIVED
         if isinstance(own, ValidModel):
             text = f"this node's model of round {own.id.round}"
             return own.model, Replacement(text, node, own.id.round), heard
@@ -161,12 +165,12 @@ class Fallback(Struct, frozen=True):
                 f"node {node} has joined the run late and got no model of round {round} to "
                 "start from. Check that its peer can reach those of the other nodes."
             )
-        first = initial_arrays(self.link, without_waiting(self.timeouts))
+        first = initial_arrays(self.peer_client, without_waiting(self.timeouts))
         return first, Replacement(FROM_SCRATCH), heard
 
     def _own_last_model(self, round: int) -> ValidModel | Missing | None:
         """Ask the own peer for this node's last model; if that is gone, so are the older ones."""
-        node = self.link.context.node
+        node = self.peer_client.context.node
         reach = round if is_given_sequence(self.plan.topology) else _OWN_REACH
         for earlier in range(round, max(0, round - reach), -1):
             slot = self.plan.slot(node, earlier)

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import numpy as np
 from msgspec import Struct
 
-from flwr_gossip.clients.user.records import shown
+from flwr_gossip.clients.user.records import display_name
 from flwr_gossip.server_free.arrays.mixing import Array, Mixture, RobustMixture
 from flwr_gossip.server_free.arrays.weighting import WeightedMixture
 from flwr_gossip.server_free.messages import ExchangeOptions
@@ -15,7 +15,7 @@ from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.plans import Source
 
 from .fallback import NotArrived
-from .notes import Heard, Notes
+from .notes import ModelMetadata, ReceivedMetadata
 from .validator import Unusable, ValidModel
 
 AnyMixture = Mixture | RobustMixture | WeightedMixture
@@ -33,14 +33,14 @@ def new_mixture(
         return WeightedMixture(own, is_exact, options.roles, in_parts, by_number=is_periodic)
     return Mixture(
         own,
-        own_gets_rest=not is_periodic,
+        local_gets_rest=not is_periodic,
         roles=options.roles,
         in_parts=in_parts,
         by_number=is_periodic,
     )
 
 
-def mean_examples(terms: Iterable[tuple[Notes, int]]) -> float | None:
+def mean_examples(terms: Iterable[tuple[ModelMetadata, int]]) -> float | None:
     """Return the examples per model of a sum, from each term's notes and number of models."""
     known = [(notes.examples, count) for notes, count in terms if notes.examples is not None]
     if not known:
@@ -49,25 +49,25 @@ def mean_examples(terms: Iterable[tuple[Notes, int]]) -> float | None:
     return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit
 
 
-def mean_late_share(terms: Iterable[tuple[Notes, int]]) -> float:
-    """Return ``Notes.late_share`` of a sum, from each term's notes and number of models."""
+def mean_late_share(terms: Iterable[tuple[ModelMetadata, int]]) -> float:
+    """Return ``ModelMetadata.late_share`` of a sum, from each term's notes and number of models."""
     weighted = [((notes.examples or 0.0) * count, notes.late_share) for notes, count in terms]
     total = sum(weight for weight, _ in weighted)
     return sum(weight * share for weight, share in weighted) / total if total else 0.0
 
 
-class Sum(Struct):
+class Accumulator(Struct):
     """Adds answers to a mixture one by one, and lists those that are ``missing``."""
 
     mixture: AnyMixture
     missing: NotArrived = []
-    _notes: dict[ModelId, Notes] = {}
+    _notes: dict[ModelId, ModelMetadata] = {}
     _expected: dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]] = {}
 
     @property
-    def heard(self) -> Heard:
+    def received_metadata(self) -> ReceivedMetadata:
         """The notes of all answers."""
-        return Heard(self._notes)
+        return ReceivedMetadata(self._notes)
 
     def add(self, source: Source, answer: ValidModel | Missing) -> bool:
         """Add the answer of a source, and return whether its model counts.
@@ -77,7 +77,7 @@ class Sum(Struct):
         which is usually that of the own slot.
         """
         if isinstance(answer, ValidModel | Unusable):
-            self._notes[answer.id] = answer.notes
+            self._notes[answer.id] = answer.metadata
         if isinstance(answer, Missing):
             self.missing.append((source, answer))
             return False
@@ -90,13 +90,13 @@ class Sum(Struct):
             others = self._expected.get(name, (shape, dtype))
             if others != (shape, dtype):
                 reason = (
-                    f"node {source.node} sent {shown(name)!r} of shape {shape} and dtype {dtype}, "
-                    f"others have {others[0]} and {others[1]}"
+                    f"node {source.node} sent {display_name(name)!r} of shape {shape} and dtype "
+                    f"{dtype}, others have {others[0]} and {others[1]}"
                 )
                 self.missing.append((source, Missing(answer.id, "refused", reason)))
                 return False
         self._expected.update(found)
-        examples, late_share = answer.notes.examples or 0.0, answer.notes.late_share
+        examples, late_share = answer.metadata.examples or 0.0, answer.metadata.late_share
         self.mixture.add(source.slot, answer.model, source.weight, examples, late_share)
         return True
 

@@ -41,7 +41,7 @@ def frozen_arrays(trained: Model, given: Model, roles: Roles) -> Model:
 
 def frozen_in(received: ValidModel) -> Model:
     """Return the arrays that the holder of a model has noted as frozen."""
-    return {name: received.model[name] for name in received.notes.frozen}
+    return {name: received.model[name] for name in received.metadata.frozen}
 
 
 def only_rounded(frozen: Model, mean: Model) -> dict[str, np.ndarray]:

@@ -17,15 +17,15 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.arrays import mean_trees
 from flwr_gossip.server_free.arrays.models import Model, Signature
-from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL, NOBODY, Cell
+from flwr_gossip.server_free.arrays.trees import MAX_SUBGROUP_SIZE, NOBODY, Subgroup
 from flwr_gossip.server_free.messages import ExchangeOptions, MeanParts, MeanTeam
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Source
 
 from . import ties
-from .fetched_sum import Sum, mean_examples, new_mixture
+from .fetched_sum import Accumulator, mean_examples, new_mixture
 from .frozen import only_rounded
-from .notes import Notes
+from .notes import ModelMetadata
 from .offers import Offers
 from .validator import ValidModel
 
@@ -46,7 +46,7 @@ class _Term(NamedTuple):
 
     slots: frozenset[int]
     model: Model
-    notes: Notes
+    notes: ModelMetadata
     stored_as: ModelId | None = None
 
 
@@ -54,7 +54,7 @@ class _Term(NamedTuple):
 class MeanSums:
     """One node's work on one mean."""
 
-    team: MeanTeam
+    mean_group: MeanTeam
     offers: Offers
     options: ExchangeOptions
     _lost: set[int] = field(default_factory=set)  # the slots of which a part has not arrived here
@@ -74,7 +74,7 @@ class MeanSums:
     def mean(self) -> Mean:
         """Return the mean of the models that arrive; call :meth:`add_up` first."""
         found: dict[int, _Term] = {}
-        pending = list(self.offers.places)
+        pending = list(self.offers.part_indices)
         while pending:
             sums = self._sums([(self._top, place) for place in pending])
             for place in pending:
@@ -92,39 +92,39 @@ class MeanSums:
 
     @property
     def _node(self) -> int:
-        return int(self.offers.link.context.node)
+        return int(self.offers.peer_client.context.node)
 
     @cached_property
     def _nodes(self) -> list[int]:
         """Member -> its node."""
         active = self.offers.plan.active(self.offers.round)
-        return [active[slot] for slot in self.team.slots]
+        return [active[slot] for slot in self.mean_group.slots]
 
     @cached_property
-    def _top(self) -> Cell:
-        adders, known = set(self.team.adders), self.options.sharing.speeds
+    def _top(self) -> Subgroup:
+        adders, known = set(self.mean_group.adders), self.options.sharing.speeds
         speeds = tuple(known.get(node, 1.0) if node in adders else 0.0 for node in self._nodes)
         return mean_trees.tree(speeds, self.offers.num_parts)
 
-    def _slots(self, cell: Cell) -> list[int]:
-        return self.team.slots[cell.members.start : cell.members.stop]
+    def _slots(self, cell: Subgroup) -> list[int]:
+        return self.mean_group.slots[cell.members.start : cell.members.stop]
 
-    def _owned(self) -> Iterator[tuple[Cell, int]]:
+    def _owned(self) -> Iterator[tuple[Subgroup, int]]:
         if self._node not in self._nodes:
             return
         member = self._nodes.index(self._node)
         for cell in self._top.path(member):
             yield from ((cell, place) for place, one in enumerate(cell.owners) if one == member)
 
-    def _id(self, cell: Cell, place: int) -> ModelId:
+    def _id(self, cell: Subgroup, place: int) -> ModelId:
         """Return the id of an owner's sum. Number 0 is that of the mean itself."""
         # A round may have several means, also in several runs, and each has an order of its own.
-        context = self.offers.link.context
+        context = self.offers.peer_client.context
         order = context.run_no * _ORDERS + context.members.version
-        number = 1 + (order * _LEVELS + cell.level) * MOST_IN_CELL + place
+        number = 1 + (order * _LEVELS + cell.level) * MAX_SUBGROUP_SIZE + place
         return ModelId(self.offers.round, number, self._nodes[cell.owners[place]], Kind.MEAN)
 
-    def _sums(self, wanted: Sequence[tuple[Cell, int]]) -> Iterator[_Term]:
+    def _sums(self, wanted: Sequence[tuple[Subgroup, int]]) -> Iterator[_Term]:
         """Yield the sum for each cell and place: that of its owner, or else one computed here."""
         asked = [(cell, place) for cell, place in wanted if self._has_owner(cell, place)]
         answers = self.offers.fetch([(self._id(cell, place), place) for cell, place in asked])
@@ -132,22 +132,22 @@ class MeanSums:
             found = self._valid(cell, next(answers)) if (cell, place) in asked else None
             yield self._computed(cell, place) if found is None else found
 
-    def _has_owner(self, cell: Cell, place: int) -> bool:
+    def _has_owner(self, cell: Subgroup, place: int) -> bool:
         owner = cell.owners[place]
-        return owner != NOBODY and self.team.slots[owner] not in self._lost
+        return owner != NOBODY and self.mean_group.slots[owner] not in self._lost
 
-    def _valid(self, cell: Cell, answer: ValidModel | Missing) -> _Term | None:
+    def _valid(self, cell: Subgroup, answer: ValidModel | Missing) -> _Term | None:
         """Return an owner's answer if it is a sum over the cell, without any of the lost models."""
-        if isinstance(answer, Missing) or answer.notes.missing_slots is None:
+        if isinstance(answer, Missing) or answer.metadata.missing_slots is None:
             return None
-        if self.options.weighted_by and answer.notes.examples is None:
+        if self.options.weighted_by and answer.metadata.examples is None:
             return None
-        slots = frozenset(self._slots(cell)).difference(answer.notes.missing_slots)
+        slots = frozenset(self._slots(cell)).difference(answer.metadata.missing_slots)
         if not slots or slots & self._lost:
             return None
-        return _Term(slots, answer.model, answer.notes, answer.id)
+        return _Term(slots, answer.model, answer.metadata, answer.id)
 
-    def _computed(self, cell: Cell, place: int) -> _Term:
+    def _computed(self, cell: Subgroup, place: int) -> _Term:
         terms = self._new_terms()
         if not cell.children:
             self._add_models(terms, self._slots(cell), place, waits=True)
@@ -157,7 +157,7 @@ class MeanSums:
 
     def _completed(self, found: _Term, place: int) -> _Term:
         """Return a sum of the top cell with those further models that this node can get."""
-        lacking = sorted(set(self.team.slots) - found.slots - self._lost)
+        lacking = sorted(set(self.mean_group.slots) - found.slots - self._lost)
         if not lacking:
             return found
         terms = self._new_terms()
@@ -172,7 +172,7 @@ class MeanSums:
             answer = next(answers)
             counts = False
             if isinstance(answer, ValidModel):
-                counts = terms.add(_Term(frozenset({slot}), answer.model, answer.notes))
+                counts = terms.add(_Term(frozenset({slot}), answer.model, answer.metadata))
             if not counts:
                 self._lost.add(slot)
             del answer  # before the next model is received
@@ -184,7 +184,9 @@ class MeanSums:
             self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
         )
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
-        return _Terms(Sum(mixture), id, self.offers.validator.signature, len(self.team.slots))
+        return _Terms(
+            Accumulator(mixture), id, self.offers.validator.signature, len(self.mean_group.slots)
+        )
 
 
 @dataclass(slots=True)
@@ -194,7 +196,7 @@ class _Terms:
     Bools and counters are those of the lowest slot.
     """
 
-    sum: Sum
+    sum: Accumulator
     id: ModelId
     signature: Signature
     size: int
@@ -216,10 +218,10 @@ class _Terms:
     def finish(self) -> _Term:
         """Return the sum; can be called only once."""
         if not self._added:
-            return _Term(frozenset(), {}, Notes())
+            return _Term(frozenset(), {}, ModelMetadata())
         mean = self.sum.finish()
         mean |= only_rounded(self._frozen, mean)
-        notes = Notes(
+        notes = ModelMetadata(
             examples=mean_examples((one.notes, len(one.slots)) for one in self._added),
             frozen=frozenset(self._frozen),
             tied=ties.common([one.notes.tied for one in self._added], self.signature),

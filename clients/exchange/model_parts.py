@@ -27,7 +27,7 @@ _LEVELS = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Team:
+class ReduceGroup:
     """The nodes that average the models which a group has trained in a ``round``."""
 
     round: int
@@ -35,8 +35,8 @@ class Team:
     """Member -> its slot."""
     nodes: tuple[int, ...]
     """Member -> the node that works for it, or ``VACANT``."""
-    top: trees.Cell
-    is_closing: bool = False
+    top: trees.Subgroup
+    at_segment_end: bool = False
     """True if they are the round's own holders, at the end of their segment."""
 
     @property
@@ -49,20 +49,20 @@ class Team:
         """Return the number of a slot, or of one next to it if it is not in the group."""
         return min(bisect_left(self.slots, slot), len(self.slots) - 1)
 
-    def owner(self, cell: trees.Cell, place: int) -> int:
+    def owner(self, cell: trees.Subgroup, place: int) -> int:
         """Return the node that adds up a part in a cell, or ``VACANT``."""
         member = cell.owners[place]
         return VACANT if member == trees.NOBODY else self.nodes[member]
 
-    def sum_id(self, node: int, place: int, cell: trees.Cell, attempt: int) -> ModelId:
+    def sum_id(self, node: int, place: int, cell: trees.Subgroup, attempt: int) -> ModelId:
         """Return the id of a part's sum over a cell; that over the top cell is its average."""
         step = attempt * _LEVELS + (0 if cell.level == self.top.level else 1 + cell.level)
         number = (step * _BASE + cell.members.start) * _BASE + self.slots[place]
-        return ModelId(self._id_round, 2 * number + self.is_closing, node, Kind.AVERAGE)
+        return ModelId(self._id_round, 2 * number + self.at_segment_end, node, Kind.AVERAGE)
 
     def next_step_id(self, node: int, attempt: int) -> ModelId:
         """Return the id under which a node says whether it goes on after an attempt."""
-        return ModelId(self._id_round, 2 * attempt + self.is_closing, node, Kind.NEXT_STEP)
+        return ModelId(self._id_round, 2 * attempt + self.at_segment_end, node, Kind.NEXT_STEP)
 
     @property
     def _id_round(self) -> int:
@@ -70,7 +70,7 @@ class Team:
 
         For any other round, a peer cannot tell a reader whether the message may still come.
         """
-        return self.round + (not self.is_closing)
+        return self.round + (not self.at_segment_end)
 
     @staticmethod
     def part_in(id: ModelId) -> tuple[int, int]:
@@ -127,7 +127,7 @@ class ModelParts(Struct, frozen=True):
         one_each = self.sharing.one_part_each
         return Part(self.signature, len(names), place, has_rest, one_each, omitted)
 
-    def team(self, slot: int, round: int, is_closing: bool = False) -> Team:
+    def reduce_group(self, slot: int, round: int, is_closing: bool = False) -> ReduceGroup:
         """Return the nodes that average the models of a slot's group."""
         plan, slots, sharing = self.plan, self.group(slot, round), self.sharing
         if is_closing:
@@ -137,13 +137,13 @@ class ModelParts(Struct, frozen=True):
             nodes = tuple(plan.next_holder(one, round) for one in slots)
         speeds = tuple(0.0 if node == VACANT else sharing.speeds.get(node, 1.0) for node in nodes)
         top = trees.tree(speeds, len(self.part_slots(slot, round)), sharing.is_flat)
-        return Team(round, slots, nodes, top, is_closing)
+        return ReduceGroup(round, slots, nodes, top, is_closing)
 
     def readers(self, slot: int, round: int) -> dict[int, set[int]]:
         """Return the slot that names each part of a model -> the nodes that will fetch it."""
         if not self.group(slot, round):
             return {}
-        team = self.team(slot, round)
+        team = self.reduce_group(slot, round)
         member = team.member(slot)
         cell = team.top.path(member)[0]
         found = {team.slots[place]: {team.owner(cell, place)} for place in range(len(cell.owners))}
@@ -156,13 +156,17 @@ class ModelParts(Struct, frozen=True):
         It would wait in vain for most nodes of a tree, since they never ask it.
         """
         slot = self.plan.slot(node, round)
-        if slot is None or not self.group(slot, round) or self.team(slot, round).is_all_to_all:
+        if (
+            slot is None
+            or not self.group(slot, round)
+            or self.reduce_group(slot, round).is_all_to_all
+        ):
             return self.plan.readers(node, round)
         return set[int]().union(*self.readers(slot, round).values()) - {node}
 
     def slices(self, id: ModelId) -> dict[str, slice]:
         """Return the slices of the arrays that the message ``id`` has, if it is a part or a sum."""
-        round, slot = Team.part_in(id) if id.kind == Kind.AVERAGE else (id.round, id.slot)
+        round, slot = ReduceGroup.part_in(id) if id.kind == Kind.AVERAGE else (id.round, id.slot)
         if id.kind not in (Kind.PART, Kind.AVERAGE) or not self.group(slot, round):
             return {}
         return dict(self.part(round, slot).slices())

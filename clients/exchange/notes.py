@@ -16,14 +16,14 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.algorithms.algorithm import START
 from flwr_gossip.server_free.arrays.layouts import Names, check_names
-from flwr_gossip.server_free.arrays.models import Model, Signature, metadata_of, with_metadata
+from flwr_gossip.server_free.arrays.models import Model, Signature, raw_metadata_of, with_metadata
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES, is_examples
 from flwr_gossip.server_free.errors import PlanError, WireError
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.peers.types import FAILED, MAX_REASON, ModelId
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
-from .ties import MOST_TIES, Ties
+from .ties import MAX_TIES, Ties
 
 ABSENT = "absent"
 FAILURES = "failures"
@@ -46,7 +46,7 @@ MAX_NOTE = 1 << 20
 """Characters that a note may have."""
 
 
-class Notes(msgspec.Struct, frozen=True, kw_only=True):
+class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The statements of a model's holder about it. Those at their defaults are not sent."""
 
     examples: float | None = None
@@ -102,7 +102,7 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
         if not self.is_trained:
             texts[UNTRAINED] = "1"
         if self.failure is not None:
-            texts[FAILED] = brief(self.failure, MAX_REASON)
+            texts[FAILED] = sanitize(self.failure, MAX_REASON)
         if self.round is not None:
             texts[ROUND] = str(self.round)
         if self.names:
@@ -139,20 +139,20 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
         return with_metadata(message, **texts) if texts else message
 
     @staticmethod
-    def of(message: Model, holder: int, signature: Signature) -> Notes:
+    def of(message: Model, holder: int, signature: Signature) -> ModelMetadata:
         """Return the notes in a message of ``holder``.
 
         Raises ``WireError`` if those of names, of metrics or of missing models are invalid.
         """
-        texts = metadata_of(message)
+        texts = raw_metadata_of(message)
         if not texts:
-            return NO_NOTES
+            return NO_METADATA
         marks = zip(signature, texts.get(FROZEN, ""), strict=False)
-        return Notes(
+        return ModelMetadata(
             examples=_examples(texts[EXAMPLES]) if EXAMPLES in texts else None,
             late_share=min(1.0, _examples(texts[LATE]) or 0.0) if LATE in texts else 0.0,
             is_trained=UNTRAINED not in texts,
-            failure=brief(texts[FAILED], MAX_REASON) if FAILED in texts else None,
+            failure=sanitize(texts[FAILED], MAX_REASON) if FAILED in texts else None,
             round=(_whole_number(texts[ROUND]) or 0) if ROUND in texts else None,
             names=_names(texts[NAMES], signature) if NAMES in texts else (),
             frozen=frozenset(spec.name for spec, mark in marks if mark == "1"),
@@ -171,68 +171,70 @@ class Notes(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-NO_NOTES = Notes()
+NO_METADATA = ModelMetadata()
 
 
 @dataclass(frozen=True)
-class Heard:
+class ReceivedMetadata:
     """The notes of the half-step models that were read for one mixed model.
 
     The results are cached, since the nodes of a simulation may share one of these.
     """
 
-    notes: Mapping[ModelId, Notes] = field(default_factory=dict)
+    by_model: Mapping[ModelId, ModelMetadata] = field(default_factory=dict)
 
-    def __or__(self, later: Heard) -> Heard:
-        return Heard({**self.notes, **later.notes})
+    def __or__(self, later: ReceivedMetadata) -> ReceivedMetadata:
+        return ReceivedMetadata({**self.by_model, **later.by_model})
 
     @cached_property
-    def by_slot(self) -> Mapping[int, Notes]:
+    def by_slot(self) -> Mapping[int, ModelMetadata]:
         """Slot -> the notes of its model that was read last."""
-        return {id.slot: notes for id, notes in self.notes.items()}
+        return {id.slot: notes for id, notes in self.by_model.items()}
 
     @cached_property
     def trained_by(self) -> frozenset[int]:
         """The holders of the trained models."""
-        return frozenset(id.node for id, notes in self.notes.items() if notes.is_trained)
+        return frozenset(id.node for id, notes in self.by_model.items() if notes.is_trained)
 
     @cached_property
     def names(self) -> Names | None:
         """The names that most trained models carry; None without any."""
-        by_node = {id.node: notes.names for id, notes in self.notes.items() if notes.is_trained}
+        by_node = {id.node: notes.names for id, notes in self.by_model.items() if notes.is_trained}
         counts = Counter(by_node[node] for node in sorted(by_node))
         return max(counts, key=counts.__getitem__, default=None)
 
     @cached_property
     def missing(self) -> tuple[MissingModel, ...]:
         """The models that the holders have missed."""
-        return tuple(one for notes in self.notes.values() for one in notes.missing)
+        return tuple(one for notes in self.by_model.values() for one in notes.missing)
 
-    def without_missing(self) -> Heard:
+    def without_missing(self) -> ReceivedMetadata:
         """Return the notes without the models that the holders have missed."""
         if not self.missing:
             return self
-        return Heard({id: replace(notes, missing=()) for id, notes in self.notes.items()})
+        return ReceivedMetadata(
+            {id: replace(notes, missing=()) for id, notes in self.by_model.items()}
+        )
 
     def has_examples(self, without: Collection[int]) -> bool:
         """Return whether a model has a weight, other than those of the slots ``without``."""
         return any(notes.examples for slot, notes in self.by_slot.items() if slot not in without)
 
     def starts(self, round: int) -> dict[int, str]:
-        """Return node -> ``Notes.start`` of its model of ``round``."""
+        """Return node -> ``ModelMetadata.start`` of its model of ``round``."""
         return {
             id.node: notes.start
-            for id, notes in self.notes.items()
+            for id, notes in self.by_model.items()
             if id.round == round and notes.start is not None
         }
 
 
-NOTHING_HEARD = Heard()
+NOTHING_RECEIVED = ReceivedMetadata()
 
 
 def _examples(text: str) -> float | None:
     try:
-        number = float(brief(text, 32))
+        number = float(sanitize(text, 32))
     except ValueError:
         return None
     return number if is_examples(number) else None
@@ -260,7 +262,7 @@ def _names(text: str, signature: Signature) -> Names:
         names: Names = msgspec.json.decode(text, type=Names)
         check_names(names, signature)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise WireError(f"its note of names is invalid: {brief(str(error), 200)}") from None
+        raise WireError(f"its note of names is invalid: {sanitize(str(error), 200)}") from None
     return names
 
 
@@ -269,7 +271,7 @@ def _metrics(text: str) -> dict[str, float]:
     try:
         return msgspec.json.decode(text, type=dict[str, float])  # JSON has only finite numbers
     except msgspec.MsgspecError as error:
-        raise WireError(f"its note of metrics is invalid: {brief(str(error), 200)}") from None
+        raise WireError(f"its note of metrics is invalid: {sanitize(str(error), 200)}") from None
 
 
 def _missing(text: str, holder: int) -> tuple[MissingModel, ...]:
@@ -287,7 +289,7 @@ def _ties(text: str, signature: Signature) -> Ties:
     """Return the ties in a note, without those of arrays that cannot be equal."""
     specs = {str(place): spec for place, spec in enumerate(signature)}
     ties = {}
-    for pair in text.split(",", MOST_TIES):
+    for pair in text.split(",", MAX_TIES):
         place, _, first_place = pair.partition("=")
         spec = specs.get(place)
         first = specs.get(first_place)

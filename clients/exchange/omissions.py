@@ -32,15 +32,15 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from flwr_gossip.clients.user.records import plain
+from flwr_gossip.clients.user.records import bare_name
 from flwr_gossip.server_free.algorithms import Algorithm
 from flwr_gossip.server_free.arrays.models import (
     MIN_SHARED_BYTES,
     SEPARATOR,
     Model,
     ReadOnlyModel,
-    metadata_of,
     num_bytes,
+    raw_metadata_of,
     read_only,
     same_bits,
     signature,
@@ -57,7 +57,7 @@ from flwr_gossip.server_free.peers.client.interface import (
     Publication,
 )
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .model_parts import ModelParts
 
@@ -82,7 +82,7 @@ class _Omitted(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkno
     tied: int | None = None
 
 
-class OmittingLink:
+class OmittingPeerClient:
     """A :class:`.PeerClient` that publishes and fetches short messages over another one.
 
     ``initial`` returns the initial arrays. Unless it ``omits_initial``, its readers may lack them.
@@ -215,7 +215,7 @@ class OmittingLink:
             entry = _Omitted(place, self._numbers[name], part and (part.start, part.stop))
             if (factor := self._factor(array, name, part)) is not None:
                 entry.factor = factor
-            elif checksums := self._roles.checksums.get(plain(name)):
+            elif checksums := self._roles.checksums.get(bare_name(name)):
                 key = checksums, array.flat[:_FIRST].tobytes()
                 entry.tied, other = first.setdefault(key, (place, array))
                 if entry.tied == place or not same_bits(array, other):
@@ -227,17 +227,17 @@ class OmittingLink:
         if not omitted:
             return model
         note = msgspec.json.encode(omitted).decode()
-        return with_metadata(sent, **{**metadata_of(model), OMITTED: note})
+        return with_metadata(sent, **{**raw_metadata_of(model), OMITTED: note})
 
     def _may_omit(self, name: str, array: Array) -> bool:
         """Return whether the run has such an array. So a short note cannot claim a huge model."""
         if name not in self._numbers:
             return False
-        return array.nbytes <= signature_bytes((self._specs[plain(name)],))
+        return array.nbytes <= signature_bytes((self._specs[bare_name(name)],))
 
     def _factor(self, array: Array, name: str, part: slice | None) -> float | None:
         """Return the factor by which a reader gets an array from the initial one, or None."""
-        if (initial := self._held.get(plain(name))) is None:
+        if (initial := self._held.get(bare_name(name))) is None:
             return None
         initial = initial if part is None else initial.reshape(-1)[part]
         for factor in self._factors_of(name, initial):
@@ -255,7 +255,7 @@ class OmittingLink:
             restored = answer.restored or self._completed(answer)
         except (WireError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             whose = f"the model of node {id.node} from round {id.round}"
-            reason = f"{whose} has an invalid note of omitted arrays: {brief(str(error), 200)}"
+            reason = f"{whose} has an invalid note of omitted arrays: {sanitize(str(error), 200)}"
             return Missing(id, "damaged", reason)
         if id.kind != Kind.PRIVATE:  # readers in one process decode and validate it once
             answer.restored = restored
@@ -284,7 +284,7 @@ class OmittingLink:
             if not (0 <= entry.tied < entry.place and self._may_omit(name, items[entry.tied][1])):
                 raise WireError(f"{name!r} cannot equal the array at place {entry.tied}")
             return items[entry.tied][1]
-        initial = self._initial(plain(name))
+        initial = self._initial(bare_name(name))
         if entry.cut is not None:
             start, stop = entry.cut
             if not 0 <= start < stop <= initial.size:

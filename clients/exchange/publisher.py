@@ -21,10 +21,10 @@ from flwr_gossip.server_free.plans import VACANT, Plan
 
 from .averaging import Published, SentModel
 from .bases import Bases
-from .fetcher import Latest
+from .fetcher import LatestPublication
 from .model_parts import ModelParts
-from .notes import Notes
-from .omissions import OmittingLink
+from .notes import ModelMetadata
+from .omissions import OmittingPeerClient
 from .validator import ValidModel
 
 
@@ -32,12 +32,12 @@ class Outgoing(NamedTuple):
     """The messages of a half-step model and their notes; the rest is as in :class:`.Encoded`."""
 
     publications: list[Publication]
-    notes: Notes
-    seen: Model
+    metadata: ModelMetadata
+    decoded: Model
     residual: Model
 
 
-Encoder = Callable[[int, int, Model, Notes, Mapping[int, Base]], Outgoing]
+Encoder = Callable[[int, int, Model, ModelMetadata, Mapping[int, Base]], Outgoing]
 """Encodes for a slot and a round the half-step model, its notes, and :meth:`.Bases.publish`."""
 
 
@@ -45,16 +45,16 @@ class Publisher(Struct, frozen=True):
     """Publishes for those ways of averaging in which other nodes may read single models."""
 
     plan: Plan
-    link: OmittingLink
+    peer_client: OmittingPeerClient
     bases: Bases
     parts: ModelParts
     roles: Roles
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: Notes, encode: Encoder
+        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata, encode: Encoder
     ) -> SentModel:
         """Do :meth:`.Averaging.publish` with the messages of ``encode``."""
-        link = self.link
+        link = self.peer_client
         # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
         # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
         is_last = round == link.context.last
@@ -66,7 +66,7 @@ class Publisher(Struct, frozen=True):
         own_parts = {}
         publications = []
         for id, message, readers, _ in outgoing.publications:
-            noted = outgoing.notes.attached_to(message, self.parts.signature)
+            noted = outgoing.metadata.attached_to(message, self.parts.signature)
             publications.append(Publication(id, noted, readers))
             if id.kind == Kind.PART and (
                 not readers or id.slot == self.parts.with_rest(slot, round)
@@ -78,8 +78,8 @@ class Publisher(Struct, frozen=True):
         # The private arrays are never compressed: an algorithm would keep the errors.
         if outgoing.residual:
             private = {**private, **outgoing.residual}
-        elif private and outgoing.seen is not h and not self.plan.algorithm.steps_after_mixing:
-            private = self._after_rounding(private, h, outgoing.seen)
+        elif private and outgoing.decoded is not h and not self.plan.algorithm.steps_after_mixing:
+            private = self._after_rounding(private, h, outgoing.decoded)
         self._hand_on(slot, round, private, is_last)
         private_bytes = link.traffic.bytes_published - after_model
 
@@ -89,16 +89,18 @@ class Publisher(Struct, frozen=True):
         published = Published(sizes, tuple(link.omitted(h)) if is_last else ())
         # The node has reported the missing models itself, and does not follow its own names.
         own_notes = structs.replace(notes, missing=(), is_trained=False)
-        own = ValidModel(ModelId(round, slot, link.context.node), outgoing.seen, own_notes)
-        return SentModel(published, Latest(own, private, own_parts))
+        own = ValidModel(ModelId(round, slot, link.context.node), outgoing.decoded, own_notes)
+        return SentModel(published, LatestPublication(own, private, own_parts))
 
-    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+    def publish_failure(
+        self, slot: int, round: int, untrained: Model, notes: ModelMetadata
+    ) -> None:
         """Publish a notice in place of the slot's model, or of each of its parts.
 
         The slot's next holder continues from the ``untrained`` model if no other one arrives.
         ``notes`` are those of that model, with the failure.
         """
-        link, signature = self.link, self.parts.signature
+        link, signature = self.peer_client, self.parts.signature
         own = ModelId(round, slot, link.context.node)
         is_last = round == link.context.last
         # That may be this node: a peer that it shares with faster ones must not drop these early.
@@ -106,7 +108,7 @@ class Publisher(Struct, frozen=True):
         readers = next_holders.union(self.parts.awaited(own.node, round))
         self.bases.publish(slot, round, untrained)  # to which the others' updates are added
         # It keeps the weight that it had in the mean of all slots.
-        kept = Notes(examples=notes.examples, metrics=notes.metrics)
+        kept = ModelMetadata(examples=notes.examples, metrics=notes.metrics)
         untrained = kept.attached_to(untrained, signature)
         takers = readers if self.plan.mixer else next_holders  # a failed mixer is tried again
         link.publish(replace(own, kind=Kind.PRIVATE), untrained, takers, keep=is_last)
@@ -118,16 +120,16 @@ class Publisher(Struct, frozen=True):
 
     def _hand_on(self, slot: int, round: int, private: Model, is_last: bool) -> None:
         """Publish the private arrays, unless this node is sure to be their only reader."""
-        algorithm, node = self.plan.algorithm, self.link.context.node
+        algorithm, node = self.plan.algorithm, self.peer_client.context.node
         # Also an empty part, as of a model without weights: the next holder waits for it.
         if not (private or algorithm.own):
             return
         next_holders = {self.plan.next_holder(slot, round)} - {node, VACANT}
         # With a checkpoint, a new client may go on from any round.
-        may_be_resumed = bool(algorithm.own) and self.link.context.checkpoint >= 0
+        may_be_resumed = bool(algorithm.own) and self.peer_client.context.checkpoint >= 0
         if next_holders or is_last or algorithm.steps_after_mixing or may_be_resumed:
             id = ModelId(round, slot, node, Kind.PRIVATE)
-            self.link.publish(id, private, next_holders, keep=is_last)
+            self.peer_client.publish(id, private, next_holders, keep=is_last)
 
     def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:
         """Return the algorithm's own arrays, given that the readers of ``h`` get ``seen``."""

@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 from msgspec import Struct
 
-from flwr_gossip.server_free.arrays.mixing import Mixture, sums_in_turn
+from flwr_gossip.server_free.arrays.mixing import Mixture, rotated_sums
 from flwr_gossip.server_free.arrays.models import Model, same_bits, signature_bytes
 from flwr_gossip.server_free.compression import Compressor
 from flwr_gossip.server_free.messages import MOST_READERS, Arrived, ExchangeOptions, Replacement
@@ -28,11 +28,11 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from flwr_gossip.server_free.plans import VACANT, Plan, Source
 
-from .averaging import Company, Mixed, SentModel
+from .averaging import Mixed, MixingScope, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
-from .fetched_sum import Sum, new_mixture
+from .fetched_sum import Accumulator, new_mixture
 from .fetcher import Fetcher
-from .notes import NOTHING_HEARD, Heard, Notes
+from .notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 from .omissions import sent_bytes
 from .validator import ValidModel
 from .whole_models import WholeModels
@@ -57,14 +57,14 @@ class _Mean(Struct, frozen=True):
     sizes: dict[int, int]
     """The bytes that each node sends to a reader."""
     total_size: int
-    heard: Heard
+    heard: ReceivedMetadata
     """Without the models that the holders have missed, which only the first reader reports."""
     all_failed: bool
     by_slot: Mapping[int, Model] = {}
     """The models in place of ``model``, if each slot adds in its own order."""
 
 
-_PENDING = _Mean({}, {}, {}, 0, NOTHING_HEARD, False)
+_PENDING = _Mean({}, {}, {}, 0, NOTHING_RECEIVED, False)
 """Stands for the sums of all slots while one thread computes them. The others mix alone."""
 
 _latest: dict[Hashable, _Mean] = {}
@@ -73,31 +73,33 @@ _latest: dict[Hashable, _Mean] = {}
 
 @dataclass(slots=True)
 class SharedMean:
-    """An :class:`.Averaging` for one simulated node, which leaves all other sums to ``whole``."""
+    """An :class:`.Averaging` for one simulated node; it leaves other sums to ``whole_models``."""
 
     plan: Plan
-    link: PeerClient
+    peer_client: PeerClient
     timeouts: FetchTimeouts
     options: ExchangeOptions
     compressor: Compressor
     fetcher: Fetcher
     fallback: Fallback
-    whole: WholeModels
+    whole_models: WholeModels
     arrived: Arrived | None = None
     _spared_bytes: int = 0
     _spared_fetches: int = 0
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+    ) -> SentModel:
         """Publish the whole model."""
-        return self.whole.publish(slot, round, h, private, notes)
+        return self.whole_models.publish(slot, round, h, private, notes)
 
-    def average(self, slot: int, round: int, company: Company) -> Mixed:
+    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
         """Return what :meth:`.WholeModels.average` does, except for rounding."""
-        summed = self.whole.summed_slot(slot, round)
+        summed = self.whole_models.summed_slot(slot, round)
         size = len(self.plan.row(summed, round)) if self.plan._is_global(round) else 0
         if size < MIN_SLOTS or self._has_own_terms():
-            return self.whole.sum_of(summed, round, reader_slot=slot)
-        context, active = self.link.context, self.plan.active(round)
+            return self.whole_models.sum_of(summed, round, reader_slot=slot)
+        context, active = self.peer_client.context, self.plan.active(round)
         arrived = self.arrived
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
         key = (context.key, context.training, round, active, withheld)
@@ -105,7 +107,7 @@ class SharedMean:
         is_weighted = bool(self.options.weighted_by)
         as_deployed = size <= MOST_READERS and not is_weighted
         if mean is None and as_deployed and not self.plan._averages(round):
-            mixed = self.whole.sum_of(summed, round, reader_slot=slot)
+            mixed = self.whole_models.sum_of(summed, round, reader_slot=slot)
             if self._can_add_for_all(mixed, size) and key not in _latest:
                 _keep(key, _PENDING, 1)
                 _keep(key, self._compute(summed, round, in_turn=True)[0], 1)
@@ -119,14 +121,14 @@ class SharedMean:
         model = mean.by_slot.get(summed, mean.model)
         reports_alone = mean.missing and as_deployed
         if reports_alone or not (model or (mean.all_failed and id.node != VACANT)):
-            return self.whole.sum_of(summed, round, reader_slot=slot)
+            return self.whole_models.sum_of(summed, round, reader_slot=slot)
         own = self._own(id, mean)
         if mean.all_failed:
             # Each reader reports only its own slot, also if it mixes for another one.
             slots = [one for one in dict.fromkeys([summed, slot]) if one in mean.missing]
             failed = [(Source(one, active[one], 0.0), mean.missing[one]) for one in slots]
             return self.fallback.replacement(summed, round, slot, failed, heard)
-        mixture = Mixture(summed, own_gets_rest=False, roles=self.options.roles)
+        mixture = Mixture(summed, local_gets_rest=False, roles=self.options.roles)
         rest, is_exact = 0.0, is_weighted or self.plan._averages(round)
         if own is not None:
             if not is_exact:  # the own slot gets the weight of the missing models
@@ -135,13 +137,13 @@ class SharedMean:
         mixture.add(VACANT, model, 1.0 - rest)
         used = Replacement.for_all_nodes(is_exact)
         return Mixed(
-            self.whole.completed(mixture.finish(), summed, round, own),
+            self.whole_models.completed(mixture.finish(), summed, round, own),
             next_round=round + 1,
             missing=missing_models(missing, context.node, slot, used),
-            heard=heard,
+            received_metadata=heard,
         )
 
-    def counted(self, traffic: Traffic) -> Traffic:
+    def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a node that fetches all models itself."""
         if not (self._spared_bytes or self._spared_fetches):
             return traffic
@@ -153,7 +155,7 @@ class SharedMean:
 
     def _has_own_terms(self) -> bool:
         """Return whether this node must read all models itself, even on a complete graph."""
-        context = self.link.context
+        context = self.peer_client.context
         # Within a segment, such a codec sends differences, and each reader must decode them all.
         has_state = self.compressor.feeds_back and context.first < context.last
         return has_state or bool(self.arrived and self.arrived.older)
@@ -162,29 +164,29 @@ class SharedMean:
         """Return whether to compute the sums of all slots, given that of the ``first`` reader."""
         # Bases add to a reader's traffic, and its order decides which placeholder it gets.
         depends_on_reader = self.compressor.needs_base or self.options.roles.growing
-        if depends_on_reader or first.missing or first.heard.missing:
+        if depends_on_reader or first.missing or first.received_metadata.missing:
             return False
-        return size * signature_bytes(self.whole.signature) <= _MOST_BYTES
+        return size * signature_bytes(self.whole_models.signature) <= _MOST_BYTES
 
     def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
         """Fetch the model of the own slot, and count those that this node is spared."""
         own: ValidModel | Missing | None = mean.missing.get(id.slot)
         if id.node != VACANT and (not isinstance(own, Missing) or own.kind == FAILED):
             # From the peer in any case, which then knows that this node is done with older rounds.
-            own = self.fetcher.accept(id, self.link.fetch([id], self.timeouts)[0])
-        not_spared = {self.link.context.node, id.node} & mean.sizes.keys()
+            own = self.fetcher.accept(id, self.peer_client.fetch([id], self.timeouts)[0])
+        not_spared = {self.peer_client.context.node, id.node} & mean.sizes.keys()
         self._spared_bytes += mean.total_size - sum(mean.sizes[n] for n in not_spared)
         self._spared_fetches += len(mean.sizes) - len(not_spared)
         return own if isinstance(own, ValidModel) else None
 
     def _compute(
         self, slot: int, round: int, in_turn: bool = False
-    ) -> tuple[_Mean, NotArrived, Heard]:
+    ) -> tuple[_Mean, NotArrived, ReceivedMetadata]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
-        sources, before = self.plan.row(slot, round), self.link.traffic
+        sources, before = self.plan.row(slot, round), self.peer_client.traffic
         in_parts = self.compressor.needs_same_sums
         is_periodic = self.plan._averages(round)
-        terms = Sum(
+        terms = Accumulator(
             new_mixture(
                 self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
             )
@@ -193,7 +195,7 @@ class SharedMean:
         names = set()  # of the arrays of each model
         models = {}
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
-        answers = self.link.fetch_each(wanted, self.timeouts)
+        answers = self.peer_client.fetch_each(wanted, self.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):
             if not isinstance(answer, Missing):
                 sizes[id.node] = sent_bytes(answer)
@@ -204,10 +206,10 @@ class SharedMean:
                 if in_turn:
                     models[source.slot] = accepted.model
         # This node is counted like all others, in _own().
-        self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
-        self._spared_fetches -= self.link.traffic.fetches - before.fetches
-        report_dead_nodes(self.link, terms.missing)
-        heard = terms.heard
+        self._spared_bytes -= self.peer_client.traffic.bytes_fetched - before.bytes_fetched
+        self._spared_fetches -= self.peer_client.traffic.fetches - before.fetches
+        report_dead_nodes(self.peer_client, terms.missing)
+        heard = terms.received_metadata
         missing = {source.slot: why for source, why in terms.missing}
         kinds = [why.kind for why in missing.values()]
         # A reader prefers its own model if none has examples, or if the shapes of records differ.
@@ -232,7 +234,7 @@ class SharedMean:
             terms = [model[name] for model in models.values()]
             is_averaged = self.options.roles.is_averaged(name, array)
             if is_averaged and not all(same_bits(one, terms[0]) for one in terms):
-                for own, total in zip(sums.values(), sums_in_turn(terms), strict=True):
+                for own, total in zip(sums.values(), rotated_sums(terms), strict=True):
                     own[name] = np.asarray(total)
         return sums
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from flwr_gossip.server_free.arrays.models import Model, metadata_of
+from flwr_gossip.server_free.arrays.models import Model, raw_metadata_of
 from flwr_gossip.server_free.messages import WITHHELD, Arrived
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import NO_DESTINATIONS, Destinations
@@ -22,7 +22,7 @@ from flwr_gossip.server_free.peers.types import (
 from .validator import not_trained
 
 
-class SimulatedLink:
+class SimulatedPeerClient:
     """A :class:`.PeerClient` that fetches over another one, but only what has ``arrived``."""
 
     def __init__(self, link: PeerClient, arrived: Arrived) -> None:
@@ -57,7 +57,7 @@ class SimulatedLink:
 
     def _older(self, id: ModelId, timeouts: FetchTimeouts) -> Model | Missing:
         (answer,) = self._link.fetch([id], timeouts)
-        if isinstance(answer, Missing) or FAILED not in metadata_of(answer):
+        if isinstance(answer, Missing) or FAILED not in raw_metadata_of(answer):
             return answer
         # The reader would report this failure for the round that it has asked for.
-        return Missing(id, FAILED, not_trained(id.node, metadata_of(answer)[FAILED]))
+        return Missing(id, FAILED, not_trained(id.node, raw_metadata_of(answer)[FAILED]))

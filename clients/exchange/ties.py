@@ -15,7 +15,7 @@ import numpy as np
 from flwr_gossip.server_free.arrays.models import Model, Signature, signature_bytes
 from flwr_gossip.server_free.arrays.parts import MIN_PART_BYTES, Array
 
-MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
+MAX_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
 
 Ties = Mapping[str, str]
 """Name -> the first array with the same bits."""
@@ -24,10 +24,10 @@ Ties = Mapping[str, str]
 def notable(ties: Ties, signature: Signature) -> Ties:
     """Return the ties for which a note has room."""
     names = {spec.name for spec in signature}
-    return dict(islice((pair for pair in ties.items() if pair[0] in names), MOST_TIES))
+    return dict(islice((pair for pair in ties.items() if pair[0] in names), MAX_TIES))
 
 
-def left_out(ties: Ties, signature: Signature) -> set[str]:
+def omitted_ties(ties: Ties, signature: Signature) -> set[str]:
     """Return the tied arrays that do not travel. Small ones may be equal by chance."""
     tied = (spec for spec in signature if spec.name in ties)
     return {spec.name for spec in tied if signature_bytes((spec,)) >= MIN_PART_BYTES}

@@ -30,46 +30,48 @@ from flwr_gossip.server_free.messages import (
     Replacement,
 )
 from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
-from flwr_gossip.server_free.plans import Source, in_turn
+from flwr_gossip.server_free.plans import Source, in_fetch_order
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tracebacks import place_of
+from flwr_gossip.server_free.support.tracebacks import location_of
 
-from .averaging import Averaging, Company, Mixed, SentModel
+from .averaging import Averaging, Mixed, MixingScope, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
-from .notes import NOTHING_HEARD, Notes
-from .validator import ModelValidator, ValidModel, heard_in
+from .notes import NOTHING_RECEIVED, ModelMetadata
+from .validator import ModelValidator, ValidModel, received_metadata_in
 from .whole_models import WholeModels
 
 
 @dataclass(frozen=True, slots=True)
-class UsersMixer(Averaging):
-    """An :class:`.Averaging` that calls a :class:`.Mixer`, and publishes as ``whole`` does."""
+class CustomMixer(Averaging):
+    """An :class:`.Averaging` that calls a :class:`.Mixer`, and publishes like ``whole_models``."""
 
     spec: rules.MixerSpec
     code: UserCode
-    whole: WholeModels
+    whole_models: WholeModels
     validator: ModelValidator
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+    ) -> SentModel:
         """Publish the whole model."""
-        return self.whole.publish(slot, round, h, private, notes)
+        return self.whole_models.publish(slot, round, h, private, notes)
 
-    def average(self, slot: int, round: int, company: Company) -> Mixed:
+    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
         """Return what the mixer makes of the models that arrive, or a replacement if none does."""
-        whole = self.whole
-        sources = in_turn(whole.plan.row(slot, round), slot)
+        whole = self.whole_models
+        sources = in_fetch_order(whole.plan.row(slot, round), slot)
         answers = whole.fetcher.fetch_each([ModelId(round, one.slot, one.node) for one in sources])
         arrived: dict[Source, ValidModel] = {}
         missing: NotArrived = []
-        heard = NOTHING_HEARD
+        heard = NOTHING_RECEIVED
         for source, answer in zip(sources, answers, strict=True):
-            heard |= heard_in(answer)
+            heard |= received_metadata_in(answer)
             usable = self._usable(answer)
             if isinstance(usable, Missing):
                 missing.append((source, usable))
             else:
                 arrived[source] = usable
-        report_dead_nodes(whole.link, missing)
+        report_dead_nodes(whole.peer_client, missing)
         is_average = bool(arrived)
         arrived = arrived or self._unmixed(missing, round)
         if not arrived:
@@ -79,7 +81,7 @@ class UsersMixer(Averaging):
         error = None
         try:
             call = partial(
-                self._call, self._mixer(), arrived, slot, company == Company.NEXT_HOLDERS
+                self._call, self._mixer(), arrived, slot, company == MixingScope.NEXT_HOLDERS
             )
             model, metrics = self.code.as_client(self.code.ctxt, call)
         except Exception as raised:
@@ -89,10 +91,10 @@ class UsersMixer(Averaging):
         return Mixed(
             whole.completed(model, slot, round, own),
             next_round=round + 1,
-            missing=missing_models(missing, whole.link.context.node, slot, used),
+            missing=missing_models(missing, whole.peer_client.context.node, slot, used),
             is_average=is_average,
-            heard=heard,
-            notes=Notes(metrics=nearest.notes.metrics if error else {}),
+            received_metadata=heard,
+            metadata=ModelMetadata(metrics=nearest.metadata.metrics if error else {}),
             metrics=metrics,
             error=error,
         )
@@ -102,7 +104,7 @@ class UsersMixer(Averaging):
         found = {}
         for source, why in missing:
             if why.kind == FAILED and MIXER_FAILED in why.reason:
-                kept = self.whole.fetcher.untrained(source.slot, round)
+                kept = self.whole_models.fetcher.untrained(source.slot, round)
                 if kept and self._usable(kept) is kept:
                     found[source] = kept
         return found
@@ -121,7 +123,7 @@ class UsersMixer(Averaging):
         if isinstance(answer, Missing):
             return answer
         for name in self.spec.shares:
-            if name not in answer.notes.metrics:
+            if name not in answer.metadata.metrics:
                 reason = f"node {answer.id.node} has not sent the metric {name!r} with its model"
                 return Missing(answer.id, "refused", reason)
         return answer
@@ -138,7 +140,7 @@ class UsersMixer(Averaging):
             context = copy(context)
             context.state = deepcopy(context.state)
         returned = mixer.mix(own, [by_slot[other] for other in sorted(by_slot)], context)
-        whose = f"{type(mixer).__name__}.mix{place_of(mixer.mix)}"
+        whose = f"{type(mixer).__name__}.mix{location_of(mixer.mix)}"
         match returned:
             case (Mapping() as arrays, Mapping() as metrics):
                 model = _with_dtypes(arrays, like)
@@ -151,7 +153,7 @@ class UsersMixer(Averaging):
         names = [spec.name for spec in self.validator.signature]
         # Other nodes may read the same memory, and torch writes even into a read-only array.
         arrays = {name: received.model[name].copy() for name in names}
-        metrics = {name: received.notes.metrics[name] for name in self.spec.shares}
+        metrics = {name: received.metadata.metrics[name] for name in self.spec.shares}
         round = received.id.round
         return rules.Received(source.node, round, source.weight, arrays, metrics)
 

@@ -26,10 +26,10 @@ from flwr_gossip.server_free.compression.encoding import rounded_names
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
 from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from . import ties
-from .notes import NOTHING_HEARD, Heard, Notes
+from .notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 
 
 class ValidModel(Struct, frozen=True):
@@ -37,7 +37,7 @@ class ValidModel(Struct, frozen=True):
 
     id: ModelId
     model: Model
-    notes: Notes
+    metadata: ModelMetadata
     base: Base | None = None
     """For a part that came as an update: its base."""
     rounded: frozenset[str] = frozenset()
@@ -48,7 +48,7 @@ class ValidModel(Struct, frozen=True):
 class Unusable(Missing):
     """A missing model of which a message has arrived, such as the notice of a failure."""
 
-    notes: Notes
+    metadata: ModelMetadata
 
 
 def not_trained(node: int, failure: str) -> str:
@@ -56,11 +56,11 @@ def not_trained(node: int, failure: str) -> str:
     return f"node {node} has not trained: {failure}"
 
 
-def heard_in(answer: ValidModel | Missing) -> Heard:
+def received_metadata_in(answer: ValidModel | Missing) -> ReceivedMetadata:
     """Return the notes of an answer, if it has any."""
     if isinstance(answer, ValidModel | Unusable):
-        return Heard({answer.id: answer.notes})
-    return NOTHING_HEARD
+        return ReceivedMetadata({answer.id: answer.metadata})
+    return NOTHING_RECEIVED
 
 
 class ModelValidator(Struct, frozen=True):
@@ -100,11 +100,11 @@ class ModelValidator(Struct, frozen=True):
             return answer if part is None else Missing(id, answer.kind, answer.reason)
         whose = f"the model of node {id.node} from round {id.round}"
         try:
-            notes = Notes.of(answer, id.node, self.signature)
+            notes = ModelMetadata.of(answer, id.node, self.signature)
         except WireError as error:
             return Missing(id, "damaged", f"{whose}: {error}")
         if self.is_weighted and id.kind in (Kind.HALF_STEP, Kind.MIXED) and notes.examples is None:
-            text = brief(models.metadata_of(answer).get(EXAMPLES, ""), 32)
+            text = sanitize(models.raw_metadata_of(answer).get(EXAMPLES, ""), 32)
             reason = f"node {id.node} claims {text} examples, allowed are 0 to {MAX_EXAMPLES:g}"
             return Missing(id, "refused", reason)
         if self.mean and (id.round, id.kind) == (self.mean.round, Kind.HALF_STEP):
@@ -166,6 +166,6 @@ class ModelValidator(Struct, frozen=True):
         return [s for s in specs if travels_alone(s.name) and s.name not in self.roles.growing]
 
 
-def _unusable(id: ModelId, kind: str, reason: str, notes: Notes) -> Unusable:
+def _unusable(id: ModelId, kind: str, reason: str, notes: ModelMetadata) -> Unusable:
     """Return a missing model, without those of its notes that describe its arrays."""
     return Unusable(id, kind, reason, replace(notes, is_trained=False, frozen=frozenset()))

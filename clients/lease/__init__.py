@@ -4,16 +4,16 @@ from .serving import (
     has_lease,
     if_server_is_silent,
     is_dismissed,
+    received_notices,
     send_interim,
     serve_lease,
-    told,
 )
 
 __all__ = [
     "has_lease",
     "if_server_is_silent",
     "is_dismissed",
+    "received_notices",
     "send_interim",
     "serve_lease",
-    "told",
 ]

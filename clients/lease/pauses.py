@@ -19,7 +19,14 @@ from flwr_gossip.server_free.peers.client.connect import Pausing
 from flwr_gossip.server_free.peers.types import LeftBehind
 from flwr_gossip.server_free.support.logs import log, node_list, time_text
 
-from .serving import expect_call, has_lease, is_dismissed, is_hung_up, send_interim, told
+from .serving import (
+    expect_call,
+    has_lease,
+    is_dismissed,
+    is_hung_up,
+    received_notices,
+    send_interim,
+)
 
 REMINDER_S = 300.0
 """Seconds between two log lines about one pause."""
@@ -49,11 +56,11 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
 
 
 def _absences(metadata: Metadata) -> Absences:
-    notes = told(metadata)
+    notes = received_notices(metadata)
     return msgspec.json.decode(notes[-1], type=Absences) if notes else Absences()
 
 
-def check_wanted(metadata: Metadata) -> None:
+def check_still_awaited(metadata: Metadata) -> None:
     """Raise ``LeftBehind`` if the ServerApp no longer waits for the message being handled."""
     if is_dismissed(metadata):
         raise LeftBehind("the ServerApp went on without it")
@@ -96,7 +103,7 @@ class _PauseReporter:
         if is_dismissed(self._metadata):
             self._dismissed_at = min(self._dismissed_at, now)
         if pause is None or now > self._dismissed_at + REJOIN_S:
-            check_wanted(self._metadata)
+            check_still_awaited(self._metadata)
 
     def _check_server(self, pause: PauseState | None) -> None:
         # A relay that dies closes the ServerApp's connection too.

@@ -53,7 +53,7 @@ class InterimReporter:
         self._began_at = self._asked_at = time.monotonic()
         self._changed = threading.Condition()  # guards the rest against the thread
         self._unsent: list[RoundOutcome] = []
-        self._usage = Usage(failed_writes=(session.link.info.failed_writes,) * 2)
+        self._usage = Usage(failed_writes=(session.peer_client.info.failed_writes,) * 2)
         self._num_missing = 0  # those that were sent
         self._owes_names = request.first == 1
         self._due_at = -math.inf

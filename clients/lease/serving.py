@@ -53,10 +53,10 @@ def is_dismissed(metadata: Metadata) -> bool:
     return found is not None and found[0].is_dismissed(found[1])
 
 
-def told(metadata: Metadata) -> list[bytes]:
+def received_notices(metadata: Metadata) -> list[bytes]:
     """Return the ServerApp's notes on the message that is being handled, oldest first."""
     found = _in_work.get(metadata.message_id)
-    return [] if found is None else found[0].notes(found[1])
+    return [] if found is None else found[0].notices(found[1])
 
 
 def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:

@@ -41,7 +41,7 @@ class Returned(NamedTuple):
     model: dict[str, np.ndarray]
     names: Names
     findings: Findings
-    beside: dict[str, Model]
+    extra_records: dict[str, Model]
 
 
 def adapter_for(placement: Placement, run: RunSetup) -> Adapter:

@@ -116,14 +116,14 @@ def awaits_shapes(exchange: Exchange, mixed: Mixed, progress: Progress) -> bool:
     return (is_told or progress.awaits_shapes) and _is_initial(exchange, mixed.model)
 
 
-def is_stand_in(exchange: Exchange, mixed: Mixed, layout: ArrayLayout) -> bool:
+def is_placeholder(exchange: Exchange, mixed: Mixed, layout: ArrayLayout) -> bool:
     """Return whether the mixed model is the one that only stands in for the initial arrays."""
     if not layout.has_stand_ins:
         return False
     if mixed.next_round == 1:
         return True
     # Nodes without examples pass their start on, so an average of their models is no better.
-    has_weight = any(notes.examples != 0 for notes in mixed.heard.by_slot.values())
+    has_weight = any(notes.examples != 0 for notes in mixed.received_metadata.by_slot.values())
     if mixed.is_average and has_weight:
         return False
     return _is_initial(exchange, mixed.model)

@@ -123,11 +123,11 @@ def travels_alone(name: str) -> bool:
     return SEPARATOR not in name
 
 
-def plain(name: str) -> str:
+def bare_name(name: str) -> str:
     """Return an array's name without that of its record."""
     return name.rpartition(SEPARATOR)[2]
 
 
-def shown(name: str) -> str:
+def display_name(name: str) -> str:
     """Return an array's name for messages to the user: ``record/array`` if it travels."""
     return name.replace(SEPARATOR, "/")

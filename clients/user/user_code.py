@@ -50,7 +50,7 @@ class UserCode:
         """Return the same code, which later trainings give no other private layers."""
         return replace(self, private=self.private.snapshot()) if self.private else self
 
-    def whole(self, model: Model) -> Model:
+    def full_model(self, model: Model) -> Model:
         """Return a model that nodes have exchanged, with this node's private layers."""
         return self.private.complete(model) if self.private else model
 
@@ -64,7 +64,7 @@ class UserCode:
         beside: Mapping[str, Model],
     ) -> RecordDict:
         """Return the records for the function of this ``kind``, "train" or "evaluate"."""
-        arranged = layout.arranged(self.whole(model))
+        arranged = layout.arranged(self.full_model(model))
         own_config = _config_in(round, config, self.adapter.as_sent)
         return self.adapter.wrap(arranged, beside, own_config, kind == MessageType.EVALUATE)
 

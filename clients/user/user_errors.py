@@ -17,7 +17,7 @@ from flwr_gossip.server_free.errors import GossipError, ModelError
 from flwr_gossip.server_free.messages import MIXER_FAILED
 from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tracebacks import last_frame, short_traceback, with_place
+from flwr_gossip.server_free.support.tracebacks import last_frame, short_traceback, with_location
 
 from .withheld_errors import withheld_error
 
@@ -38,7 +38,7 @@ def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup
         return Fault(str(error) or type(error).__name__, is_invalid=isinstance(error, ModelError))
     frame = last_frame(error)
     advice = _advice(error, content, f"{function}_config", frame.line or "") if frame else ""
-    reason = f"{with_place(error)}{advice}"
+    reason = f"{with_location(error)}{advice}"
     if run.local:
         return Fault(reason, short_traceback(error))
     log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)

@@ -37,7 +37,7 @@ from .dsgd import DSGD
 
 TOPOLOGY = "one-peer-exponential"
 
-MOST_SLOTS = 32
+MAX_SLOTS = 32
 """More slots hardly save rounds, and each round waits for a slower device."""
 
 PEER_TIMEOUT_S = 2.0
@@ -46,7 +46,7 @@ PEER_TIMEOUT_S = 2.0
 
 def num_slots(num_nodes: int) -> int:
     """Return the default for so many nodes. Half are idle, so that uploads seldom queue up."""
-    return min(MOST_SLOTS, num_nodes, max(2, num_nodes // 2))
+    return min(MAX_SLOTS, num_nodes, max(2, num_nodes // 2))
 
 
 @dataclass(frozen=True)

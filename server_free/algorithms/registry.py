@@ -13,7 +13,7 @@ import numpy as np
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.rules import imported
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.support.tracebacks import with_location
 
 from .algorithm import Algorithm, State, Vector
 from .dsgd import DSGD
@@ -80,7 +80,7 @@ def check_algorithm(algorithm: Algorithm, model: Vector) -> None:
     except PlanError:
         raise
     except Exception as error:
-        raise PlanError(f"algorithm {name} does not work: {with_place(error)}") from None
+        raise PlanError(f"algorithm {name} does not work: {with_location(error)}") from None
 
 
 def _checked(algorithm: Algorithm, function: str, state: Any) -> State:

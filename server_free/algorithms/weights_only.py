@@ -22,7 +22,7 @@ class Begun(NamedTuple):
     """The model to train, and what ``after_training`` needs."""
 
     start: Model
-    kept: Any
+    saved_state: Any
     findings: Findings = frozenset()
 
 

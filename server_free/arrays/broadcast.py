@@ -24,10 +24,10 @@ Sources = dict[int, dict[int, int]]
 
 def num_parts(num_nodes: int) -> int:
     """Return the number of parts in which so many nodes pass a model on."""
-    return min(num_nodes, trees.MOST_IN_CELL)
+    return min(num_nodes, trees.MAX_SUBGROUP_SIZE)
 
 
-def cut(whole: Signature, count: int) -> list[Part]:
+def split_model(whole: Signature, count: int) -> list[Part]:
     """Return parts that together have all arrays of a model."""
     return [Part(whole, count, place, has_rest=not place) for place in range(count)]
 
@@ -38,9 +38,9 @@ def steps(nodes: Sequence[int]) -> list[Sources]:
     found: list[Sources] = [{} for _ in range(top.level + 2)]
     for part, owner in enumerate(top.owners):
         found[0].setdefault(nodes[owner], {})[part] = FROM_SERVER
-    for cell in top.cells():
+    for cell in top.subgroups():
         for part, owner in enumerate(cell.owners):
-            for member in cell.terms(part):
+            for member in cell.contributors(part):
                 found[-1 - cell.level].setdefault(nodes[member], {})[part] = nodes[owner]
     return found
 

@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .models import SEPARATOR, Model, Signature, signature_bytes
 from .roles import checksum
@@ -120,7 +120,7 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         return array
 
 
-def left_out(names: Names, whole: Signature) -> set[str]:
+def omitted_arrays(names: Names, whole: Signature) -> set[str]:
     """Return the initial arrays that a reply with these names lacks."""
     return {spec.name for spec in whole} - {name for _, name in names} if names else set()
 
@@ -139,12 +139,12 @@ def check_shapes(shapes: Signature, max_bytes: int) -> None:
     if len(shapes) > _MAX_ARRAYS:
         raise ValueError(f"it has {len(shapes)} arrays, allowed are {_MAX_ARRAYS}")
     for spec in shapes:
-        name = brief(spec.name)
+        name = sanitize(spec.name)
         if spec.dtype not in DTYPES:
-            raise ValueError(f"{name!r} has the dtype {brief(spec.dtype)!r}, which has no mean")
+            raise ValueError(f"{name!r} has the dtype {sanitize(spec.dtype)!r}, which has no mean")
         is_valid = len(spec.shape) <= MAX_DIMENSIONS and min(spec.shape, default=0) >= 0
         if not is_valid or math.prod(length or 1 for length in spec.shape) > max_bytes:
-            raise ValueError(f"{name!r} has the impossible shape {brief(str(spec.shape))}")
+            raise ValueError(f"{name!r} has the impossible shape {sanitize(str(spec.shape))}")
     check_names(tuple((spec.name, spec.name) for spec in shapes), shapes)
     if signature_bytes(shapes) > max_bytes:
         raise ValueError(f"it has {signature_bytes(shapes)} bytes, allowed are {max_bytes}")
@@ -155,9 +155,9 @@ def check_names(names: Names, whole: Signature) -> None:
     free = {spec.name for spec in whole}
     for outer, name in names:
         if name not in free:
-            raise ValueError(f"the model has no further array {brief(name)!r}")
+            raise ValueError(f"the model has no further array {sanitize(name)!r}")
         if len(outer) > MAX_NAME or SEPARATOR in outer:
-            raise ValueError(f"{brief(outer)!r} is no valid name of an array")
+            raise ValueError(f"{sanitize(outer)!r} is no valid name of an array")
         free.remove(name)
     if len(dict(names)) < len(names):
         raise ValueError("two arrays have the same name")

@@ -44,7 +44,7 @@ def num_parts(plan: Plan, round: int, model_bytes: int, cutting: parts.Cutting) 
     return parts.count(sum(node != VACANT for node in plan.active(round)), model_bytes, cutting)
 
 
-def tree(speeds: tuple[float, ...], num_parts: int) -> trees.Cell:
+def tree(speeds: tuple[float, ...], num_parts: int) -> trees.Subgroup:
     """Return :func:`.trees.tree`; for 0 parts, one cell in which nobody owns the whole model."""
     if not num_parts:
         return trees.tree((0.0,) * len(speeds), 1, is_flat=True)
@@ -52,7 +52,7 @@ def tree(speeds: tuple[float, ...], num_parts: int) -> trees.Cell:
 
 
 @lru_cache(maxsize=8)
-def transfers(top: trees.Cell, holder: int) -> tuple[Transfers, ...]:
+def transfers(top: trees.Subgroup, holder: int) -> tuple[Transfers, ...]:
     """Return the transfers between members on each level, and then those to the ``holder``."""
     steps: list[list[tuple[int, int, int]]] = [[] for _ in range(top.level + 2)]
     for edge in trees.edges(top):

@@ -83,11 +83,11 @@ class LazyModel(Model):
 def with_metadata(model: Model, **metadata: str) -> ReadOnlyModel:
     """Return the same arrays with this metadata, added to what the model has already."""
     annotated = ReadOnlyModel(model)
-    annotated.metadata = {**metadata_of(model), **metadata}
+    annotated.metadata = {**raw_metadata_of(model), **metadata}
     return annotated
 
 
-def metadata_of(model: Model) -> Mapping[str, str]:
+def raw_metadata_of(model: Model) -> Mapping[str, str]:
     """Return the metadata of a model, which is empty for ordinary arrays."""
     return model.metadata if isinstance(model, ReadOnlyModel) else {}
 

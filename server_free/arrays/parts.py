@@ -98,7 +98,7 @@ def cutting_in(cuttings: Cuttings, round: int) -> Cutting:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Part number ``place`` of ``count`` of a model with the signature ``whole``.
+    """Part number ``index`` of ``count`` of a model with the signature ``full_signature``.
 
     A part has a slice of some of the float tensors, flattened. All parts have about the same size.
     Each large tensor is spread over all of them, and so are the small ones that travel, apart from
@@ -109,9 +109,9 @@ class Part:
     (``has_rest``), which the next holder of its slot reads.
     """
 
-    whole: Signature
+    full_signature: Signature
     count: int
-    place: int
+    index: int
     has_rest: bool = False
     one_each: bool = False
     omitted: frozenset[int] = frozenset()
@@ -121,26 +121,31 @@ class Part:
 
         No two messages of a round may share it, and whole models have the number of their slot.
         """
-        return (1 + self.place) * num_slots + slot
+        return (1 + self.index) * num_slots + slot
 
     def slices(self) -> tuple[tuple[str, slice], ...]:
         """Return the name of each tensor, and the slice of it when it is flattened."""
-        return _slices(self.whole, self.count, self.one_each, self.omitted)[self.place]
+        return _slices(self.full_signature, self.count, self.one_each, self.omitted)[self.index]
 
     def signature(self) -> Signature:
         """Return the names, shapes and dtypes of its tensors."""
-        dtypes = {spec.name: spec.dtype for spec in self.whole}
+        dtypes = {spec.name: spec.dtype for spec in self.full_signature}
         floats = (
             TensorSpec(name, (part.stop - part.start,), dtypes[name])
             for name, part in self.slices()
         )
-        return (*floats, *(spec for spec in self.whole if self.has_rest and not _is_float(spec)))
+        return (
+            *floats,
+            *(spec for spec in self.full_signature if self.has_rest and not _is_float(spec)),
+        )
 
     def of(self, model: Model) -> dict[str, Array]:
         """Return this part of ``model``, without a copy if the tensors are contiguous."""
         part = {name: model[name].reshape(-1)[place] for name, place in self.slices()}
         if self.has_rest:
-            part |= {spec.name: model[spec.name] for spec in self.whole if not _is_float(spec)}
+            part |= {
+                spec.name: model[spec.name] for spec in self.full_signature if not _is_float(spec)
+            }
         return part
 
     def write(self, part: Model, model: Model) -> None:
@@ -150,7 +155,7 @@ class Part:
         """
         for name, place in self.slices():
             model[name].reshape(-1)[place] = part[name]
-        for spec in self.whole if self.has_rest else ():
+        for spec in self.full_signature if self.has_rest else ():
             if not _is_float(spec):
                 model[spec.name][...] = part[spec.name]
 
@@ -202,10 +207,10 @@ def count(
     if one_each:
         return num_slots if model_bytes >= num_slots * MIN_PART_BYTES else 0
     size = cutting.size(model_bytes)
-    num_parts = max(1, min(num_slots, trees.MOST_IN_CELL, size // MIN_PART_BYTES))
+    num_parts = max(1, min(num_slots, trees.MAX_SUBGROUP_SIZE, size // MIN_PART_BYTES))
     as_whole = (num_slots - 1) * size
     saved = as_whole * (num_slots - 2) / num_slots
-    if num_slots > trees.MOST_IN_CELL or saved >= MIN_SAVED_BYTES:
+    if num_slots > trees.MAX_SUBGROUP_SIZE or saved >= MIN_SAVED_BYTES:
         return num_parts
     is_slow = as_whole / (cutting.line_rate or inf) > MOST_WHOLE_S
     # The owner of a single part would send as much as with whole models, only later.

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from flwr_gossip.server_free.errors import ModelError, WireError
 
-from .models import Model, ReadOnlyModel, TensorSpec, metadata_of, read_only, signature
+from .models import Model, ReadOnlyModel, TensorSpec, raw_metadata_of, read_only, signature
 
 try:
     from isal.isal_zlib import crc32 as crc32
@@ -121,7 +121,7 @@ def encode(model: Model, chunk_bytes: int | None = CHUNK_BYTES) -> EncodedModel:
     """
     tensors, nbytes, chunks = stream(model, chunk_bytes)
     copies = tuple(Chunk(bytes(chunk.data), chunk.crc32) for chunk in chunks)
-    return EncodedModel(tensors, nbytes, copies, metadata_of(model))
+    return EncodedModel(tensors, nbytes, copies, raw_metadata_of(model))
 
 
 def stream(
@@ -352,7 +352,7 @@ class SharedModel(Struct, frozen=True):
         nbytes = encoded_bytes(specs)
         arrays = zip(specs, model.values(), strict=True)
         own = ReadOnlyModel((spec.name, _frozen(array, spec)) for spec, array in arrays)
-        own.metadata = metadata_of(model)
+        own.metadata = raw_metadata_of(model)
         return SharedModel(specs, nbytes, own)
 
     def encoded(self) -> EncodedModel:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from math import inf, log2
 from statistics import median_high, median_low
 
-from .trees import MOST_IN_CELL
+from .trees import MAX_SUBGROUP_SIZE
 
 MIN_STREAMED_BYTES = 1 << 18
 """A part of this size is timed from its header on. A smaller one arrives with its header, so it is
@@ -44,7 +44,7 @@ class TimedParts:
 
     nbytes: int = 0
     seconds: float = 0.0
-    least_s: float = 0.0
+    min_s: float = 0.0
     """The sum of ``MIN_TIMED_S`` over the small parts."""
     latest: tuple[float, float] = (-inf, -inf)
     """The latest span in which parts were on their way."""
@@ -55,16 +55,16 @@ class TimedParts:
         seconds = self.seconds + max(0.0, begin - since) + until - end
         least_s = count * MIN_TIMED_S if nbytes < count * MIN_STREAMED_BYTES else 0.0
         span = min(begin, since), until
-        return TimedParts(self.nbytes + nbytes, seconds, self.least_s + least_s, span)
+        return TimedParts(self.nbytes + nbytes, seconds, self.min_s + least_s, span)
 
     @property
     def rate(self) -> float:
         """The bytes per second."""
-        seconds = max(self.least_s, self.seconds)
+        seconds = max(self.min_s, self.seconds)
         return self.nbytes / seconds if seconds > 0 else inf
 
 
-def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
+def link_bandwidths(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
     """Return node -> the bytes per second of its line, in the slower direction.
 
     ``rates`` is reader -> holder -> the rate of its parts. A single reader cannot tell whose line
@@ -74,7 +74,7 @@ def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
     if len(rates) < 2:
         return {}
     # Untimed parts fill a line too, so the reader that has timed most holders stands for all.
-    at_once = min(max(map(len, rates.values())), MOST_IN_CELL - 1)
+    at_once = min(max(map(len, rates.values())), MAX_SUBGROUP_SIZE - 1)
     sent: defaultdict[int, list[float]] = defaultdict(list)
     for by_holder in rates.values():
         for holder, rate in by_holder.items():
@@ -93,7 +93,7 @@ def updated(
     known: Mapping[int, float], rates: Mapping[int, Mapping[int, float]]
 ) -> dict[int, float]:
     """Return node -> the bytes per second of its line, after one more exchange with ``rates``."""
-    found = {node: min(max(rate, 1.0), _FAST) for node, rate in of_lines(rates).items()}
+    found = {node: min(max(rate, 1.0), _FAST) for node, rate in link_bandwidths(rates).items()}
     blended = {n: known[n] * (found[n] / known[n]) ** _NEWEST for n in found if n in known}
     return {**known, **found, **blended}
 

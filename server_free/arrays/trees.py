@@ -28,9 +28,9 @@ from functools import lru_cache
 from itertools import count, pairwise
 from typing import NamedTuple
 
-MOST_IN_CELL = 16
+MAX_SUBGROUP_SIZE = 16
 
-MOST_PASSES = 3
+MAX_PASSES = 3
 
 _MOST_DISPUTED = 2
 """If more models are in only some parts than a broken link explains, it would happen again."""
@@ -40,28 +40,28 @@ NOBODY = -1
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Cell:
+class Subgroup:
     """Some consecutive members of a group, which are numbered from 0."""
 
     members: range
     owners: tuple[int, ...]
     """Part -> the member that adds it up."""
-    children: tuple[Cell, ...] = ()
+    children: tuple[Subgroup, ...] = ()
     """The cells into which it is divided; none on level 0, whose owners fetch from the members."""
     level: int = 0
 
-    def path(self, member: int) -> list[Cell]:
+    def path(self, member: int) -> list[Subgroup]:
         """Return the cells that have a member, from level 0 up to this one."""
         below = (child.path(member) for child in self.children if member in child.members)
         return [*next(below, []), self]
 
-    def cells(self) -> Iterator[Cell]:
+    def subgroups(self) -> Iterator[Subgroup]:
         """Yield all cells up to this one, each after its children."""
         for child in self.children:
-            yield from child.cells()
+            yield from child.subgroups()
         yield self
 
-    def terms(self, part: int) -> Sequence[int]:
+    def contributors(self, part: int) -> Sequence[int]:
         """Return the members from which the owner of a part fetches it, the owner included."""
         if not self.children:
             return self.members
@@ -69,7 +69,7 @@ class Cell:
 
 
 @lru_cache(maxsize=64)
-def tree(speeds: tuple[float, ...], num_parts: int, is_flat: bool = False) -> Cell:
+def tree(speeds: tuple[float, ...], num_parts: int, is_flat: bool = False) -> Subgroup:
     """Return the top cell of a group.
 
     Parameters
@@ -82,24 +82,24 @@ def tree(speeds: tuple[float, ...], num_parts: int, is_flat: bool = False) -> Ce
         Whether to have one cell, however large the group is.
     """
     size = len(speeds)
-    depth = 1 if is_flat else next(one for one in count(1) if MOST_IN_CELL**one >= size)
+    depth = 1 if is_flat else next(one for one in count(1) if MAX_SUBGROUP_SIZE**one >= size)
     return _cell(range(size), depth - 1, speeds, num_parts, sent=[num_parts] * size)
 
 
 def needs_one_tree(num_passes: int, num_disputed: int) -> bool:
     """Return whether the next pass takes one tree, given how many models only some parts have."""
-    return num_passes + 1 == MOST_PASSES or num_disputed > _MOST_DISPUTED
+    return num_passes + 1 == MAX_PASSES or num_disputed > _MOST_DISPUTED
 
 
 @lru_cache(maxsize=16)
-def one_tree(top: Cell, without: frozenset[int]) -> Cell:
+def one_tree(top: Subgroup, without: frozenset[int]) -> Subgroup:
     """Return the same cells with one owner in each: a fast member, but none of ``without``."""
-    owned = Counter(owner for cell in top.cells() if not cell.level for owner in cell.owners)
+    owned = Counter(owner for cell in top.subgroups() if not cell.level for owner in cell.owners)
     speeds = [0.0 if member in without else owned[member] for member in top.members]
 
-    def widened(cell: Cell) -> Cell:
+    def widened(cell: Subgroup) -> Subgroup:
         children = tuple(map(widened, cell.children))
-        return Cell(cell.members, cell.owners * len(top.owners), children, cell.level)
+        return Subgroup(cell.members, cell.owners * len(top.owners), children, cell.level)
 
     return widened(_cell(top.members, top.level, speeds, 1, sent=[1] * len(speeds)))
 
@@ -116,14 +116,14 @@ class Edge(NamedTuple):
     num_parts: int
 
 
-def edges(top: Cell) -> Iterator[Edge]:
+def edges(top: Subgroup) -> Iterator[Edge]:
     """Yield the edges of all trees: the transfers of an average in which nothing fails.
 
     On level 0, those from an owner to itself are among them: another node may have its model.
     """
-    for cell in top.cells():
+    for cell in top.subgroups():
         owned = [(part, owner) for part, owner in enumerate(cell.owners) if owner != NOBODY]
-        pairs = Counter((term, owner) for part, owner in owned for term in cell.terms(part))
+        pairs = Counter((term, owner) for part, owner in owned for term in cell.contributors(part))
         for (term, owner), num_parts in pairs.items():
             if term != owner or not cell.level:
                 yield Edge(cell.level, term, owner, num_parts)
@@ -131,9 +131,9 @@ def edges(top: Cell) -> Iterator[Edge]:
 
 def _cell(
     members: range, level: int, speeds: Sequence[float], num_parts: int, sent: list[int]
-) -> Cell:
+) -> Subgroup:
     """Return a cell, and add the parts that its owners send to ``sent``, which is by member."""
-    children: tuple[Cell, ...] = ()
+    children: tuple[Subgroup, ...] = ()
     if level:
         width = next(one for one in count(1) if one ** (level + 1) >= len(members))
         cuts = (len(members) * place // width for place in range(width + 1))
@@ -141,10 +141,10 @@ def _cell(
             _cell(members[start:stop], level - 1, speeds, num_parts, sent)
             for start, stop in pairwise(cuts)
         )
-    unowned = Cell(members, (), children, level)
+    unowned = Subgroup(members, (), children, level)
     owners = []
     for part in range(num_parts):
-        terms = unowned.terms(part)
+        terms = unowned.contributors(part)
         work = len(terms) - 1
         turn = part % max(1, len(terms))  # among equals, each gets one in turn
         able = [member for member in (*terms[turn:], *terms[:turn]) if speeds[member]]
@@ -152,4 +152,4 @@ def _cell(
         if owner != NOBODY:
             sent[owner] += work
         owners.append(owner)
-    return Cell(members, tuple(owners), children, level)
+    return Subgroup(members, tuple(owners), children, level)

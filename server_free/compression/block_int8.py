@@ -37,7 +37,7 @@ class BlockInt8:
     dtype: ClassVar[np.dtype[np.generic]] = np.dtype(np.uint8)
     unit: ClassVar[int] = BLOCK
     has_error_floor: ClassVar[bool] = True
-    most_exact: ClassVar[int] = 0
+    max_exact: ClassVar[int] = 0
     description: ClassVar[str] = (
         f"each number moves by up to 0.8 % of the largest of the {BLOCK} in its block"
     )

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import ClassVar, NamedTuple
 
-from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, metadata_of
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, raw_metadata_of
 from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Array, Handling, Roles
 
 from .encoding import decompress, is_compressed
@@ -29,7 +29,7 @@ class Encoded(NamedTuple):
     """A model in the form in which it travels."""
 
     message: Model
-    seen: Model
+    decoded: Model
     """The model that readers decode; the very one that was given if nothing is rounded."""
     residual: Mapping[str, Array] = MappingProxyType({})
     """The arrays with which the slot's next holder makes up for the rounding."""
@@ -123,4 +123,4 @@ class Compressor(ABC):
 
 def base_name(message: Model) -> str | None:
     """Return the name of the base that is needed to decode a message, or None."""
-    return metadata_of(message).get(BASE) if is_compressed(message) else None
+    return raw_metadata_of(message).get(BASE) if is_compressed(message) else None

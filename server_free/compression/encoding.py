@@ -26,7 +26,7 @@ from flwr_gossip.server_free.arrays.models import (
     Model,
     ReadOnlyModel,
     TensorSpec,
-    metadata_of,
+    raw_metadata_of,
     read_only,
     same_bits,
     signature,
@@ -97,7 +97,7 @@ class _Entry:
 
 def is_compressed(model: Model) -> bool:
     """Return True if ``model`` is compressed."""
-    return COMPRESSION in metadata_of(model)
+    return COMPRESSION in raw_metadata_of(model)
 
 
 def compress(
@@ -268,7 +268,7 @@ def decompress(model: Model, base: Model | None = None) -> ReadOnlyModel:
 
 def _described(model: Model) -> list[tuple[str, Array, _Entry | None]]:
     """Return (name, array, entry) of all tensors, after checking that they match."""
-    entries = _parsed(metadata_of(model)[COMPRESSION])
+    entries = _parsed(raw_metadata_of(model)[COMPRESSION])
     if len(model) != len(entries):
         raise WireError(f"a compressed model describes {len(entries)} tensors but has {len(model)}")
     described = [(*item, entry) for item, entry in zip(model.items(), entries, strict=True)]
@@ -307,7 +307,7 @@ def _joined(words: Sequence[NDArray[np.uint64]]) -> Words:
 
 def _would_shrink(array: Array, quantizer: Quantizer) -> bool:
     size = quantizer.size(array.size) * quantizer.dtype.itemsize
-    return _is_supported(array) and array.size > quantizer.most_exact and size < array.nbytes
+    return _is_supported(array) and array.size > quantizer.max_exact and size < array.nbytes
 
 
 def _is_supported(array: Array) -> bool:

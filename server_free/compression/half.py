@@ -32,7 +32,7 @@ _FP16_SMALL = 2.0**-20
 class _Half:
     """A format with one element for each number."""
 
-    most_exact: int = 0
+    max_exact: int = 0
 
     unit: ClassVar[int] = WORD
     has_error_floor: ClassVar[bool] = False
@@ -66,9 +66,9 @@ class Float16(_Half):
         for piece in pieces(len(values)):
             magnitudes = np.abs(values[piece])
             if magnitudes.max() > np.finfo(np.float16).max:
-                return BFloat16(self.most_exact)
+                return BFloat16(self.max_exact)
             num_small += int(np.count_nonzero((magnitudes < _FP16_SMALL) & (magnitudes > 0)))
-        return BFloat16(self.most_exact) if 1000 * num_small > len(values) else self
+        return BFloat16(self.max_exact) if 1000 * num_small > len(values) else self
 
     def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Return the numbers as float16; raises ``OverflowError`` for magnitudes above 65504."""

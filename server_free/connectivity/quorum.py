@@ -39,13 +39,13 @@ NO_MAJORITY_S = 600.0
 class Headcount:
     """The answers that one node has got from the peers of others; it always hears itself."""
 
-    heard: Nodes
+    reachable: Nodes
     down: Nodes = frozenset()
     """Their machines refuse the connection. So they train on no side, and are not counted."""
     gone_on: Nodes = frozenset()
-    """Those of ``heard`` that have done without the caller's models, or have a later order."""
+    """Those of ``reachable`` that have done without the caller's models, or have a later order."""
     in_step: Nodes = frozenset()
-    """Those of ``heard`` that work on the caller's order, and count on the caller."""
+    """Those of ``reachable`` that work on the caller's order, and count on the caller."""
     lacks_relay: bool = False
     """True if the run has relays, and none of them leads to the caller."""
 
@@ -77,7 +77,7 @@ def has_majority(voters: Set[int], heard: Set[int], down: Set[int] = frozenset()
 
 def may_go_on(voters: Set[int], count: Headcount, holder: int) -> bool:
     """Return whether a client may do without the model of a silent ``holder``."""
-    return holder in count.down or has_majority(voters, count.heard, count.down)
+    return holder in count.down or has_majority(voters, count.reachable, count.down)
 
 
 def is_cut_off(voters: Set[int], count: Headcount, unreached: Set[int]) -> bool:
@@ -85,7 +85,7 @@ def is_cut_off(voters: Set[int], count: Headcount, unreached: Set[int]) -> bool:
 
     Hearing one voter is enough, since the client then belongs to that one's side.
     """
-    return voters.isdisjoint(count.heard) and not unreached <= count.down
+    return voters.isdisjoint(count.reachable) and not unreached <= count.down
 
 
 def is_left_behind(count: Headcount, has_paused: bool) -> bool:

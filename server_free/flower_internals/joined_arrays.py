@@ -10,9 +10,9 @@ import msgspec
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_gossip.server_free.errors import WireError
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
-from .packed_records import RecordHeads, read_head, read_records, split_records, with_head
+from .packed_records import RecordHeads, read_header, read_records, split_records, with_header
 
 JOINED = "flwr-gossip.joined"
 """The name of that array. An empty record with this key asks a client to reply in the same form."""
@@ -32,7 +32,7 @@ def joined(content: RecordDict, known: dict[int, ArrayRecord]) -> RecordDict:
     for key, record in content.items():
         if isinstance(record, ArrayRecord) and len(record) > 1:
             if id(record) not in known:
-                data = b"".join(with_head(*split_records({JOINED: record})))
+                data = b"".join(with_header(*split_records({JOINED: record})))
                 known[id(record)] = ArrayRecord({JOINED: as_array(data)["bytes"]})
             records[key] = known[id(record)]
     return RecordDict(records)
@@ -44,8 +44,8 @@ def separated(content: RecordDict) -> RecordDict:
     for key, record in records.items():
         if isinstance(record, ArrayRecord) and JOINED in record:
             try:
-                heads, data = read_head(memoryview(record[JOINED].data), RecordHeads)
+                heads, data = read_header(memoryview(record[JOINED].data), RecordHeads)
                 records[key] = read_records(heads, data).array_records[JOINED]
             except (msgspec.MsgspecError, KeyError, TypeError, ValueError, RecursionError) as error:
-                raise WireError(f"its arrays are malformed: {brief(str(error), 200)}") from None
+                raise WireError(f"its arrays are malformed: {sanitize(str(error), 200)}") from None
     return RecordDict(records)

@@ -18,9 +18,9 @@ from flwr.app import (
 )
 
 from flwr_gossip.server_free.errors import WireError
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
-from .packed_records import RecordHeads, read_head, read_records, split_records, with_head
+from .packed_records import RecordHeads, read_header, read_records, split_records, with_header
 
 _FIELDS = tuple(signature(Metadata).parameters)
 """Those of this release. The ServerApp and a client may have different ones."""
@@ -40,7 +40,7 @@ def pack(message: Message) -> list[bytes]:
     records, data = split_records(message.content if message.has_content() else {})
     metadata = {name: getattr(message.metadata, name, None) for name in _FIELDS}
     error = (message.error.code, message.error.reason) if message.has_error() else None
-    return with_head(_Head(metadata, records, error), data)
+    return with_header(_Head(metadata, records, error), data)
 
 
 def unpack(data: bytes) -> Message:
@@ -87,7 +87,7 @@ class _ReplyFields(msgspec.Struct):
 def _read(data: bytes) -> tuple[_Head, Any]:
     """Return the head, and the ``RecordDict`` or the ``Error`` of a packed message."""
     try:
-        head, arrays = read_head(memoryview(data), _Head)
+        head, arrays = read_header(memoryview(data), _Head)
         content = read_records(head.records, arrays)
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
         raise _invalid(error) from None
@@ -95,4 +95,4 @@ def _read(data: bytes) -> tuple[_Head, Any]:
 
 
 def _invalid(error: Exception) -> WireError:
-    return WireError(f"a message is malformed: {brief(str(error), 200)}")
+    return WireError(f"a message is malformed: {sanitize(str(error), 200)}")

@@ -48,7 +48,7 @@ def split_records(records: Mapping[str, Any]) -> tuple[RecordHeads, list[bytes]]
     return heads, data
 
 
-def with_head(head: object, data: list[bytes]) -> list[bytes]:
+def with_header(head: object, data: list[bytes]) -> list[bytes]:
     """Return all pieces in their order."""
     encoded = msgspec.msgpack.encode(head, enc_hook=as_builtin)
     return [len(encoded).to_bytes(_LENGTH_BYTES, "little"), encoded, *data]
@@ -63,7 +63,7 @@ def as_builtin(value: Any) -> Any:
     raise TypeError(f"a value of {type(value)} cannot be sent or saved")
 
 
-def read_head(packed: memoryview, kind: type[Head]) -> tuple[Head, memoryview]:
+def read_header(packed: memoryview, kind: type[Head]) -> tuple[Head, memoryview]:
     """Return the head, and the data behind it; raises ``MsgspecError``."""
     start = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "little")
     if start > len(packed):

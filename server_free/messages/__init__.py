@@ -23,13 +23,13 @@ import msgspec
 
 from flwr_gossip.server_free.arrays.parts import Cutting
 from flwr_gossip.server_free.arrays.roles import BY_NAME, Roles
-from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
+from flwr_gossip.server_free.arrays.trees import MAX_SUBGROUP_SIZE
 from flwr_gossip.server_free.compat.members import OldStaleModel
 from flwr_gossip.server_free.errors import PlanError, PlanMismatch
 from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.migrations.fields import replacement_in
 from flwr_gossip.server_free.sections.secure_sums import Secure
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.versions import mixed_versions, plugin_version
 
 RECORD = "flwr-gossip"
@@ -56,7 +56,7 @@ FIRST_REPLY_RECORD = "flwr-gossip.first-reply"
 BUDGET_RECORD = "flwr-gossip.budget"
 """Name of a copy of the node's privacy budget in its Flower context."""
 
-BOOKMARK_RECORD = "flwr-gossip.bookmark"
+CHECKPOINT_REF_RECORD = "flwr-gossip.bookmark"
 """Name of the note in a node's Flower context that says which saved state it has."""
 
 STAMP_RECORD = "flwr-gossip.stamp"
@@ -219,7 +219,7 @@ class MeanTeam(msgspec.Struct, frozen=True):
 
 MeanParts = Annotated[
     tuple[tuple[Count, Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]], ...],
-    msgspec.Meta(max_length=MOST_IN_CELL),
+    msgspec.Meta(max_length=MAX_SUBGROUP_SIZE),
 ]
 """For each part of a mean, the node that has added it up, and the number in the id of that sum."""
 
@@ -560,9 +560,9 @@ def missing_from_table(table: MissingTable) -> list[MissingModel]:
     Other machines wrote the texts, so they are cut to one printable line.
     """
     texts, rows = table
-    lines = [one and brief(one, MAX_TEXT) for one in texts]
+    lines = [one and sanitize(one, MAX_TEXT) for one in texts]
     return [
-        MissingModel(*row[:5], brief(row[5]), lines[row[6]], lines[row[7]], *row[8:])
+        MissingModel(*row[:5], sanitize(row[5]), lines[row[6]], lines[row[7]], *row[8:])
         for row in rows
     ]
 
@@ -619,5 +619,5 @@ def read(kind: type[T], values: Mapping[str, Any], sender: str) -> T:
         builtin_types = None if issubclass(kind, _Plain) else (bytes,)
         return msgspec.convert(kind._fields_in(values), kind, builtin_types=builtin_types)
     except (msgspec.MsgspecError, ValueError, TypeError, RecursionError, zlib.error) as error:
-        reason = brief(str(error), MAX_TEXT)
+        reason = sanitize(str(error), MAX_TEXT)
         raise PlanError(f"the {kind.KIND} of {sender} is invalid: {reason}.") from None

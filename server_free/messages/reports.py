@@ -16,7 +16,7 @@ from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.reachability import Probed
 from flwr_gossip.server_free.sections.secure_sums import SumReport
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from . import (
     MAX_COUNT,
@@ -304,7 +304,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         try:
             return msgspec.msgpack.decode(self.sections[name], type=kind)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            reason = brief(str(error), MAX_TEXT)
+            reason = sanitize(str(error), MAX_TEXT)
             raise PlanError(f"the section {name!r} of its report is invalid: {reason}") from None
 
 

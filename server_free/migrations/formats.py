@@ -23,7 +23,7 @@ from flwr_gossip.server_free.errors import (
     PlanError,
     RunError,
 )
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.versions import plugin_version
 
 from . import fields, run_folders, stores
@@ -61,12 +61,12 @@ class Format:
 
         ``where`` names the data, and ``version`` the release that wrote them, if it is known.
         """
-        text = brief(str(stated), 18)
+        text = sanitize(str(stated), 18)
         number = int(text) if text.isdecimal() else -1
         if number == self.number or number in self.steps:
             return number
         if number > self.number:
-            writer = f" ({brief(str(version), 40)})" if version else ""
+            writer = f" ({sanitize(str(version), 40)})" if version else ""
             raise self.error(
                 f"{where} was written by a newer release of flwr-gossip{writer}: it has "
                 f"{self.name} format {number}, and version {plugin_version()} reads up to "
@@ -91,7 +91,7 @@ class Format:
                     content = self.steps[number](content)
         except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
             reason = f"it has no {error}" if isinstance(error, KeyError) else str(error)
-            raise self.error(f"{where} is damaged: {brief(reason, 200)}.") from None
+            raise self.error(f"{where} is damaged: {sanitize(reason, 200)}.") from None
         return content
 
 

@@ -29,7 +29,7 @@ ChosenOptions = Mapping[str, Any]
 """Name -> value of the options that are not at their defaults."""
 
 
-class Place(Enum):
+class OptionScope(Enum):
     """A strategy, a runtime or a callback of a run; the value is its name in messages.
 
     A run is in all places that describe it: a search is Teleportation too.
@@ -83,13 +83,13 @@ class Rule:
     It does not hold in a run that is also in the place ``unless``.
     """
 
-    where: tuple[Place, ...] | Option
+    where: tuple[OptionScope, ...] | Option
     why: str
     only: Option | None = None
-    unless: Place | None = None
+    unless: OptionScope | None = None
     in_place: ClassVar[str] = "{option} is {value}, but {place} {why}"
 
-    def message(self, option: str, chosen: ChosenOptions, places: tuple[Place, ...]) -> str:
+    def message(self, option: str, chosen: ChosenOptions, places: tuple[OptionScope, ...]) -> str:
         """Return the text for the user, or "" if the rule does not concern this run."""
         value, other = _shown(chosen[option]), self.where
         if self.unless in places:
@@ -189,10 +189,10 @@ def _has_islands(chosen: ChosenOptions) -> bool:
     return num_parts(topology, range(topology.num_nodes)) > 1
 
 
-_TELEPORTATION = (Place.TELEPORTATION,)
-_SEARCH = (Place.SEARCH,)
-_SIMULATE = (Place.SIMULATE,)
-_SHARED_PEER = (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)
+_TELEPORTATION = (OptionScope.TELEPORTATION,)
+_SEARCH = (OptionScope.SEARCH,)
+_SIMULATE = (OptionScope.SIMULATE,)
+_SHARED_PEER = (OptionScope.SIMULATION, OptionScope.SHARDED, OptionScope.IN_PROCESS)
 
 _AUTO = Option("codec", '"auto"', lambda chosen: chosen["codec"] == AUTO)
 _CHOCO = Option("codec", '"choco:..."', lambda chosen: Codec(chosen["codec"]).feeds_back)
@@ -263,7 +263,7 @@ _ONE_RUN = Refused(
 )
 _BY_ARGUMENT = f"the argument takes precedence: {_ONE_OUT}"
 _CHECKPOINTS = (
-    Refused((Place.SEARCH, Place.SHARDED), "writes no checkpoints: leave it out."),
+    Refused((OptionScope.SEARCH, OptionScope.SHARDED), "writes no checkpoints: leave it out."),
     Ignored(_SIMULATE, f"always starts anew, and writes no checkpoints. {_USE_GRID}"),
 )
 
@@ -306,7 +306,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "seed": (),
     "evaluate_every": (
         Ignored(Option("simulate's evaluate_every"), _BY_ARGUMENT),
-        Ignored((Place.UNEVALUATED,), "evaluates nothing. Leave it out."),
+        Ignored((OptionScope.UNEVALUATED,), "evaluates nothing. Leave it out."),
     ),
     "fraction_evaluate": (Ignored(_SIMULATE, "evaluates on its test_data only. Leave it out."),),
     "min_available_nodes": (_NO_CLIENTS,),
@@ -322,10 +322,10 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "rounds_per_message": (
         Ignored(
-            (Place.SIMULATION, Place.SHARDED, Place.FEW_WORKERS),
+            (OptionScope.SIMULATION, OptionScope.SHARDED, OptionScope.FEW_WORKERS),
             "may run clients one after another, so a message has one round. Leave it out.",
             Option("rounds_per_message", "above 1", lambda c: c["rounds_per_message"] > 1),
-            unless=Place.CLOCK,
+            unless=OptionScope.CLOCK,
         ),
         Ignored(_SIMULATE, "sends no messages. With a network, use its argument replan_every."),
     ),
@@ -364,7 +364,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             Option("algorithm", "for fixed nodes", lambda c: _algorithm(c).needs_same_node),
         ),
         Refused(
-            (Place.SEARCH, Place.SIMULATE),
+            (OptionScope.SEARCH, OptionScope.SIMULATE),
             "keeps no arrays at the nodes. Run Teleportation(num_active=N) on an InProcessGrid.",
             Option("algorithm", "of for_devices, or with local arrays", _is_at_nodes),
         ),
@@ -379,12 +379,12 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             _SERVER_STEP,
         ),
         Refused(
-            (Place.SEARCH, Place.SIMULATE),
+            (OptionScope.SEARCH, OptionScope.SIMULATE),
             "takes no steps of a server optimizer. Run serverless(strategy) on an InProcessGrid.",
             _SERVER_STEP,
         ),
         Refused(
-            (Place.DEPLOYMENT, *_SHARED_PEER),
+            (OptionScope.DEPLOYMENT, *_SHARED_PEER),
             "averages as Flower does only with weighting='examples': use that.",
             Option("algorithm", "of a server optimizer, unweighted", _is_unweighted_step),
         ),
@@ -439,9 +439,9 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "continues from a slot's newest model, so it has to wait for it; use Gossip.",
         ),
         Ignored(
-            (*_SHARED_PEER, Place.NO_NETWORK),
+            (*_SHARED_PEER, OptionScope.NO_NETWORK),
             "waits for every model. Try it with a simulated network, or in a deployment.",
-            unless=Place.CLOCK,
+            unless=OptionScope.CLOCK,
         ),
     ),
     "wait_for": (
@@ -471,7 +471,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Limited(
             _SHARED_PEER,
             "waits for all nodes. Try it with a simulated network, or in a deployment.",
-            unless=Place.CLOCK,
+            unless=OptionScope.CLOCK,
         ),
     ),
     "secure": (
@@ -551,16 +551,16 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(_CORRECTING, f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
         Refused(_BY_SPEED, f"{_SAME_BASE}: use codec='bf16'.", _UPDATE),
         Refused(
-            (Place.SEARCH, Place.SIMULATE),
+            (OptionScope.SEARCH, OptionScope.SIMULATE),
             "sends no updates. Use codec='bf16', or Gossip on an InProcessGrid.",
             _UPDATE,
         ),
-        Refused((Place.NETWORK,), f"cannot choose: name one of {', '.join(CHOICE)}.", _AUTO),
+        Refused((OptionScope.NETWORK,), f"cannot choose: name one of {', '.join(CHOICE)}.", _AUTO),
         Ignored(
-            (*_SHARED_PEER, Place.NO_NETWORK),
+            (*_SHARED_PEER, OptionScope.NO_NETWORK),
             "has no transfers to measure. To compress the models, name a codec such as 'bf16'.",
             _AUTO,
-            unless=Place.CLOCK,
+            unless=OptionScope.CLOCK,
         ),
         Limited(
             Option("algorithm", "without after_rounding", lambda c: keeps_noise(_algorithm(c))),
@@ -608,12 +608,12 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "a resumed run saves its checkpoints where it found them: leave checkpoint out.",
         ),
         *_CHECKPOINTS,
-        Refused((Place.CLOCK,), "starts at time 0: leave resume out, or the network."),
+        Refused((OptionScope.CLOCK,), "starts at time 0: leave resume out, or the network."),
     ),
     "rehearsal": (
         Refused(Option("resume"), f"a rehearsal trains from the initial arrays: {_ONE_OUT}"),
         _ONE_RUN,
-        Refused((Place.CLOCK,), "tells the duration itself: leave rehearsal out."),
+        Refused((OptionScope.CLOCK,), "tells the duration itself: leave rehearsal out."),
         Ignored(_SIMULATE, f"trains all rounds, and makes no forecast. {_USE_GRID}"),
     ),
     "travelling": (Ignored(_SIMULATE, "has no records. Use its argument momentum_travels."),),
@@ -627,7 +627,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "nodes would test the others' models with their own layers: write compare='alone'.",
         ),
         Limited(
-            (Place.EVALUATE_FN,),
+            (OptionScope.EVALUATE_FN,),
             "gets the private layers with their initial values. Use the nodes' evaluation.",
         ),
     ),
@@ -661,7 +661,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
 }
 
 
-def refuse(chosen: ChosenOptions, *places: Place) -> None:
+def refuse(chosen: ChosenOptions, *places: OptionScope) -> None:
     """Raise ``PlanError`` if the table refuses the options together, or in one of the places."""
     for _, rule, message in _matches(chosen, places):
         if isinstance(rule, Refused):
@@ -688,7 +688,7 @@ def warn_without_averages(plan: Plan, chosen: ChosenOptions) -> None:
         log(WARNING, text, "for_devices" if plan.algorithm.uses_speeds else obstacle)
 
 
-def check_run(chosen: ChosenOptions, *places: Place) -> ChosenOptions:
+def check_run(chosen: ChosenOptions, *places: OptionScope) -> ChosenOptions:
     """Return the options that a run applies, after one warning for each that has a rule.
 
     Call it once for each run that the user starts. Raises ``PlanError`` as :func:`refuse` does.
@@ -702,7 +702,9 @@ def check_run(chosen: ChosenOptions, *places: Place) -> ChosenOptions:
     return {name: v for name, v in chosen.items() if not isinstance(found.get(name), Ignored)}
 
 
-def _matches(chosen: ChosenOptions, places: tuple[Place, ...]) -> Iterator[tuple[str, Rule, str]]:
+def _matches(
+    chosen: ChosenOptions, places: tuple[OptionScope, ...]
+) -> Iterator[tuple[str, Rule, str]]:
     for option, rules in TABLE.items():
         for rule in rules if option in chosen else ():
             if message := rule.message(option, chosen, places):

@@ -31,9 +31,9 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.run_forecast import WORTHWHILE
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.support.logs import counted, time_text
+from flwr_gossip.server_free.support.logs import format_count, time_text
 
-from . import ChosenOptions, Place, refuse
+from . import ChosenOptions, OptionScope, refuse
 
 MORE_ROUNDS = Fraction(7, 5)
 """Rounds with overlap that count as much as one without, at most; see benchmarks/overlap.py."""
@@ -50,7 +50,7 @@ class Advice(NamedTuple):
     text: str
 
 
-def switched(plan: Plan, chosen: ChosenOptions, *places: Place) -> Plan | None:
+def switched(plan: Plan, chosen: ChosenOptions, *places: OptionScope) -> Plan | None:
     """Return the plan with the other value of ``overlap``; None if that cannot be advised."""
     beta = chosen.get("momentum", 0.0)
     if plan.algorithm.overlaps:
@@ -78,14 +78,14 @@ def compare(plan: Plan, now_s: float, switched_s: Callable[[int], float]) -> Adv
     if is_on and then_s < _FEWEST_ROUNDS * now_s:
         text = (
             f"overlap=True does not pay here: the run takes {time_text(now_s)} with it. "
-            f"Without it, the same {counted(rounds, 'round')} would take {time_text(then_s)}, "
+            f"Without it, the same {format_count(rounds, 'round')} would take {time_text(then_s)}, "
             "and usually learn more."
         )
     elif not is_on and saving >= WORTHWHILE:
         text = (
-            f"overlap=True would save about {saving:.0%} of the time: {counted(rounds, 'round')} "
-            f"with it would take {time_text(then_s)}, and learn about as much as these "
-            f"{plan.num_rounds} in {time_text(now_s)}."
+            f"overlap=True would save about {saving:.0%} of the time: "
+            f"{format_count(rounds, 'round')} with it would take {time_text(then_s)}, and learn "
+            f"about as much as these {plan.num_rounds} in {time_text(now_s)}."
         )
     else:
         return None

@@ -33,7 +33,7 @@ class StreamEnded(grpc.aio.AioRpcError):  # type: ignore[misc]
         super().__init__(grpc.StatusCode.UNAVAILABLE, none, none, "the stream has ended")
 
 
-class LastingCalls:
+class PersistentCalls:
     """Calls a method of one peer; ``open_stream`` begins a stream. It belongs to one event loop."""
 
     def __init__(self, open_stream: Callable[[], Any]) -> None:

@@ -40,9 +40,9 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from flwr_gossip.server_free.arrays.models import Model, content_digest, metadata_of, short
+from flwr_gossip.server_free.arrays.models import Model, content_digest, raw_metadata_of, short
 from flwr_gossip.server_free.errors import PeerError, one_line
-from flwr_gossip.server_free.files import to_json, write_whole
+from flwr_gossip.server_free.files import to_json, write_atomic
 from flwr_gossip.server_free.migrations.formats import AWAITED_MODEL
 from flwr_gossip.server_free.runs.saved_models import (
     ModelInfo,
@@ -124,14 +124,14 @@ class AwaitedModel:
         fields = asdict(replace(self, context=context))
         del fields["context"]["adopted"]  # the run has registered with the peer by now
         text = to_json({"format": AWAITED_MODEL.number, **fields})
-        write_whole(awaited_path(folder, context.training, context.node), [text])
+        write_atomic(awaited_path(folder, context.training, context.node), [text])
 
     def info_of(self, model: Model, digest: str) -> ModelInfo:
         """Return the facts that another node has sent about the final model with this digest.
 
         Raises ``PeerError`` unless the ServerApp has signed them.
         """
-        about = metadata_of(model)
+        about = raw_metadata_of(model)
         try:
             strategy, round = about["strategy"], int(about["round"])
             key, signature = Ed25519PublicKey.from_public_bytes(self.key), about["signature"]

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
+from flwr_gossip.server_free.files import flower_home, private_folder, write_atomic
 
 from .types import TlsFiles
 
@@ -51,7 +51,7 @@ def own_files(folder: Path) -> TlsFiles:
     path = private_folder(folder.expanduser().absolute(), "the folder for the own key") / KEY_FILE
     try:
         if not path.exists():
-            write_whole(path, make_key(), durable=True)
+            write_atomic(path, make_key(), durable=True)
     except OSError as error:
         raise ValueError(f"the own key {str(path)!r} cannot be written: {error.strerror}") from None
     return TlsFiles(str(path), str(path), self_made=True)

@@ -29,7 +29,7 @@ from typing import NamedTuple
 import msgspec
 
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.files import FolderLock, private_folder, to_json, write_whole
+from flwr_gossip.server_free.files import FolderLock, private_folder, to_json, write_atomic
 from flwr_gossip.server_free.migrations.formats import SITE_CLAIM
 from flwr_gossip.server_free.support.logs import log
 
@@ -166,7 +166,7 @@ def _write_claim(folder: Path, site: SiteClaim, before: SiteClaim | None) -> Non
         text = "gossip: this site was Flower node %d before, and keeps its peer in %s."
         log(INFO, text, before.node_id, folder)
     try:
-        write_whole(folder / SITE, [to_json(site)], durable=True)
+        write_atomic(folder / SITE, [to_json(site)], durable=True)
     except OSError as error:  # a peer that runs can do without its disk
         text = "gossip: %s cannot be written, so a new node id may get an empty peer: %s"
         log(WARNING, text, folder / SITE, error.strerror)

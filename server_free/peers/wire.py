@@ -27,7 +27,7 @@ from flwr_gossip.server_free.arrays.serialization import (
     check_specs,
 )
 from flwr_gossip.server_free.errors import WireError
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from . import peer_pb2 as pb
 from .auth import NONCE_BYTES, fingerprint, make_nonce, make_token
@@ -100,7 +100,7 @@ def to_id(id: ModelId) -> pb.ModelId:
 
 def from_id(id: pb.ModelId) -> ModelId:
     """Return the id in a message; raises ``ValueError`` if it is invalid."""
-    return ModelId(id.round, id.slot, id.node, Kind(brief(id.kind or Kind.HALF_STEP)))
+    return ModelId(id.round, id.slot, id.node, Kind(sanitize(id.kind or Kind.HALF_STEP)))
 
 
 def from_tensors(
@@ -210,10 +210,12 @@ def from_frame(
         case "challenge" if len(frame.challenge) == NONCE_BYTES:
             return frame.challenge
         case "absent":
-            kind, reason = frame.absent.kind, brief(frame.absent.reason, MAX_REASON)
+            kind, reason = frame.absent.kind, sanitize(frame.absent.reason, MAX_REASON)
             if kind in MISSING_KINDS:
                 return NotComing(kind, reason)
-            return NotComing("refused", f"{brief(kind)}: {reason}")  # a later version may know more
+            return NotComing(
+                "refused", f"{sanitize(kind)}: {reason}"
+            )  # a later version may know more
         case kind:
             raise WireError(f"it sent an invalid frame of kind {kind}")
 
@@ -222,7 +224,7 @@ def _from_state(state: pb.State, known_missing: Mapping[int, str]) -> NotReady:
     if state.round < 0 or not 0.0 <= state.working_s < math.inf:
         raise WireError(f"it claims round {state.round} and {state.working_s} s of work")
     first = islice(known_missing.items(), MAX_NAMED)
-    named = {node: brief(reason, MAX_REASON) for node, reason in first}
+    named = {node: sanitize(reason, MAX_REASON) for node, reason in first}
     return NotReady(
         state.started, state.round, named, state.waiting, state.working_s, state.busy, state.paused
     )

@@ -54,7 +54,8 @@ class Plan(BasePlan):
     algorithm : Algorithm (default: D-SGD)
         What a slot publishes after its local training; see :mod:`.algorithms`.
     robust : int (default: 0)
-        Number of lying neighbours that each slot tolerates; see :func:`.arrays.mixing.kept_parts`.
+        Number of lying neighbours that each slot tolerates; see
+        :func:`.arrays.mixing.clipping_factors`.
     joined : tuple of int
         The round before which each of the last nodes was admitted to the run; see
         :meth:`with_newcomers`. Empty if all nodes were there at the start.
@@ -380,7 +381,7 @@ def holders(plan: Plan, round: int) -> dict[int, int]:
     return {node: slot for slot, node in enumerate(plan.active(round)) if node != VACANT}
 
 
-def in_turn(sources: tuple[Source, ...], slot: int) -> tuple[Source, ...]:
+def in_fetch_order(sources: tuple[Source, ...], slot: int) -> tuple[Source, ...]:
     """Return the sources in the order in which the holder of ``slot`` fetches their models.
 
     The own model comes first, then those of the next slots. If all nodes began with the same large

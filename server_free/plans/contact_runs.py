@@ -8,10 +8,10 @@ from logging import INFO, WARNING
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.support.logs import (
-    brief,
-    counted,
+    format_count,
     log,
     node_list,
+    sanitize,
     time_text,
     warn_once,
 )
@@ -30,7 +30,7 @@ def check_contacts(plan: Plan) -> None:
     topology, contacts = plan.topology, contacts_of(plan.topology)
     if type(plan.schedule) is not AllActive or plan.average_every:
         raise PlanError(ONLY_GOSSIP)
-    windows = counted(f"{contacts.num_windows:,}", "window")
+    windows = format_count(f"{contacts.num_windows:,}", "window")
     text = (
         "The contacts span %s of %s from time %.15g on. %s Each device keeps its own model, and "
         "result.arrays is the mean of those that are online from the last round on."
@@ -52,7 +52,7 @@ def check_contacts(plan: Plan) -> None:
 
 def ids_text(names: Sequence[str]) -> str:
     """Return a sentence on which id of a trace is which node."""
-    pairs = [f"{brief(name)} is node {node}" for node, name in enumerate(names) if name]
+    pairs = [f"{sanitize(name)} is node {node}" for node, name in enumerate(names) if name]
     if len(pairs) > 4:
         pairs[2:-1] = ["..."]
     if all(name == str(node) for node, name in enumerate(names)):

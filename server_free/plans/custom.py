@@ -13,7 +13,7 @@ from flwr_gossip.server_free.decisions import checked_row
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import ChosenOptions, refuse
 from flwr_gossip.server_free.schedules import VACANT, Chosen, Listed
-from flwr_gossip.server_free.support.logs import counted, log
+from flwr_gossip.server_free.support.logs import format_count, log
 from flwr_gossip.server_free.support.validation import check_size
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.base import MAX_WEIGHTS, Weights, has_original_rows
@@ -108,7 +108,7 @@ def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
     if topology._gossip_window_s:
         check_contacts(plan)
     if not plan.average_every and (parts := num_parts_in_run(topology, plan.num_rounds)) > 1:
-        within = f" within {counted(plan.num_rounds, 'round')}" if topology.period != 1 else ""
+        within = f" within {format_count(plan.num_rounds, 'round')}" if topology.period != 1 else ""
         effects.append(
             f"It has {parts} parts that do not all reach each other{within}, so the {noun}s may "
             "never agree. Each node keeps its own model, and result.arrays is the mean of these."

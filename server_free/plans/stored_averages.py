@@ -28,11 +28,11 @@ _SEVERAL = (
     "next average reunites them, and the verdict names any node without the final model."
 )
 
-Lacking = Mapping[int, Collection[int]]
+MissingBySlot = Mapping[int, Collection[int]]
 """The slot or the node of each average -> the slots that it lacks."""
 
 
-def unusual(lacking: Lacking) -> list[int]:
+def unusual(lacking: MissingBySlot) -> list[int]:
     """Return the keys of the averages that differ from the most frequent one."""
     sets = _as_sets(lacking)
     counts = Counter(sets.values())
@@ -99,7 +99,7 @@ class StoredAverages:
                 found[one.reader_slot].add(one.slot)
         return found
 
-    def agreeing(self, missing: Lacking) -> list[int]:
+    def agreeing(self, missing: MissingBySlot) -> list[int]:
         """Return the slots whose average is the global model; none if that has to be added up.
 
         It is the average that most holders have, or else the one that lacks nothing.
@@ -111,15 +111,15 @@ class StoredAverages:
         usual = next((one for one in counts if 2 * counts[one] > len(missing)), frozenset())
         return sorted(slot for slot in usable if usable[slot] == usual)
 
-    def counted(self, missing: Lacking) -> list[int]:
+    def included_slots(self, missing: MissingBySlot) -> list[int]:
         """Return the slots whose averages are evaluated and trained; none if none is usable."""
         return self.agreeing(missing) or (sorted(self._usable(missing)) if self.is_common else [])
 
-    def best(self, missing: Lacking) -> int:
+    def best(self, missing: MissingBySlot) -> int:
         """Return a slot with the global model, for a strategy that cannot go on from several."""
         return min(self.agreeing(missing) or missing, key=lambda slot: len(missing[slot]))
 
-    def unstored(self, missing: Lacking, live: Collection[int]) -> frozenset[int] | None:
+    def unstored(self, missing: MissingBySlot, live: Collection[int]) -> frozenset[int] | None:
         """Return the slots whose averages the next round does without; None if it mixes again."""
         active = self.plan.active(self.round)
         slots = self.agreeing(missing) or self._usable(missing)
@@ -143,13 +143,13 @@ class StoredAverages:
         stored.sort(key=lambda one: (active[one] != own, one != slot, active[one] not in waiting))
         return stored[:_MOST_SOURCES]
 
-    def _usable(self, missing: Lacking) -> dict[int, frozenset[int]]:
+    def _usable(self, missing: MissingBySlot) -> dict[int, frozenset[int]]:
         """Return the entries of the averages that have most of the models."""
         size = self.num_models or len(holders(self.plan, self.round))
         return {slot: one for slot, one in _as_sets(missing).items() if 2 * len(one) < size}
 
 
-def _as_sets(lacking: Lacking) -> dict[int, frozenset[int]]:
+def _as_sets(lacking: MissingBySlot) -> dict[int, frozenset[int]]:
     # Thousands of simulated nodes may share one long entry.
     distinct = {id(one): one for one in lacking.values()}
     sets = {key: frozenset(one) for key, one in distinct.items()}

@@ -18,7 +18,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TextIO
 
-from flwr_gossip.server_free.support.logs import counted, node_list, printable, size_text, time_text
+from flwr_gossip.server_free.support.logs import (
+    format_count,
+    node_list,
+    printable,
+    size_text,
+    time_text,
+)
 from flwr_gossip.server_free.support.names import (
     capitalized,
     names_in,
@@ -226,11 +232,11 @@ class RunProgress:
     def _nodes(self) -> str:
         nodes = self.config.num_nodes
         absent = "" if self.live == nodes else f", {nodes - self.live} absent"
-        return f"{self.active} of {counted(nodes, 'node')}{absent}"
+        return f"{self.active} of {format_count(nodes, 'node')}{absent}"
 
     def _missing(self) -> str:
         if self.missing_models:
-            return counted(self.missing_models, "model")
+            return format_count(self.missing_models, "model")
         shown = [
             f"{node_name(node)} ({_SIMULATED_REASONS.get(why, why)})"
             for node, why in self.missing.items()

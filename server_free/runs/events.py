@@ -8,7 +8,7 @@ from typing import Literal, get_args
 
 import msgspec
 
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.names import current_names
 
 OfSum = Literal["group", "retry", "skip", "evaluation skip"]
@@ -66,7 +66,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             round=round,
             nodes=tuple(sorted(nodes)),
             began=time.time() - since_s,
-            cause=brief(" ".join(cause.split()), _MAX_CAUSE) if cause else "",
+            cause=sanitize(" ".join(cause.split()), _MAX_CAUSE) if cause else "",
             names=tuple(current_names().items()) if kind == "join" else (),
         )
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import msgspec
 
-from flwr_gossip.server_free.support.logs import counted, node_list
+from flwr_gossip.server_free.support.logs import format_count, node_list
 from flwr_gossip.server_free.support.names import capitalized
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
@@ -65,10 +65,10 @@ def lateness_text(nodes: Mapping[int, Lateness]) -> str:
     """Return the log's sentence about the nodes that were late, of which there must be some."""
     (total,) = by_node((0, one) for one in nodes.values()).values()
     who = capitalized(node_list(nodes))
-    text = f"{who} came too late for a round {counted(total.rounds, 'time')}"
+    text = f"{who} came too late for a round {format_count(total.rounds, 'time')}"
     if not total.reused:
         return f"{text}, and no earlier update stood in."
     return (
-        f"{text}. Earlier updates stood in {counted(total.reused, 'time')}, and were up to "
-        f"{counted(total.oldest, 'round')} old."
+        f"{text}. Earlier updates stood in {format_count(total.reused, 'time')}, and were up to "
+        f"{format_count(total.oldest, 'round')} old."
     )

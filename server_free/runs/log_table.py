@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from logging import INFO
 from typing import Any
 
-from flwr_gossip.server_free.support.logs import brief, log, time_text
+from flwr_gossip.server_free.support.logs import log, sanitize, time_text
 
 from .metric_names import is_loss
 
@@ -102,7 +102,7 @@ def metric_cells(metrics: Mapping[str, Any]) -> Cells:
     accuracy, loss, main = (find_metric(metrics, parts) for parts in (["acc"], ["loss"], MAIN))
     if not main:
         return {}
-    label = "accuracy" if accuracy else "loss" if loss else brief(main, 16)
+    label = "accuracy" if accuracy else "loss" if loss else sanitize(main, 16)
     worst, best = ("-max", "-min") if is_loss(main) else ("-min", "-max")
     columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
     if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.support.logs import time_text
 
 PENDING = "pending.json"
@@ -46,7 +46,7 @@ def write_pending(folder: Path, segment: PendingSegment | None) -> None:
         if segment is None:
             (folder / PENDING).unlink(missing_ok=True)
         else:
-            write_whole(folder / PENDING, [msgspec.json.encode(segment)])
+            write_atomic(folder / PENDING, [msgspec.json.encode(segment)])
 
 
 def read_pending(folder: Path) -> PendingSegment | None:

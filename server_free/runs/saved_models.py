@@ -30,7 +30,7 @@ import numpy as np
 
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
+from flwr_gossip.server_free.files import flower_home, private_folder, write_atomic
 from flwr_gossip.server_free.migrations.formats import SAVED_MODEL
 from flwr_gossip.server_free.support.logs import log, size_text
 
@@ -108,7 +108,7 @@ class ModelInfo:
 def write_model(
     path: Path, model: Model, metadata: Mapping[str, str], durable: bool = False
 ) -> None:
-    """Write a model as a safetensors file; ``durable`` as in :func:`.write_whole`."""
+    """Write a model as a safetensors file; ``durable`` as in :func:`.write_atomic`."""
     from safetensors.numpy import save
 
     arrays = {name: np.asarray(array, order="C") for name, array in model.items()}
@@ -116,7 +116,7 @@ def write_model(
         if array.dtype.kind == "c":  # as torch.view_as_real, since the format lacks complex dtypes
             arrays[name] = np.stack([array.real, array.imag], axis=-1)
     # Hugging Face's accelerate refuses a file with metadata unless they have this "format".
-    write_whole(path, [save(arrays, {"format": "pt", **metadata})], durable=durable)
+    write_atomic(path, [save(arrays, {"format": "pt", **metadata})], durable=durable)
 
 
 def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.messages import Count
 from flwr_gossip.server_free.migrations.formats import RUN_ROWS
-from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.server_free.support.logs import format_list, log
 
 from .reader import Run, RunConfig, sorted_rows
 from .rows import SegmentRow, parse_row
@@ -72,7 +72,7 @@ def read_single_file(path: Path) -> Run:
             skipped.append(str(number))
     if unknown := skipped[1:] if has_description else skipped:
         text = '%s: skipped line %s, whose "kind" is unknown; for metrics, write "evaluation".'
-        log(WARNING, text, path, listed(unknown))
+        log(WARNING, text, path, format_list(unknown))
     if not rows:
         raise RunError(f'{path} has no metrics: write a row of kind "evaluation" for each round.')
     strategy = given.strategy or "FedAvg"

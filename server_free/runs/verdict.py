@@ -29,7 +29,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.support.logs import counted, listed, node_list, numbered
+from flwr_gossip.server_free.support.logs import format_count, format_list, node_list, numbered
 from flwr_gossip.server_free.support.names import capitalized, naming, node_name
 
 FEW_ROUNDS = 3
@@ -130,7 +130,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.few_trainers:
             texts.insert(0, self._trainers_text())
         if self.absent_sites:
-            texts.append(f"The run began without {listed(self.absent_sites)}.")
+            texts.append(f"The run began without {format_list(self.absent_sites)}.")
         if self.skipped_rounds:
             texts.append(self._skipped_text())
         if self.rounds_apart > FEW_ROUNDS:
@@ -166,7 +166,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_one_range = bool(nodes) and max(nodes) - min(nodes) < len(nodes)
         if len(nodes) > _MOST_NAMED and not is_one_range:
             whose = f"{len(nodes):,} nodes, most often of {node_list(nodes[:3])}"
-        rounds = counted(f"{self.num_rounds:,}", "round")
+        rounds = format_count(f"{self.num_rounds:,}", "round")
         return f"{self.incomplete_rounds:,} of {rounds} lacked the models of {whose}."
 
     def _shares_text(self) -> str:

@@ -15,7 +15,7 @@ from typing import Any, TextIO
 
 from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.errors import RunError, one_line
-from flwr_gossip.server_free.files import LOCK_FILE, FolderInUse, FolderLock, write_whole
+from flwr_gossip.server_free.files import LOCK_FILE, FolderInUse, FolderLock, write_atomic
 from flwr_gossip.server_free.support.logs import log
 
 from .reader import CONFIG, METRICS, MODEL, RunConfig
@@ -160,7 +160,7 @@ class RunWriter:
         self._failed = False
         self._file: TextIO | None = None
         with self._reported():
-            write_whole(folder / CONFIG, [config.to_json()])
+            write_atomic(folder / CONFIG, [config.to_json()])
             opened = os.open(folder / METRICS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             self._file = open(opened, "w", encoding="utf-8", buffering=1 << 18)  # noqa: SIM115
 
@@ -208,7 +208,7 @@ class RunWriter:
         """Change fields of the configuration, and write it again."""
         self.config = replace(self.config, **changes)
         with self._reported():  # also after a failure, as the status matters most
-            write_whole(self.folder / CONFIG, [self.config.to_json()])
+            write_atomic(self.folder / CONFIG, [self.config.to_json()])
 
     def end(self, row: EndRow, plan_json: str = "") -> None:
         """Write the last row and the final configuration, and close the file."""

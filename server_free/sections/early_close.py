@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)
-class Closing:
+class EarlyCutoff:
     """Lets an order end when a ``share`` of its nodes is ready."""
 
     share: float

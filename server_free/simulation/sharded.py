@@ -34,7 +34,7 @@ import ray
 from flwr.app import Message, UserConfig
 from flwr.clientapp import ClientApp
 
-from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, metadata_of, signature
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, raw_metadata_of, signature
 from flwr_gossip.server_free.arrays.serialization import ModelBuffer, SharedModel, encoded_bytes
 from flwr_gossip.server_free.errors import PlanError, one_line
 from flwr_gossip.server_free.flower_internals import unavailable
@@ -42,7 +42,7 @@ from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer, new_add
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import Answer, ModelId, NotComing, NotReady, Ready
 from flwr_gossip.server_free.support.child_imports import without_shadowing
-from flwr_gossip.server_free.support.logs import WaitLog, brief, log
+from flwr_gossip.server_free.support.logs import WaitLog, log, sanitize
 from flwr_gossip.server_free.support.offline_ray import offline_ray
 from flwr_gossip.server_free.support.platforms import machine_bytes
 
@@ -146,7 +146,7 @@ class ShardMailbox(Mailbox):
 def exported(training: str, id: ModelId, model: ModelBuffer) -> Export:
     """Return a model in the form in which it travels between shards."""
     arrays = model.decoded()
-    return {(training, id): (dict(arrays), dict(metadata_of(arrays)))}
+    return {(training, id): (dict(arrays), dict(raw_metadata_of(arrays)))}
 
 
 class Shard:
@@ -411,7 +411,7 @@ class ShardedGrid(InProcessGrid):
         if worker in self._workers:
             number = self._workers.index(worker)
             text = "Shard %d has died, and starts again: %s"
-            log(WARNING, text, number, brief(one_line(error), 300))
+            log(WARNING, text, number, sanitize(one_line(error), 300))
             ray.kill(worker.actor)  # in case it still holds its cores
             self._workers[number] = self._start(number)
             self._share_actors()
@@ -496,8 +496,9 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
     except ray.exceptions.RuntimeEnvSetupError as error:
         ray.shutdown()
         raise PlanError(
-            f"Ray cannot copy {folder} to the cluster: {brief(one_line(error), 500)} It copies at "
-            "most 512 MiB: list large files in .gitignore, and keep data where all machines see it."
+            f"Ray cannot copy {folder} to the cluster: {sanitize(one_line(error), 500)} It copies "
+            "at most 512 MiB: list large files in .gitignore, and keep data where all machines see "
+            "it."
         ) from None
 
 

@@ -26,7 +26,7 @@ class TimedCall(NamedTuple):
     """The process or thread that ran a ClientApp, when it began by that clock, and its duration."""
 
     worker: Hashable = None
-    began: float = 0.0
+    started_at: float = 0.0
     seconds: float = 0.0
 
 
@@ -45,7 +45,7 @@ class WarmUp:
     def discounted(self, calls: Mapping[K, TimedCall]) -> dict[K, float]:
         """Return the seconds of a round's trainings, with the others' median for the first ones."""
         seconds: dict[K, float] = {}
-        for key, call in sorted(calls.items(), key=lambda item: item[1].began):
+        for key, call in sorted(calls.items(), key=lambda item: item[1].started_at):
             if call.worker in self._warm:
                 seconds[key] = call.seconds
             self._warm.add(call.worker)

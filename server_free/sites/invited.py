@@ -17,9 +17,9 @@ from pathlib import Path
 import msgspec
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import to_json, write_whole
+from flwr_gossip.server_free.files import to_json, write_atomic
 from flwr_gossip.server_free.migrations.formats import COORDINATOR
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.names import identity_of, with_names
 
 RECORD_VARIABLE = "FLWR_GOSSIP_COORDINATOR"
@@ -45,7 +45,7 @@ class CoordinatorRecord(msgspec.Struct, frozen=True):
 
     def write(self, path: Path) -> None:
         """Write the record, so that it survives a power failure."""
-        write_whole(path, [to_json(self)], durable=True)
+        write_atomic(path, [to_json(self)], durable=True)
 
 
 def read_record(path: Path) -> CoordinatorRecord:
@@ -103,12 +103,12 @@ def note_status(node_id: int, **news: object) -> None:
     if record := os.environ.get(RECORD_VARIABLE):
         status = msgspec.structs.replace(read_status(Path(record), node_id), **news)
         with suppress(OSError):  # a full disk must not end the run
-            write_whole(_status_file(Path(record), node_id), [to_json(status)])
+            write_atomic(_status_file(Path(record), node_id), [to_json(status)])
 
 
 def note_error(node_id: int, error: str) -> None:
     """Make this the last error in a site's status."""
-    note_status(node_id, error=brief(with_names(error), 500), error_at=time.time())
+    note_status(node_id, error=sanitize(with_names(error), 500), error_at=time.time())
 
 
 def forget_error(node_id: int, cause: str) -> None:

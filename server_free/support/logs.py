@@ -64,13 +64,13 @@ def warn_once(
         log(level, text, *args)
 
 
-def brief(text: str, most: int = 64) -> str:
+def sanitize(text: str, most: int = 64) -> str:
     """Return text from another machine as one printable line of at most ``most`` characters."""
     cut = text if len(text) <= most else f"{text[:most]}..."
     return cut if cut.isprintable() and cut else ascii(cut)
 
 
-def listed(names: Sequence[str], most: int = 5) -> str:
+def format_list(names: Sequence[str], most: int = 5) -> str:
     """Return "a, b and c", or "a, b and 7 others"."""
     shown = list(names)
     if len(names) > most + 1:
@@ -86,7 +86,7 @@ def rounds_text(first: int, last: int) -> str:
 def node_list(nodes: Iterable[int]) -> str:
     """Return nodes as text: "berlin and oslo", or else "node 3" or "nodes 0, 2 and 5 to 9"."""
     if current_names():
-        return listed([node_name(node) for node in sorted(set(nodes))], _MAX_RANGES)
+        return format_list([node_name(node) for node in sorted(set(nodes))], _MAX_RANGES)
     return numbered("node", nodes)
 
 
@@ -97,10 +97,10 @@ def numbered(noun: str, numbers: Iterable[int]) -> str:
     for _, group in groupby(enumerate(indices), lambda pair: pair[1] - pair[0]):
         run = [node for _, node in group]
         texts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
-    return f"{noun}{'s' if len(indices) > 1 else ''} {listed(texts, _MAX_RANGES)}"
+    return f"{noun}{'s' if len(indices) > 1 else ''} {format_list(texts, _MAX_RANGES)}"
 
 
-def counted(count: int | str, noun: str) -> str:
+def format_count(count: int | str, noun: str) -> str:
     """Return "1 node" or "8 nodes"; the count may be a number that is formatted already."""
     return f"{count} {noun}{'' if str(count) == '1' else 's'}"
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import FOR_ALL, write_whole
+from flwr_gossip.server_free.files import FOR_ALL, write_atomic
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -45,7 +45,7 @@ def save_picture(figure: Figure, path: Path) -> None:
     drawn = BytesIO()
     figure.savefig(drawn, format=path.suffix[1:].lower())
     try:
-        write_whole(path, [drawn.getbuffer()], mode=FOR_ALL)
+        write_atomic(path, [drawn.getbuffer()], mode=FOR_ALL)
     except OSError as error:
         raise PlanError(f"{path} cannot be written: {error.strerror}.") from error
 

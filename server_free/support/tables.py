@@ -41,7 +41,7 @@ from os import PathLike
 
 from flwr_gossip.server_free.errors import PlanError
 
-from .logs import brief, warn_once
+from .logs import sanitize, warn_once
 
 SEPARATORS = (",", ";", "\t", "|", " ")
 MAX_TITLE_LINES = 1_000
@@ -177,7 +177,7 @@ class Table:
                 default=(1, "(none)"),
             )
             needed = f"needed is a header with {','.join(self.places)}"
-            raise self.error(number, f"the columns are {brief(line, 200)}; {needed}")
+            raise self.error(number, f"the columns are {sanitize(line, 200)}; {needed}")
         if next(iter(self), None) is None:
             raise PlanError(f"{self.path} has no lines below its header.")
         return iter(self)
@@ -287,7 +287,7 @@ class Table:
             moved = self.separator != "," and moved  # with a point, the number is complete
         if moved or len(cells) < (width if self.separator == " " else needed):
             cause = f"{len(cells)} values, allowed are {sum(map(bool, self.header))}, one for each"
-            cause += f" of {brief(','.join(self.header), 200)}"
+            cause += f" of {sanitize(','.join(self.header), 200)}"
             if moved and self.separator == ",":
                 cause += ". Write decimal points, or put values with a comma in quotes"
             raise self.error(number, cause)

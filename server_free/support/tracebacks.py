@@ -45,14 +45,14 @@ def is_of_project(thing: type | FunctionType | ModuleType) -> bool:
     return name == "__main__" or (bool(file) and not file.startswith("<"))
 
 
-def with_place(error: BaseException) -> str:
+def with_location(error: BaseException) -> str:
     """Return an exception as one line, with the file and the line of the user's code."""
     frame = last_frame(error)
     place = f" ({Path(frame.filename).name}, line {frame.lineno})" if frame else ""
     return f"{one_line(error)}{place}"
 
 
-def place_of(function: object) -> str:
+def location_of(function: object) -> str:
     """Return the file and the first line of a function in parentheses, or "" if it has none."""
     code = getattr(function, "__code__", None)
     return f" ({Path(code.co_filename).name}, line {code.co_firstlineno})" if code else ""

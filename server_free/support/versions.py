@@ -11,7 +11,7 @@ from importlib.metadata import version as _installed_version
 from importlib.util import find_spec
 from pathlib import Path
 
-from .logs import brief
+from .logs import sanitize
 
 TESTED_FLOWER = ">=1.38,<1.43"
 """The releases of Flower that the tests have run with."""
@@ -79,11 +79,11 @@ def mixed_versions(other: str, version: object, theirs: object, own: str, ours: 
     ``other`` has stated its ``version`` and the protocol ``theirs``. This side is called ``own``,
     and has the protocol ``ours``.
     """
-    there = brief(str(version or "?"), 40)
+    there = sanitize(str(version or "?"), 40)
     is_newer = isinstance(theirs, int) and theirs > ours
     older, wanted = (own, there) if is_newer else (other, plugin_version())
     return (
-        f"{other} runs flwr-gossip {there} (protocol {brief(str(theirs), 20)}), but {own} runs "
+        f"{other} runs flwr-gossip {there} (protocol {sanitize(str(theirs), 20)}), but {own} runs "
         f"{plugin_version()} (protocol {ours}); install the same version on both: upgrade {older} "
         f"to {wanted}"
     )

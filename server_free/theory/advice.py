@@ -16,7 +16,7 @@ from math import inf
 
 from flwr_gossip.server_free.algorithms import ExactDiffusion
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.support.logs import counted, time_text
+from flwr_gossip.server_free.support.logs import format_count, time_text
 from flwr_gossip.server_free.support.validation import check_int, check_size
 from flwr_gossip.server_free.topologies import from_spec
 
@@ -354,7 +354,7 @@ def _prediction_notes(
 
 def _rounds(one: Candidate) -> str:
     time = "" if one.seconds is None else f" in {time_text(one.seconds)}"
-    return counted(f"{one.rounds:,}", "round") + time
+    return format_count(f"{one.rounds:,}", "round") + time
 
 
 def _total(one: Candidate) -> float:

@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.support.logs import counted
+from flwr_gossip.server_free.support.logs import format_count
 from flwr_gossip.server_free.support.pictures import color_of, new_figure
 from flwr_gossip.server_free.topologies import Topology, from_spec
 
@@ -98,13 +98,13 @@ def draw_curves(
 
 def _title(topology: Topology) -> str:
     period, degree = topology.period, topology.max_degree
-    neighbors = f"{'at most ' * (degree > 0)}{counted(degree, 'neighbour')} a round"
+    neighbors = f"{'at most ' * (degree > 0)}{format_count(degree, 'neighbour')} a round"
     if period is None:
         rounds = "a fresh W each round"
     else:
         rounds = "the same W each round" if period == 1 else f"{period} rounds a period"
         rounds += f", the first {MAX_PHASES} drawn" * (period > MAX_PHASES)
-    return f"{topology.spec}, {counted(topology.num_nodes, 'node')}: {neighbors}, {rounds}"
+    return f"{topology.spec}, {format_count(topology.num_nodes, 'node')}: {neighbors}, {rounds}"
 
 
 def _draw_graph(axes: Axes, topology: Topology, round: int, points: Points, color: str) -> None:

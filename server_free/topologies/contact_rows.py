@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_saved_text
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.tables import (
     ERROR_CELL,
     MAX_HEADER_LENGTH,
@@ -95,7 +95,7 @@ def read_file(path: str) -> Trace:
     possible = [names for names in _HEADERS if all(name in letters for name in names)]
     table = Table(path, text, _COLUMNS, possible or [_COLUMNS])
     for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
-        raise PlanError(f"{path} has the column {brief(name)!r}, but {_ONE_MOMENT}, without it.")
+        raise PlanError(f"{path} has the column {sanitize(name)!r}, but {_ONE_MOMENT}, without it.")
     known: dict[str, DeviceId] = {}
     trace = _collected(path, (_parsed(row, known) for row in table))
     if not table.header and _has_no_ids_last(trace):

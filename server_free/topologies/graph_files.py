@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_saved_text
-from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 
 if TYPE_CHECKING:
@@ -54,13 +54,13 @@ def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
     except (PlanError, MemoryError):
         raise
     except Exception as error:  # the libraries raise KeyError, TypeError and many others
-        raise PlanError(f"{path} cannot be read as {kind}: {brief(str(error), 200)}") from error
+        raise PlanError(f"{path} cannot be read as {kind}: {sanitize(str(error), 200)}") from error
     if len(graph) != num_nodes:
         # In this order, a name stands beside its other spellings.
-        names = sorted((brief(repr(node)) for node in graph), key=str.casefold)
+        names = sorted((sanitize(repr(node)) for node in graph), key=str.casefold)
         raise PlanError(
             f"{path} has {len(graph):,} nodes, but num_nodes is {num_nodes:,}. It names "
-            f"{listed(names, 40) or 'none'}."
+            f"{format_list(names, 40) or 'none'}."
         )
     return graph
 

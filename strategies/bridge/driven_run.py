@@ -17,7 +17,7 @@ from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.flower_internals import QuietRounds
 from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.server_free.schedules import AllActive, Teleport
-from flwr_gossip.server_free.support.logs import counted, log, size_text, warn_once
+from flwr_gossip.server_free.support.logs import format_count, log, size_text, warn_once
 from flwr_gossip.strategies.assembly import RunKind, open_run, secure_rounds, secure_sampling
 from flwr_gossip.strategies.control.grid import Hooks, intercepting
 from flwr_gossip.strategies.loop.segments import SegmentLoop
@@ -42,7 +42,7 @@ _SELECTION = (
 
 
 @dataclass
-class DrivenRun:
+class FlowerLoopRun:
     """One run of a :class:`.ProjectStrategy`."""
 
     strategy: ProjectStrategy
@@ -67,7 +67,7 @@ class DrivenRun:
     """By whether it is for evaluations; only for the steps whose results are secure sums."""
 
     def __post_init__(self) -> None:
-        self.refusals = Refusals(self.strategy.traits.name)
+        self.refusals = Refusals(self.strategy.strategy_info.name)
         self._stack = ExitStack()
         self._run_stack = ExitStack()
         self._quiet = QuietRounds(0)
@@ -85,7 +85,7 @@ class DrivenRun:
         ``methods`` replace those of Flower's classes for the strategy object. ``train_by_round``
         returns the configs of a search.
         """
-        strategy, traits = self.strategy, self.strategy.traits
+        strategy, traits = self.strategy, self.strategy.strategy_info
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
         # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
         given_s = arguments.timeout_s
@@ -104,7 +104,7 @@ class DrivenRun:
             self.result = finished
             self._begin_own_state(saved_model)
             return
-        roster = arguments.roster(grid, strategy.settings, traits.least_nodes)
+        roster = arguments.roster(grid, strategy.settings, traits.min_nodes)
         if strategy.settings.rehearsal:
             self.result = strategy._execute(roster, arguments)
             return
@@ -117,7 +117,7 @@ class DrivenRun:
             counts_idle=False,
             orders_models=is_ordered,
             waits_for_arrivals=is_ordered,
-            least_nodes=traits.least_for_training,
+            min_nodes=traits.min_train_nodes,
             has_optimizer=bool(traits.optimizers),
             admits=strategy.admits(plan),
             absent_sites=arguments.absent_sites(roster, plan),
@@ -145,12 +145,12 @@ class DrivenRun:
             lambda: self.rounds.save_models(),
             vars(traits.strategy),
         )
-        rounds = strategy.ordered_rounds(loop, self.refusals, initial)
+        rounds = strategy.directed_rounds(loop, self.refusals, initial)
         if rounds is None:
             rounds = planned = PlannedRounds(strategy, loop, self.refusals)
             self._unevaluated = planned.unevaluated
         self.rounds = rounds
-        self._begin_own_state(lambda: rounds.held)
+        self._begin_own_state(lambda: rounds.current_content)
         if strategy.settings.secure:
             self.rounds = secure_rounds(rounds, run, traits, self.refusals)
         self.is_open = True
@@ -158,7 +158,7 @@ class DrivenRun:
     def _begin_own_state(self, current: Callable[[], Any]) -> None:
         """Restore what the project's code has remembered, before any of it runs again."""
         self.arguments.resuming.restore_code(current)
-        if self.arguments.resuming.state and self.strategy.traits.setting.has_own_server:
+        if self.arguments.resuming.state and self.strategy.strategy_info.setting.has_own_server:
             text = "The checkpoint lacks the state of the app's own Server or ClientManager."
             log(WARNING, "%s", text)
 
@@ -237,9 +237,13 @@ class DrivenRun:
         """
         if round <= self._num_rounds:
             return
-        if not (self.is_open and self.run.spec.orders_models and self.strategy.traits.has_own_loop):
+        if not (
+            self.is_open
+            and self.run.spec.orders_models
+            and self.strategy.strategy_info.has_own_loop
+        ):
             raise PlanError(
-                f"{self.strategy.traits.name} trains in round {round}, but num_rounds is "
+                f"{self.strategy.strategy_info.name} trains in round {round}, but num_rounds is "
                 f"{self._num_rounds}; pass the real number of rounds to start."
             )
         self._extend_to(round)
@@ -250,7 +254,7 @@ class DrivenRun:
         It is a round of its own, so anything that goes by the number of a round rules it out.
         """
         settings, arguments = self.strategy.settings, self.arguments
-        obstacle = f"{self.strategy.traits.name} trains more than once in a round"
+        obstacle = f"{self.strategy.strategy_info.name} trains more than once in a round"
         given = {
             "checkpoint": not self.run.checkpointer.gives_up(obstacle),
             "evaluate_every": (settings.evaluate_every or 1) > 1,
@@ -263,7 +267,7 @@ class DrivenRun:
             remedy = f"With {cause}, send all train messages of a round together."
             self.refusals.refuse("lets nodes train a second time", self.round, remedy)
         text = "%s trains more than once in a round. The run folder counts each time as a round."
-        warn_once(arguments.warned, "inserted", text, self.strategy.traits.name)
+        warn_once(arguments.warned, "inserted", text, self.strategy.strategy_info.name)
         self._extend_to(self._num_rounds + 1)
 
     def _extend_to(self, round: int) -> None:
@@ -280,8 +284,8 @@ class DrivenRun:
         """
         run, roster = self.run, self.run.roster
         members = {one.node_id: node for node, one in enumerate(roster.members)}
-        traits = self.strategy.traits
-        wanted = traits.least_nodes if traits.extends_fedavg else 0
+        traits = self.strategy.strategy_info
+        wanted = traits.min_nodes if traits.extends_fedavg else 0
         # New nodes enter a plan only between two rounds, so a wait for them would never end.
         has_own_code = traits.selects or traits.overridden
         may_wait = len(members) < wanted or (run.spec.absent_sites and has_own_code)
@@ -333,7 +337,12 @@ class DrivenRun:
         text = "%s samples %s, but %s decides who trains, and activates %d."
         if self.strategy._gossip_is_sampled:
             text += f" 'sampled' cannot observe that in advance: write num_active={count}."
-        details = self.strategy.traits.name, counted(count, "node"), self.strategy.label, active
+        details = (
+            self.strategy.strategy_info.name,
+            format_count(count, "node"),
+            self.strategy.label,
+            active,
+        )
         warn_once(self.arguments.warned, "sample", text, *details, level=level)
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
@@ -347,7 +356,7 @@ class DrivenRun:
             secure.check(round, sent, self._offered)
         if round == 1 and self.strategy.imposes_nodes:
             self._check_choice({self.run.roster.node_of(one.node_id) for one in sent})
-        if self.strategy.imposes_nodes and self.strategy.traits.selects:
+        if self.strategy.imposes_nodes and self.strategy.strategy_info.selects:
             self._warn_of_selection({message.node_id for message in sent})
         return self.rounds.train(round, sent, timeout_s)
 
@@ -356,7 +365,12 @@ class DrivenRun:
         roster = self.run.roster
         offered = {id for id in self._offered or () if roster.node_of(id) in roster.live}
         if isinstance(self.run.state.plan.schedule, AllActive) and offered - chosen:
-            details = self.strategy.traits.name, len(offered & chosen), len(offered), self.round
+            details = (
+                self.strategy.strategy_info.name,
+                len(offered & chosen),
+                len(offered),
+                self.round,
+            )
             warn_once(self.arguments.warned, "selection", _SELECTION, *details)
 
     def _check_choice(self, nodes: set[int]) -> None:
@@ -384,7 +398,7 @@ class DrivenRun:
     def end_round(self, round: int) -> None:
         """Log and save the segment if it ends with this round, for which all code has run."""
         # A loop of the project may still go on, or return another model than the last.
-        has_own_end = self.strategy.traits.has_own_loop
+        has_own_end = self.strategy.strategy_info.has_own_loop
         if self.is_open and round == self.round and not (has_own_end and self.run.state.is_over):
             self.rounds.complete()
 
@@ -396,7 +410,7 @@ class DrivenRun:
                 self.is_open = False
                 is_stopped = self._loop.is_stop_requested()
                 self._run_stack.close()
-                _log_fetches(self.strategy.traits.name, self.run, self.rounds.fetched)
+                _log_fetches(self.strategy.strategy_info.name, self.run, self.rounds.fetched)
                 if not is_stopped:
                     self.strategy._compare(self.run, self.arguments)
             self._stack.close()
@@ -411,4 +425,4 @@ def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
     if count := len(rounds - {0, run.state.last}):
         size = size_text(count * run.spec.model_bytes)
         text = "The code of %s needed the global model after %s before the last: up to %s."
-        log(INFO, text, name, counted(count, "round"), size)
+        log(INFO, text, name, format_count(count, "round"), size)

@@ -12,7 +12,7 @@ from flwr_gossip.strategies.assembly import serverless_run
 from flwr_gossip.strategies.settings import Options
 from flwr_gossip.strategies.strategy import Decentralized
 
-from .kept_strategy import KeptStrategy
+from .kept_strategy import WrappedStrategy
 from .project_strategy import ProjectStrategy
 from .traits import Setting
 
@@ -60,20 +60,20 @@ class Facade:
             run: ProjectStrategy = serverless_run(self._strategy, setting, topology, options)
             return run
         # The log, the run folder and the checkpoint go by the name of the class.
-        named: type[KeptStrategy] = type(self._label, (KeptStrategy,), {"label": self._label})
+        named: type[WrappedStrategy] = type(self._label, (WrappedStrategy,), {"label": self._label})
         return named(self._strategy, setting, self._planner, options)
 
     def _next_run(self, setting: Setting) -> ProjectStrategy:
         """Return the strategy for one run; the project may have changed attributes before it."""
         run = self._new_run(setting)
-        if run.optimizer and run.traits.strategy in _TRAINED and not run.settings.resume:
+        if run.optimizer and run.strategy_info.strategy in _TRAINED and not run.settings.resume:
             text = (
                 "%s is started again, but the state of its optimizer ended with the previous run, "
                 "unlike at a server. To keep it, train all rounds in one run."
             )
-            log(WARNING, text, run.traits.name)
+            log(WARNING, text, run.strategy_info.name)
         if run.optimizer and not run.settings.rehearsal:
-            _TRAINED.add(run.traits.strategy)
+            _TRAINED.add(run.strategy_info.strategy)
         return run
 
     def __getattr__(self, name: str) -> Any:

@@ -25,7 +25,7 @@ from flwr_gossip.strategies.results import METRICS, GossipResult
 from flwr_gossip.strategies.values.outcome import Change, MetricChange, merged
 
 from .arrays.stand_ins import Method
-from .driven_run import DrivenRun
+from .driven_run import FlowerLoopRun
 from .facade import Facade
 from .strategy_grid import StrategyGrid, model_key
 from .traits import Setting, unwrapped
@@ -62,8 +62,8 @@ class MessageApiStrategy(Facade):
         real, evaluate_fn = given.pop("grid"), given.get("evaluate_fn")
         has_network = getattr(real, "network", None) is not None
         setting = Setting(has_callbacks=bool(evaluate_fn or should_stop), has_network=has_network)
-        driven = DrivenRun(self._next_run(setting))
-        traits = driven.strategy.traits
+        driven = FlowerLoopRun(self._next_run(setting))
+        traits = driven.strategy.strategy_info
         if "start" in traits.overridden and driven.strategy.settings.resume:
             raise PlanError(
                 f"resume is given, but {traits.name} has a start of its own, which would begin "
@@ -136,7 +136,7 @@ def _earlier_metrics(outcome: Sequence[Change]) -> dict[str, dict[int, MetricRec
     }
 
 
-def _without_rounds(driven: DrivenRun) -> GossipResult:
+def _without_rounds(driven: FlowerLoopRun) -> GossipResult:
     """Return the result of a rehearsal, or that of a checkpoint whose run was complete."""
     result = driven.close()
     if driven.arguments.resuming.state:
@@ -185,7 +185,7 @@ def start_arguments(
     return {name: given[name] for name in _START if name in given}
 
 
-def _handed(driven: DrivenRun, arrays: ArrayRecord) -> ArrayRecord:
+def _handed(driven: FlowerLoopRun, arrays: ArrayRecord) -> ArrayRecord:
     """Return the model for the project's code, which the loop has given as ``arrays``."""
     return _with_content(arrays, driven.rounds.for_project(content_of(arrays)))
 
@@ -203,7 +203,7 @@ class _ServerEvaluation:
 
     __slots__ = ("__wrapped__", "_driven", "_grid")
 
-    def __init__(self, driven: DrivenRun, grid: StrategyGrid, function: EvaluateFn) -> None:
+    def __init__(self, driven: FlowerLoopRun, grid: StrategyGrid, function: EvaluateFn) -> None:
         self._driven = driven
         self._grid = grid
         self.__wrapped__ = function
@@ -243,7 +243,7 @@ class _ForFlowersLoop(Strategy):
     """Passes the calls of Flower's loop to the strategy, as far as they are due."""
 
     strategy: Strategy
-    driven: DrivenRun
+    driven: FlowerLoopRun
     grid: StrategyGrid
     evaluate_fn: EvaluateFn | None
     result: Result = field(default_factory=Result)  # that of the loop, in case it is left early
@@ -358,7 +358,7 @@ class _ForFlowersLoop(Strategy):
 
 
 def _start(
-    driven: DrivenRun,
+    driven: FlowerLoopRun,
     grid: StrategyGrid,
     original: Method,
     strategy: Strategy,
@@ -377,7 +377,7 @@ def _start(
     grid.begin_loop()
     num_rounds = given.get("num_rounds", signature(original).parameters["num_rounds"].default)
     driven.reach(grid.round_of(num_rounds))
-    named = type(driven.strategy.traits.name, (_ForFlowersLoop,), {"records_itself": True})
+    named = type(driven.strategy.strategy_info.name, (_ForFlowersLoop,), {"records_itself": True})
     loop = named(strategy, driven, grid, given.get("evaluate_fn"))  # Flower logs that name
     if loop.evaluate_fn:
         given["evaluate_fn"] = loop.evaluate
@@ -387,7 +387,7 @@ def _start(
 
 
 def _configure_drawn(
-    driven: DrivenRun,
+    driven: FlowerLoopRun,
     own_grid: StrategyGrid,
     evaluating: bool,
     original: Method,
@@ -399,7 +399,7 @@ def _configure_drawn(
 ) -> Iterable[Message]:
     """Return Flower's messages; for other nodes, if a seed draws from all of them."""
     messages = list(original(strategy, server_round, arrays, config, grid))
-    is_flowers = "_construct_messages" not in driven.strategy.traits.overridden
+    is_flowers = "_construct_messages" not in driven.strategy.strategy_info.overridden
     if not (messages and grid is own_grid and is_flowers):
         return messages
     node_ids = driven.drawn(own_grid.round_of(server_round), len(messages), evaluating)

@@ -35,7 +35,7 @@ from flwr_gossip.server_free.flower_internals import (
 from flwr_gossip.server_free.flower_internals.record_contents import OWN_BYTES, WatchedValues
 from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT
 from flwr_gossip.server_free.options.needs_server import SECAGG_WORKFLOW
-from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.server_free.support.logs import format_list, log
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.strategies.control.grid import Hooks, intercepting
 from flwr_gossip.strategies.control.superlink import joining_first_model
@@ -47,7 +47,7 @@ from flwr_gossip.strategies.values.order import Header
 from flwr_gossip.strategies.values.outcome import MetricChange
 
 from .arrays.stand_ins import Method
-from .driven_run import DrivenRun
+from .driven_run import FlowerLoopRun
 from .facade import Facade
 from .project_strategy import OF_THE_STRATEGY
 from .rounds import Reply, Sent
@@ -207,7 +207,9 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             has_own_manager=has_own_manager,
             has_network=getattr(grid, "network", None) is not None,
         )
-        run = _Run(DrivenRun(self._next_run(setting)), caller, config.round_timeout or _TIMEOUT_S)
+        run = _Run(
+            FlowerLoopRun(self._next_run(setting)), caller, config.round_timeout or _TIMEOUT_S
+        )
         object.__setattr__(self, "_run", run)
         with run.driven.guarded():
             run.open(parameters or server.parameters, config.num_rounds, partial(self._close, run))
@@ -351,7 +353,7 @@ def _in_order(failures: list[Any]) -> list[Any]:
 class _Run:
     """Translates between the calls of Flower's loop and the run."""
 
-    driven: DrivenRun
+    driven: FlowerLoopRun
     caller: OldCaller
     timeout_s: float
 
@@ -368,7 +370,7 @@ class _Run:
     @property
     def strategy(self) -> Any:
         """The project's strategy."""
-        return self.driven.strategy.traits.strategy
+        return self.driven.strategy.strategy_info.strategy
 
     @property
     def _checkpointer(self) -> Checkpointer:
@@ -377,7 +379,7 @@ class _Run:
     def open(self, parameters: Any, num_rounds: int, close: Callable[[], None]) -> None:
         """Begin the run, and have the loop ``close`` it at its end."""
         driven, strategy = self.driven, self.strategy
-        overridden = driven.strategy.traits.overridden
+        overridden = driven.strategy.strategy_info.overridden
         evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
         methods: dict[tuple[type, str], Method] = {
             (old.FedAvg, "configure_fit"): partial(self._drawn, False),
@@ -410,7 +412,7 @@ class _Run:
     def close(self) -> GossipResult:
         """End the run, and leave its final model in the server."""
         is_trained = self.driven.is_open and self.driven.run.state.last
-        has_own = self.driven.strategy.traits.setting.has_own_server and is_trained
+        has_own = self.driven.strategy.strategy_info.setting.has_own_server and is_trained
         result = self.driven.close(self.server.parameters.tensors or None if has_own else None)
         if is_trained and not has_own:
             self.server.parameters = _parameters(result.arrays)
@@ -484,7 +486,7 @@ class _Run:
             return None
         if parameters and tensors is parameters.tensors:
             return parameters
-        has_own = self.driven.strategy.traits.setting.has_own_server  # which may keep it
+        has_own = self.driven.strategy.strategy_info.setting.has_own_server  # which may keep it
         return old.Parameters(rounds.for_project(tensors) if has_own else tensors, _NUMPY)
 
     def _handed(self, parameters: Any) -> Any:
@@ -523,15 +525,16 @@ class _Run:
     def _sampling(self, round: int) -> AbstractContextManager[object]:
         """Let Flower's manager sample the active nodes of a round, if a plan has them."""
         strategy, manager = self.driven.strategy, self.server.client_manager()
-        if not strategy.imposes_nodes or strategy.traits.setting.has_own_manager:
+        if not strategy.imposes_nodes or strategy.strategy_info.setting.has_own_manager:
             return nullcontext()
 
         def sample(num_clients: int, min_num_clients: Any = None, criterion: Any = None) -> Any:
             run, least = self.driven.run, max(num_clients, min_num_clients or 0)
             if run.spec.absent_sites and least > manager.num_available():
                 raise RosterError(
-                    f"{strategy.traits.name} asks for {least} nodes, but the run began without "
-                    f"{listed(run.spec.absent_sites)}. Start all sites, or ask for fewer."
+                    f"{strategy.strategy_info.name} asks for {least} nodes, but the run began "
+                    f"without {format_list(run.spec.absent_sites)}. Start all sites, or ask for "
+                    "fewer."
                 )
             return self._proxies(round, num_clients, evaluating=False, criterion=criterion) or []
 
@@ -559,7 +562,7 @@ class _Run:
         """Return Flower's instructions; for other clients, if a seed draws from all of them."""
         pairs = original(strategy, server_round, parameters, client_manager)
         is_from_all = client_manager is self.server.client_manager()
-        traits = self.driven.strategy.traits
+        traits = self.driven.strategy.strategy_info
         if not (pairs and is_from_all) or traits.setting.has_own_manager:
             return pairs
         counting = "num_evaluation_clients" if evaluating else "num_fit_clients"

@@ -79,7 +79,9 @@ class PlannedMeans:
 
     def mean(self, for_loop: bool = False) -> Any:
         """Return the content of the global model. Flower's own loops only pass it on."""
-        content = deferred(self, partial(self._lend, self.round), self._strategy.traits.is_old)
+        content = deferred(
+            self, partial(self._lend, self.round), self._strategy.strategy_info.is_old
+        )
         if not for_loop:
             self._handed.append(weakref.ref(content))
         return content
@@ -130,7 +132,7 @@ class PlannedMeans:
 
     def _lend(self, round: int) -> Any:
         record = self._record(round)
-        lent = content_in(record, self._strategy.traits.is_old)
+        lent = content_in(record, self._strategy.strategy_info.is_old)
         self._read.append((lent, record_of(lent)))
         return lent
 
@@ -140,16 +142,16 @@ class PlannedMeans:
             mix_again(run, with_mean=True)
         if result.served_round != round:
             raise PeerError(
-                f"{self._strategy.traits.name} needs the global model of round {round}, but no "
-                f"node has delivered it. The newest one is from round {result.served_round}."
+                f"{self._strategy.strategy_info.name} needs the global model of round {round}, but "
+                f"no node has delivered it. The newest one is from round {result.served_round}."
             )
         plan = run.state.plan
         is_extra = round < plan.num_rounds and not (self._every and round % self._every == 0)
         if plan.average_every and is_extra and not plan._is_complete_in(round):
-            details = self._strategy.traits.name, round, plan.average_every
+            details = self._strategy.strategy_info.name, round, plan.average_every
             warn_once(self._logged, "cost", _FURTHER_MEAN, *details, level=INFO)
         self.fetched.add(round)
-        is_old = self._strategy.traits.is_old
+        is_old = self._strategy.strategy_info.is_old
         return record_of(content_in(result.arrays, is_old)) if is_old else result.arrays
 
 
@@ -251,7 +253,11 @@ class PlannedRounds(Rounds):
             return self.for_loop(model)
         if self._trained and self._trained.forms:
             text = "%s discards round %d, but with %s the nodes have mixed it. Such rounds count."
-            details = self._strategy.traits.name, self._means.round, self._strategy.planned_by
+            details = (
+                self._strategy.strategy_info.name,
+                self._means.round,
+                self._strategy.planned_by,
+            )
             warn_once(self._warned, "discarded", text, *details)
         return self._means.mean(for_loop=True)
 
@@ -332,14 +338,14 @@ class PlannedRounds(Rounds):
                 "round is planned without them."
             )
             counts = len(written), len(holders(plan, round)), round
-            warn_once(self._warned, "sampled", text, self._strategy.traits.name, *counts)
+            warn_once(self._warned, "sampled", text, self._strategy.strategy_info.name, *counts)
         if isinstance(plan.schedule, Chosen):
             live = plan.live_in(round) or range(plan.num_nodes)
             nodes = [node for node in written if node in live]
             if len(nodes) > plan.num_slots:
                 text = "%s samples %d nodes, but with %s only the first %d can train."
                 cause = self._strategy.planned_by
-                details = self._strategy.traits.name, len(nodes), cause, plan.num_slots
+                details = self._strategy.strategy_info.name, len(nodes), cause, plan.num_slots
                 warn_once(self._warned, "slots", text, *details)
             run.apply(ProgressChange(plan=with_turn(plan, round, nodes[: plan.num_slots])))
         elif plan.has_idle_nodes:
@@ -397,7 +403,7 @@ class PlannedRounds(Rounds):
 
 def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments in which no code of the project runs."""
-    traits, settings = strategy.traits, strategy.settings
+    traits, settings = strategy.strategy_info, strategy.settings
     policy = _mean_policy(strategy, plan, arguments)
     if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         if settings.max_staleness:
@@ -425,7 +431,7 @@ def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments)
 
 def _mean_policy(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the part of the policy that lets the nodes evaluate the global model, if they do."""
-    traits, settings = strategy.traits, strategy.settings
+    traits, settings = strategy.strategy_info, strategy.settings
     # These two options exist to avoid waits, and on_round promises not to cause any.
     is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)
     is_read = traits.reads_results or is_logged

@@ -27,7 +27,7 @@ from flwr_gossip.strategies.strategy import Decentralized
 
 from .refusals import Refusals
 from .rounds import Rounds
-from .traits import Traits
+from .traits import StrategyInfo
 
 _KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 
@@ -66,14 +66,16 @@ class ProjectStrategy(Decentralized):
     _reports_as_sent = True
     _replaces_server = True
 
-    def __init__(self, traits: Traits, options: Options) -> None:
+    def __init__(self, strategy_info: StrategyInfo, options: Options) -> None:
         super().__init__(**options)
-        self.traits = traits
+        self.strategy_info = strategy_info
         self.reports: dict[int, Report] = {}  # by node, on the latest segment
         self._trained: ByRound = {}  # until the project's strategy gets them
         self._options = options
 
-    def _completed(self, traits: Traits, options: Options, keeps_arrays: bool = False) -> Options:
+    def _completed(
+        self, traits: StrategyInfo, options: Options, keeps_arrays: bool = False
+    ) -> Options:
         """Return the options with those that the project's strategy decides on."""
         for name in options.keys() & OF_THE_STRATEGY:
             raise PlanError(
@@ -128,7 +130,7 @@ class ProjectStrategy(Decentralized):
         """Return whether the nodes do exactly what the strategy does in a run with this plan."""
         return False
 
-    def ordered_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
+    def directed_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
         """Return the rounds of such a run; None if a plan says how the models are mixed."""
         return None
 
@@ -179,7 +181,7 @@ class ProjectStrategy(Decentralized):
 
     def _own_aggregation(self) -> OwnAggregation:
         return OwnAggregation(
-            self.traits.aggregates_train_metrics, self.traits.aggregates_evaluations
+            self.strategy_info.aggregates_train_metrics, self.strategy_info.aggregates_evaluations
         )
 
     def _secure_schedule(self, plan: Plan) -> Schedule:
@@ -192,8 +194,8 @@ class ProjectStrategy(Decentralized):
         return self.settings.evaluate_every or 1
 
     def _users_code(self) -> tuple[object, dict[str, object]]:
-        return self.traits.strategy, {}
+        return self.strategy_info.strategy, {}
 
     def _why_not_resumable(self) -> str:
-        has_own = "start" in self.traits.overridden
-        return f"{self.traits.name} has a start of its own" if has_own else ""
+        has_own = "start" in self.strategy_info.overridden
+        return f"{self.strategy_info.name} has a start of its own" if has_own else ""

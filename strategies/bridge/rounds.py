@@ -98,7 +98,7 @@ class Rounds(Protocol):
         return None
 
     @property
-    def held(self) -> Any:
+    def current_content(self) -> Any:
         """The content with which the loop goes on, or None if a plan decides on that."""
         return None
 

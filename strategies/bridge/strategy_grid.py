@@ -27,7 +27,7 @@ from flwr_gossip.strategies.values.order import Header
 from .arrays.deferred import Deferred
 from .arrays.sealed import SealedRecord
 from .arrays.stand_ins import Method
-from .driven_run import DrivenRun
+from .driven_run import FlowerLoopRun
 from .rounds import Reply, Sent
 
 
@@ -39,7 +39,7 @@ class StrategyGrid:
 
     records_itself = True
 
-    def __init__(self, run: DrivenRun, grid: Grid, poll_limit_s: float) -> None:
+    def __init__(self, run: FlowerLoopRun, grid: Grid, poll_limit_s: float) -> None:
         self._driven = run
         self._poll_limit_s = poll_limit_s
         self._grid = grid
@@ -112,7 +112,7 @@ class StrategyGrid:
         return ids
 
     def _now(self) -> float:
-        if self._driven.strategy.traits.setting.has_network:
+        if self._driven.strategy.strategy_info.setting.has_network:
             return self._driven.result.simulated_seconds or 0.0
         return monotonic()
 

@@ -41,7 +41,7 @@ class Setting:
 
 
 @dataclass(frozen=True, slots=True)
-class Traits:
+class StrategyInfo:
     """Reads a strategy object of either API.
 
     Attributes
@@ -58,7 +58,7 @@ class Traits:
     setting: Setting
 
     @staticmethod
-    def of(strategy: Any, setting: Setting) -> Traits:
+    def of(strategy: Any, setting: Setting) -> StrategyInfo:
         """Return the traits; raise ``PlanError`` for Flower's classes that need a server."""
         kind = type(strategy)
         for one in filter(_is_flowers, kind.__mro__):
@@ -70,7 +70,7 @@ class Traits:
         replaced = {
             n for n in methods if n in vars(strategy) or getattr(kind, n, None) != getattr(base, n)
         }
-        return Traits(strategy, base, frozenset(replaced - _HARMLESS), setting)
+        return StrategyInfo(strategy, base, frozenset(replaced - _HARMLESS), setting)
 
     @property
     def name(self) -> str:
@@ -94,7 +94,7 @@ class Traits:
         return name in _OPTIMIZERS and (name != "FedAvgM" or bool(self.strategy.server_opt))
 
     @property
-    def optimizers(self) -> list[Traits]:
+    def optimizers(self) -> list[StrategyInfo]:
         """The strategies with one of Flower's optimizers: this one, and those that it wraps."""
         strategies = [self.strategy]
         for strategy in strategies:  # grows meanwhile
@@ -104,7 +104,7 @@ class Traits:
                 if has_step and all(value is not known for known in strategies):
                     strategies.append(value)
         extended = (
-            Traits(strategy, base, frozenset(), self.setting)
+            StrategyInfo(strategy, base, frozenset(), self.setting)
             for strategy in strategies
             for base in [*filter(_is_flowers, type(strategy).__mro__)][:1]
         )
@@ -206,12 +206,12 @@ class Traits:
         return is_strict or self.base.__name__ == "FaultTolerantFedAvg"
 
     @property
-    def least_nodes(self) -> int:
+    def min_nodes(self) -> int:
         """The number of nodes without which Flower's code would wait; 0 if that is unknown."""
-        return max(self.least_for_training, self._minimum("evaluate") if self.evaluates else 0)
+        return max(self.min_train_nodes, self._minimum("evaluate") if self.evaluates else 0)
 
     @property
-    def least_for_training(self) -> int:
+    def min_train_nodes(self) -> int:
         """The same for a training alone."""
         return max(self._minimum("available"), self._minimum("fit" if self.is_old else "train"))
 

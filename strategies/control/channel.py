@@ -15,7 +15,7 @@ def is_own_grid(grid: Grid) -> bool:
     return hasattr(grid, "num_nodes")
 
 
-class Heard(NamedTuple):
+class ContactTimes(NamedTuple):
     """The times from which a deadline that stands still in outages follows."""
 
     until: float
@@ -65,9 +65,9 @@ class Channel:
         """Return the replies to the join requests that the channel has sent by itself."""
         return []
 
-    def heard(self) -> Heard:
+    def contact_times(self) -> ContactTimes:
         """Return the times for deadlines. Only leases can tell an outage."""
-        return Heard(time.monotonic())
+        return ContactTimes(time.monotonic())
 
     def end(self) -> None:
         """Take note that the last run on the grid has ended."""

@@ -18,7 +18,7 @@ _NODES_S = 2.0
 """The age up to which the list of nodes is used again. Flower takes a minute to miss a node."""
 
 
-class FlowersWay(Channel):
+class FlowerChannel(Channel):
     """The channel under the leases. It waits for nodes that may return.
 
     Up to Flower 1.42, a request for the reply of an offline node creates an error in its place and

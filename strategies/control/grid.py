@@ -209,7 +209,7 @@ class Stopwatch:
 
     def __init__(self, grid: Grid | Channel) -> None:
         self._channel = channel_of(grid)
-        self._before_s = self._channel.heard().stood_s
+        self._before_s = self._channel.contact_times().stood_s
 
     @property
     def is_stopped(self) -> bool:
@@ -218,5 +218,5 @@ class Stopwatch:
 
     def now(self) -> float:
         """Return the time to compare with a deadline. It lags while an outage may be starting."""
-        heard = self._channel.heard()
+        heard = self._channel.contact_times()
         return heard.until - (heard.stood_s - self._before_s)

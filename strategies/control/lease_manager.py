@@ -20,19 +20,19 @@ from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable, unpack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
 from flwr_gossip.server_free.messages.leases import LAST_REPLY, LeaseReply, LeaseRequest
-from flwr_gossip.server_free.peers.orders.lines import Lines
+from flwr_gossip.server_free.peers.orders.lines import OrderConnections
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.nodes.joining import join_request
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 
 from .channel import Channel
-from .flowers_way import FlowersWay, is_from_node
+from .flowers_way import FlowerChannel, is_from_node
 from .machine import actions
 from .machine import control as rules
 from .machine.control import Control
-from .machine.failure_detector import HealthCheck, LineState
-from .machine.terms import Terms
+from .machine.failure_detector import ConnectionState, HealthCheck
+from .machine.terms import LeaseConfig
 from .reply_box import ReplyBox
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5
@@ -55,9 +55,9 @@ class LeaseManager:
         Each returns whether the user has asked to end a run.
     """
 
-    def __init__(self, below: Channel, lines: Lines, terms: Terms) -> None:
+    def __init__(self, below: Channel, lines: OrderConnections, terms: LeaseConfig) -> None:
         self.box = ReplyBox()
-        self.flower = FlowersWay(below, self.step)
+        self.flower = FlowerChannel(below, self.step)
         self.stops: list[Callable[[], bool]] = []
         self._lines = lines
         self._terms = terms
@@ -192,7 +192,10 @@ class LeaseManager:
 
     def _look(self, control: Control, online: set[int]) -> HealthCheck:
         lines = self._lines
-        states = {id: LineState(*lines.signs(id), lines.problem(id)) for id in control.with_line()}
+        states = {
+            id: ConnectionState(*lines.signs(id), lines.problem(id))
+            for id in control.connected_nodes()
+        }
         # It only matters in an outage, and may read a file.
         is_stopped = bool(control.detector.outage) and any(one() for one in list(self.stops))
         return HealthCheck(online, states, lines.lacks_relay, is_stopped, time.time())
@@ -206,7 +209,7 @@ class LeaseManager:
             if message in refused:
                 self._add_reply(action, unavailable(message, rules.REFUSED))
             elif isinstance(action, actions.Forward):  # without a second copy of its models
-                bare = action.parcel._replace(pieces=(), short=())
+                bare = action.message._replace(pieces=(), short=())
                 self._sent[message.metadata.message_id] = actions.Forward(bare)
             else:
                 self._sent[message.metadata.message_id] = action
@@ -240,9 +243,9 @@ class LeaseManager:
                 self._pending.messages.pop(message_id, None)
 
 
-def _message_for(action: actions.ForFlower, invitation: bytes, terms: Terms) -> Message:
+def _message_for(action: actions.ForFlower, invitation: bytes, terms: LeaseConfig) -> Message:
     if isinstance(action, actions.Forward):
-        return unpack(b"".join(action.parcel.pieces))
+        return unpack(b"".join(action.message.pieces))
     if isinstance(action, actions.AskWho):
         # It expires, since a SuperNode whose lease goes on would have to answer all at its end.
         return join_request(action.node_id, ttl_s=2 * rules.REPEAT_S)

@@ -15,17 +15,17 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr_gossip.server_free.flower_internals import message_with, pack, set_message_id
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.addresses import parse_host_port
-from flwr_gossip.server_free.peers.orders.lines import Lines
+from flwr_gossip.server_free.peers.orders.lines import OrderConnections
 from flwr_gossip.server_free.peers.tunnel.tickets import Token
 from flwr_gossip.server_free.runs.events import Event
-from flwr_gossip.server_free.support.logs import WaitLog, listed
+from flwr_gossip.server_free.support.logs import WaitLog, format_list
 from flwr_gossip.server_free.support.platforms import machine_bytes
 
-from .channel import Channel, Heard
+from .channel import Channel, ContactTimes
 from .grid import Stopwatch
 from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
-from .machine.terms import Terms
+from .machine.terms import LeaseConfig
 
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.
@@ -63,10 +63,10 @@ class Leases(Channel):
         below: Channel,
         identity: tuple[bytes, bytes],
         tokens: Mapping[str, Token],
-        terms: Terms,
+        terms: LeaseConfig,
     ) -> None:
         # A reply is copied several times, and one node must not be able to use up the memory.
-        lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
+        lines = OrderConnections(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
         self._manager = LeaseManager(below, lines, terms)
         super().__init__(below.grid, self._manager.flower)
         self.step = self._manager.step
@@ -162,11 +162,11 @@ class Leases(Channel):
         """Return the replies of the nodes that were asked whether their leases still exist."""
         return self._manager.take_join_replies()
 
-    def heard(self) -> Heard:
+    def contact_times(self) -> ContactTimes:
         """Return the times from which a deadline that stands still in outages follows."""
         with self.step() as control:
             detector = control.detector
-            return Heard(detector.heard_at(control.now), detector.stood_s(control.now))
+            return ContactTimes(detector.last_seen_at(control.now), detector.stood_s(control.now))
 
     @property
     def is_in_outage(self) -> bool:
@@ -202,7 +202,7 @@ class Leases(Channel):
             if self.is_in_outage:
                 waiting.restart()
                 continue
-            names = listed([site.name for site in missing.values()])
+            names = format_list([site.name for site in missing.values()])
             waiting.update(
                 f"still waiting for {names} to start the ClientApp and receive the model (or to "
                 "finish another run's turn)"

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode, message
 from flwr_gossip.server_free.flower_internals.joined_arrays import JOINED, joined, separated
 from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.sites.invited import invited_name
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.logs import format_list
 
 from .channel import Channel, is_own_grid
 
@@ -55,7 +55,9 @@ def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
             metadata = messages[0].metadata
             asked.add(metadata.dst_node_id)
             if not (others := set(grid.get_node_ids()) - asked):
-                names = listed([invited_name(id) or f"Flower node {id}" for id in sorted(asked)])
+                names = format_list(
+                    [invited_name(id) or f"Flower node {id}" for id in sorted(asked)]
+                )
                 raise ModError(f"no site gives the first model, since each of {names} {REFUSES}.")
             messages = [Message(messages[0].content, min(others), metadata.message_type)]
 

@@ -18,7 +18,7 @@ from logging import INFO, WARNING
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.support.logs import (
     WaitLog,
-    counted,
+    format_count,
     log,
     node_list,
     rounds_text,
@@ -80,21 +80,21 @@ class Minimum:
         if self._has_waited or not self._is_short():
             return
         missing = [one for one in answers.missing if one.round >= first]
-        holders = {one.holder for one in missing}.intersection(answers.asked)
+        holders = {one.holder for one in missing}.intersection(answers.recipients)
         events = absences(run.roster, [(node, "") for node in holders], missing, first)
         left = sorted((event.round, node) for event in events for node in event.nodes)
         planned = run.state.plan.live_in(first) or range(run.state.plan.num_nodes)
-        num_spare = max(0, len(planned) - run.spec.least_nodes)
+        num_spare = max(0, len(planned) - run.spec.min_nodes)
         if len(left) <= num_spare:
             return
         # With a server too, the round in which a node leaves lacks its reply.
         since = left[num_spare][0] + 1
         if since <= answers.last:
             rounds, nodes = rounds_text(since, answers.last), node_list(node for _, node in left)
-            log(WARNING, _ORDERED_BEFORE, rounds, run.spec.least_nodes, nodes)
+            log(WARNING, _ORDERED_BEFORE, rounds, run.spec.min_nodes, nodes)
 
     def _wait(self, is_stopped: Callable[[], bool]) -> None:
-        run, present, least = self.run, self._present(), self.run.spec.least_nodes
+        run, present, least = self.run, self._present(), self.run.spec.min_nodes
         round, timeout_s = run.state.last + 1, run.spec.settings.join_timeout
         absent = node_list(set(range(len(run.roster.members))) - present)
         log(WARNING, _WAITING, round, time_text(timeout_s), least, len(present), absent)
@@ -122,18 +122,18 @@ class Minimum:
         if self._announced is None or count < self._announced:
             self._announced = count
             advice = _WAIT_LONGER if self._can_grow() else ""
-            details = run.state.last + 1, counted(count, "node"), run.spec.least_nodes, advice
+            details = run.state.last + 1, format_count(count, "node"), run.spec.min_nodes, advice
             log(WARNING, _GOING_ON, *details)
 
     def _can_grow(self) -> bool:
         """Return whether nodes that return or join could make up the minimum."""
         run = self.run
         num_members = len(run.roster.members) - len(run.roster.removed)
-        return run.planner.arrivals.admits or num_members >= run.spec.least_nodes
+        return run.planner.arrivals.admits or num_members >= run.spec.min_nodes
 
     def _is_short(self) -> bool:
         # A simulated network has its own wait, and in other simulations no node leaves.
-        return self.run.runtime.deployed and len(self._present()) < self.run.spec.least_nodes
+        return self.run.runtime.deployed and len(self._present()) < self.run.spec.min_nodes
 
     def _present(self) -> set[int]:
         return self.run.roster.live - self.run.runtime.unreached()

@@ -26,12 +26,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
 
-from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names, left_out
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names, omitted_arrays
 from flwr_gossip.server_free.arrays.models import Signature
 from flwr_gossip.server_free.arrays.roles import Role, Roles
 from flwr_gossip.server_free.messages import Finding
 from flwr_gossip.server_free.messages.reports import Report
-from flwr_gossip.server_free.support.logs import listed, log, node_list
+from flwr_gossip.server_free.support.logs import format_list, log, node_list
 
 _ROUNDED = (
     "Integer arrays are averaged and rounded, which loses small changes: {names}. To keep those, "
@@ -132,7 +132,7 @@ class ObservedArrays:
         common, _ = Counter(returned.values()).most_common(1)[0]
         if self.tells_of_unreturned:
             text = _DROPPED if self.layout.drops else _HANDED_OUT
-            self._warn(text, left_out(common, self.signature), is_once=True)
+            self._warn(text, omitted_arrays(common, self.signature), is_once=True)
         handed = self._handed(common)
         odd = [n for n, one in returned.items() if one != common and self._handed(one) != handed]
         if odd and "other arrays" not in self.warned:
@@ -172,4 +172,4 @@ class ObservedArrays:
         new = [spec.name for spec in self.signature if spec.name in given] if given else []
         if new and text not in self.warned:
             self.warned.update([text] if is_once else (text + name for name in new))
-            log(WARNING, "%s", text.format(names=listed(new), first=new[0]))
+            log(WARNING, "%s", text.format(names=format_list(new), first=new[0]))

@@ -32,7 +32,7 @@ def readmit(run: TrainingRun) -> None:
     """Let nodes return, join and leave, and tell the peers before any model is read."""
     roster, state = run.roster, run.state
     change = run.planner.arrivals.poll(state.plan, None if state.is_over else state.last + 1)
-    if not (change.removed or change.returned or change.moved):
+    if not (change.removed or change.returned or change.relocated):
         return
     newcomers = roster.members[len(roster.members) - len(change.plan.joined) :]
     members = Members(
@@ -44,8 +44,8 @@ def readmit(run: TrainingRun) -> None:
     nodes = NodeChange(members=members, returned=tuple(change.returned))
     run.apply(ProgressChange(plan=change.plan), nodes, NewEvents(events))
     run.carrier.start_anew(change.returned)  # their peers may be other ones, or be empty
-    if run.runtime.deployed and (change.removed or change.moved):
-        _tell_peers(run, change.removed, change.moved)
+    if run.runtime.deployed and (change.removed or change.relocated):
+        _tell_peers(run, change.removed, change.relocated)
     if change.removed:
         roster.check_alive()
 

@@ -17,12 +17,12 @@ from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerUnr
 from flwr_gossip.server_free.messages import FROM_SCRATCH, MIXER_FAILED
 from flwr_gossip.server_free.plans import holders
 from flwr_gossip.server_free.runs.verdict import Verdict
-from flwr_gossip.server_free.support.logs import listed, log, warn_once
+from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning.cutting import next_cutting
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
-from flwr_gossip.strategies.planning.mean_model import held_slots, is_shared
+from flwr_gossip.strategies.planning.mean_model import is_shared, occupied_slots
 from flwr_gossip.strategies.planning.resting import warn_of_resting, with_only
 from flwr_gossip.strategies.records.provenance import Provenance
 from flwr_gossip.strategies.results import METRICS
@@ -250,7 +250,7 @@ class SegmentLoop:
         order, is_adopted = run.checkpointer.identified(order, records)
         run.apply(ProgressChange(order=order))
         renewal = run.planner.scheduler.renewal(
-            order, run.roster.live, self.policy, run.spec.least_nodes, run.state.plan.has_idle_nodes
+            order, run.roster.live, self.policy, run.spec.min_nodes, run.state.plan.has_idle_nodes
         )
         answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
         self._count_failures(order, answers)
@@ -281,7 +281,7 @@ class SegmentLoop:
             run.apply(*run.runtime.time.finish(state, is_complete=True))
             num_compared = len(run.collected.sketches.get(state.last, ()))
             if run.spec.orders_models and state.last in state.result.consensus_distance:
-                num_compared = len(held_slots(state.plan, state.last))
+                num_compared = len(occupied_slots(state.plan, state.last))
             verdict = self._provenance.verdict(run.spec, state, run.answers, num_compared)
             run.apply(ProgressChange(verdict=verdict))
 
@@ -291,7 +291,7 @@ class SegmentLoop:
         end = SegmentEnd(
             absent=tuple(node for node in planned if node not in run.roster.live),
             num_live=len(run.roster.live),
-            has_stored_models=run.checkpointer.save_beside(run),
+            has_stored_models=run.checkpointer.save_extra_state(run),
         )
         run.apply(ProgressChange(end=end))
 
@@ -327,7 +327,7 @@ class SegmentLoop:
         yield
         changed = [name for name, one in self._told().items() if one != before[name]]
         if changed and self._runs_ahead:
-            warn_once(self._warned, "on_round", _CHANGED_LATE, listed(changed))
+            warn_once(self._warned, "on_round", _CHANGED_LATE, format_list(changed))
 
     def _told(self) -> dict[str, object]:
         numbers = {
@@ -342,7 +342,7 @@ class SegmentLoop:
     def _count_failures(self, order: SegmentOrder, answers: Answers) -> None:
         run, state, retries = self.run, self.run.state, self.run.planner.retries
         if order.first == run.spec.resumed + 1:
-            check_resumed(run, answers, held_slots(state.plan, order.first))
+            check_resumed(run, answers, occupied_slots(state.plan, order.first))
         if not retries.has_trained:
             _check_travelling(run, answers)
         if state.plan.mixer:

@@ -18,7 +18,7 @@ order is carried out once more without them.
 
 from __future__ import annotations
 
-from flwr_gossip.server_free.arrays.layouts import left_out
+from flwr_gossip.server_free.arrays.layouts import omitted_arrays
 from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
@@ -42,7 +42,7 @@ def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
     if not spec.drops_by_default or state.unreturned or spec.settings.wait_for < 1:
         return False
     names = order.model.model.names if order.model else state.names
-    is_dropped = bool(left_out(names, spec.signature))
+    is_dropped = bool(omitted_arrays(names, spec.signature))
     if isinstance(order, EvaluationOrder):
         return is_dropped and any(task.evaluate for task in order.tasks.values())
     if order.first == 1:  # nobody knows yet what the training returns
@@ -55,7 +55,7 @@ def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
 
 def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -> dict[str, bool]:
     """Return for each kind of these calls that was made whether it has succeeded at any node."""
-    evaluating = roster.evaluating & roster.live & set(answers.asked) & answers.replies.keys()
+    evaluating = roster.evaluating & roster.live & set(answers.recipients) & answers.replies.keys()
     reports = {node: one.report for node, one in answers.reports.items()}
     if isinstance(order, EvaluationOrder):
         asked = [node for node in evaluating if order.tasks[node].evaluate]
@@ -64,7 +64,7 @@ def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -
     # A node without examples may not even look at the arrays.
     trained = [one for one in reports.values() if one.model.returned is not None]
     if order.first == 1 and not any(
-        left_out(r.model.returned or (), spec.signature) for r in trained
+        omitted_arrays(r.model.returned or (), spec.signature) for r in trained
     ):
         return {}
     round = max(2, order.first)

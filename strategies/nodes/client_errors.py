@@ -13,7 +13,7 @@ from flwr.app import Error
 from flwr_gossip.server_free.errors import ModError
 from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode
 from flwr_gossip.server_free.options.needs_server import why_unsupported
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 _MAX_REASON = 400
 _WRAPPED = re.compile(r"<class '(?:[\w.]+\.)?(\w+)'>:<'(.*)'>", re.DOTALL)
@@ -43,7 +43,7 @@ def reason_of(error: Error) -> str:
         text = raised[0] if raised else inner
     elif wrapped := _WRAPPED.fullmatch(text):
         text = f"{wrapped[1]}: {wrapped[2]}"
-    return brief(" ".join(text.split()), _MAX_REASON)
+    return sanitize(" ".join(text.split()), _MAX_REASON)
 
 
 def at_first_contact(node: str, error: Error, is_loaded: bool = False) -> ModError:

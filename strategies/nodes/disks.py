@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.sites.invited import note_error
-from flwr_gossip.server_free.support.logs import brief, warn_once
+from flwr_gossip.server_free.support.logs import sanitize, warn_once
 from flwr_gossip.server_free.support.names import node_name
 
 from .joining import Member
@@ -34,7 +34,7 @@ class DiskLog:
             self._warn(node, member, "store", _STORE)
         self._before[node] = latest
         if report.disk.about_saving:
-            self._warn(node, member, "model", brief(report.disk.about_saving, MAX_TEXT))
+            self._warn(node, member, "model", sanitize(report.disk.about_saving, MAX_TEXT))
 
     def _warn(self, node: int, member: Member, topic: str, text: str) -> None:
         note_error(member.node_id, text)

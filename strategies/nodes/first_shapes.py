@@ -14,7 +14,7 @@ from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
-from flwr_gossip.server_free.support.logs import brief, listed, node_list
+from flwr_gossip.server_free.support.logs import format_list, node_list, sanitize
 from flwr_gossip.server_free.support.names import node_name
 
 _MOST_GROUPS = 4
@@ -53,8 +53,8 @@ def _disagreement(groups: Mapping[frozenset[TensorSpec], list[int]]) -> str:
     common = frozenset.intersection(*groups)
     parts = []
     for specs, nodes in list(groups.items())[:_MOST_GROUPS]:
-        own = sorted(f"{brief(s.name)!r} {s.shape} {s.dtype}" for s in specs - common)
-        parts.append(f"{node_list(nodes)}: {listed(own, 3) if own else 'no further arrays'}")
+        own = sorted(f"{sanitize(s.name)!r} {s.shape} {s.dtype}" for s in specs - common)
+        parts.append(f"{node_list(nodes)}: {format_list(own, 3) if own else 'no further arrays'}")
     if len(groups) > _MOST_GROUPS:
         parts.append("...")
     return (

@@ -192,7 +192,7 @@ class Interims:
             missed=frozenset(self._missed),
         )
 
-    def heard_at(self, nodes: Collection[int]) -> dict[int, float]:
+    def last_seen_at(self, nodes: Collection[int]) -> dict[int, float]:
         """Return node -> the time since which it owes a report, on the monotonic clock."""
         if len(self._rounds) > 1 and not self.has_begun:
             return {}  # without leases, a node is silent for many rounds

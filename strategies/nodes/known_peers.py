@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from flwr_gossip.server_free.files import flower_home, to_json, write_whole
+from flwr_gossip.server_free.files import flower_home, to_json, write_atomic
 from flwr_gossip.server_free.messages import JoinReply
 
 MAX_PEERS = 2000
@@ -37,7 +37,7 @@ def remember_peers(asked: Collection[int], reached: Mapping[int, JoinReply]) -> 
     latest = dict([*others.items(), *reached.items()][-MAX_PEERS:])
     with suppress(OSError, RuntimeError):  # the latter for a user without a home
         _path().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_whole(_path(), [to_json(latest)])
+        write_atomic(_path(), [to_json(latest)])
 
 
 def _path() -> Path:

@@ -14,7 +14,7 @@ _RELAYED = 0.6
 
 
 @dataclass(slots=True)
-class LineSpeeds:
+class LinkSpeeds:
     """Keeps the rate of each node's line from the initial model and the averages so far."""
 
     _rates: dict[int, float] = field(default_factory=dict)

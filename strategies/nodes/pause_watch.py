@@ -40,7 +40,7 @@ class PauseWatch:
             unheard = map(self.roster.node_of, control.detector.unheard())
         return not self._events and self.roster.live.isdisjoint(unheard)
 
-    def look(self, underway: Underway) -> list[Event]:
+    def poll(self, underway: Underway) -> list[Event]:
         """Act on the current pauses, and return the events that have begun or ended."""
         roster, request = self.roster, underway.requests[0]
         order = OrderState(
@@ -48,7 +48,7 @@ class PauseWatch:
             nodes=roster.numbers,
             live=frozenset(roster.live),
             voters=frozenset(request.run.nodes.voters),
-            asked=frozenset(one.node for one in underway.requests),
+            recipients=frozenset(one.node for one in underway.requests),
             awaited=underway.awaited,
             pauses=underway.pauses,
             silence_s=request.run.options.silence_s,

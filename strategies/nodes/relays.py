@@ -26,7 +26,7 @@ from flwr_gossip.server_free.reachability import (
     pair_list,
     tunnels_at_once,
 )
-from flwr_gossip.server_free.support.logs import WaitLog, brief, log, node_list, warn_once
+from flwr_gossip.server_free.support.logs import WaitLog, log, node_list, sanitize, warn_once
 
 from .joining import Member, join_request
 from .pending_messages import PendingMessages
@@ -97,8 +97,8 @@ class Relays:
         while failed := self._try_at_sites():
             text = (
                 f"relay is {', '.join(self.tokens)!r}, which {node_list(failed)} cannot use: "
-                f"{brief(failed[min(failed)], 600)}. Give the HOST:PORT at which the sites reach "
-                "`flwr-gossip relay`, and check that it runs and that its port is open."
+                f"{sanitize(failed[min(failed)], 600)}. Give the HOST:PORT at which the sites "
+                "reach `flwr-gossip relay`, and check that it runs and that its port is open."
             )
             if 2 * len(failed) < len(self.roster.live):
                 log(WARNING, "%s", text)
@@ -131,7 +131,7 @@ class Relays:
                 if failure := record.get("failure"):
                     failed[node] = str(failure)
                 elif reason := record.get("only_relayed"):
-                    only_relayed.setdefault(brief(str(reason), 600), []).append(node)
+                    only_relayed.setdefault(sanitize(str(reason), 600), []).append(node)
             if not pending.messages:
                 break
             silent = node_list(map(roster.node_of, pending.node_ids))
@@ -156,7 +156,7 @@ class Relays:
         reply = member.join_reply
         is_closed = is_closed_to(self.roster.members[reader].join_reply.host, reply)
         if is_closed and not reply.closed:
-            warn_once(self._warned, member.name, _LOCAL_ADDRESS, member.name, brief(reply.peer))
+            warn_once(self._warned, member.name, _LOCAL_ADDRESS, member.name, sanitize(reply.peer))
         return is_closed
 
     def _tickets(self, run: str, node: int) -> tuple[bytes, ...]:

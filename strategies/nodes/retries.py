@@ -79,7 +79,7 @@ class Retries:
         failed: set[int] = set()
         was_short = self.wants_short_segment
         self.wants_short_segment = False
-        for node in answers.asked:
+        for node in answers.recipients:
             report = answers.reports[node].report if node in answers.reports else Report()
             rounds = report.rounds
             failures = list(report.failed_rounds)

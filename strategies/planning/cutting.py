@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.arrays.models import signature_bytes
 from flwr_gossip.server_free.arrays.parts import Cutting, Cuttings, cutting_in
-from flwr_gossip.server_free.arrays.trees import MOST_IN_CELL
+from flwr_gossip.server_free.arrays.trees import MAX_SUBGROUP_SIZE
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.values.spec import RunSpec
@@ -58,7 +58,7 @@ def _without(cutting: Cutting, spec: RunSpec, names: set[str]) -> Cutting:
 
 def _counts(spec: RunSpec, cutting: Cutting) -> list[int]:
     """Return the number of parts for each size of a group for which the lines matter."""
-    return [parts.count(size, spec.model_bytes, cutting) for size in range(MOST_IN_CELL + 1)]
+    return [parts.count(size, spec.model_bytes, cutting) for size in range(MAX_SUBGROUP_SIZE + 1)]
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from flwr_gossip.server_free.algorithms import DSGD, Momentum
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import Codec
-from flwr_gossip.server_free.decisions import held_in
+from flwr_gossip.server_free.decisions import occupied_slots_in
 from flwr_gossip.server_free.messages import MeanTeam
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.plans.stored_averages import StoredAverages, any_holder_serves
@@ -93,9 +93,9 @@ def is_common(plan: Plan, round: int, in_parts: bool) -> bool:
     return in_parts and plan.is_complete and is_plain
 
 
-def held_slots(plan: Plan, round: int) -> list[int]:
+def occupied_slots(plan: Plan, round: int) -> list[int]:
     """Return the slots that have a holder in ``round``."""
-    return held_in(plan.active(round))
+    return occupied_slots_in(plan.active(round))
 
 
 def spread(slots: Iterable[int], settings: Settings, is_online: Callable[[int], bool]) -> list[int]:

@@ -9,7 +9,7 @@ from logging import WARNING
 from msgspec import structs
 
 from flwr_gossip.server_free.arrays import mean_trees
-from flwr_gossip.server_free.arrays.layouts import left_out
+from flwr_gossip.server_free.arrays.layouts import omitted_arrays
 from flwr_gossip.server_free.arrays.models import signature_bytes
 from flwr_gossip.server_free.arrays.parts import Cutting, cutting_in
 from flwr_gossip.server_free.arrays.speeds import fastest_first
@@ -121,7 +121,7 @@ class OrderPlanner:
         instead, since a single node could lie about their mean.
         """
         plan, cutting = state.plan, cutting_in(state.cuttings, round)
-        serving = self.serving(spec, mean_model.held_slots(plan, round)) if with_mean else []
+        serving = self.serving(spec, mean_model.occupied_slots(plan, round)) if with_mean else []
         is_robust, wanted = plan.robust > 0, set(serving)
         tasks = {
             node: Task(
@@ -140,10 +140,10 @@ class OrderPlanner:
         active = plan.active(round)
         nodes = [active[slot] for slot in serving]
         holder = self.averagers(nodes, mean_model.is_sent_by_fastest(spec, plan, round))[0]
-        team = self.mean_team(spec, plan, round, serving, cutting)
+        team = self.mean_group(spec, plan, round, serving, cutting)
         return mean_model.with_mean(tasks, team, holder)
 
-    def mean_team(
+    def mean_group(
         self, spec: RunSpec, plan: Plan, round: int, slots: list[int], cutting: Cutting
     ) -> MeanTeam:
         """Return the team for the mean of ``slots``; without adders if one node reads all."""
@@ -190,7 +190,11 @@ class OrderPlanner:
 
     def _last_round(self, spec: RunSpec, state: RunState, policy: Policy) -> int:
         plan, first = state.plan, state.last + 1
-        if spec.drops_by_default and not state.unreturned and left_out(state.names, spec.signature):
+        if (
+            spec.drops_by_default
+            and not state.unreturned
+            and omitted_arrays(state.names, spec.signature)
+        ):
             return first  # it may be repeated, and the peers keep only their newest models
         policy = replace(policy, length=self.runtime.segment_length(policy.length))
         last = self.scheduler.last_round(first, policy, is_short=self.retries.wants_short_segment)
@@ -223,7 +227,7 @@ def _warn_of_topology(plan: Plan, first: int, live: set[int]) -> None:
 
     It can only fall apart in a graph that is not rebuilt. A contact trace need not be connected.
     """
-    held = mean_model.held_slots(plan, first)
+    held = mean_model.occupied_slots(plan, first)
     if not held:
         return
     smaller = rebuilt(plan.topology, len(held))

@@ -18,10 +18,10 @@ _ROUNDS_TO_END = 2
 
 @dataclass(slots=True)
 class Renewal:
-    """Follows the rounds of one standing order, which was given to the nodes ``asked``.
+    """Follows the rounds of one standing order, which was given to the nodes ``recipients``.
 
     It is replaced after half of its rounds or ``longest_s``, and sooner if a model is missing,
-    since only the next order can plan around that. But it lasts at least ``least_s``, unless fewer
+    since only the next order can plan around that. But it lasts at least ``min_s``, unless fewer
     than ``needed`` nodes are left.
 
     If the active nodes are drawn among ``num_drawn``, one that leaves costs only its own turns,
@@ -30,8 +30,8 @@ class Renewal:
     """
 
     order: SegmentOrder
-    asked: frozenset[int]
-    least_s: float
+    recipients: frozenset[int]
+    min_s: float
     longest_s: float
     needed: int = 0
     num_drawn: int = 0
@@ -47,7 +47,7 @@ class Renewal:
     def add(self, ended: EndedRounds, live: Set[int], num_waiting: int) -> None:
         """Take note of rounds that have ended, and of the nodes that could not take part."""
         if self.num_drawn:
-            self._gone = self.asked - live
+            self._gone = self.recipients - live
             astray = max(len(self._gone), num_waiting)  # the same node may be both
             self._missed_rounds += len(ended.rounds) * astray / self.num_drawn
         self._missed = ended.missed
@@ -59,7 +59,7 @@ class Renewal:
             return False
         if self._missed_rounds >= 1:
             return True
-        if elapsed_s < self.least_s:
+        if elapsed_s < self.min_s:
             return False
         # If the run pauses or ends with this order, the next one could not reach further.
         is_half_used = 2 * reached >= order.first + order.last and not order.pauses
@@ -70,4 +70,4 @@ class Renewal:
 
         A node that only the ServerApp has lost would not, and would train on by an outdated plan.
         """
-        return self.asked <= live | self._missed
+        return self.recipients <= live | self._missed

@@ -16,7 +16,7 @@ from logging import WARNING
 
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.support.logs import brief, listed, log
+from flwr_gossip.server_free.support.logs import format_list, log, sanitize
 from flwr_gossip.server_free.topologies import contacts
 from flwr_gossip.server_free.topologies.explicit import from_rows
 from flwr_gossip.server_free.topologies.graph_files import in_order
@@ -56,6 +56,8 @@ def warn_of_names(plan: Plan, sites: Sequence[str]) -> None:
         "The graph %s has no node named %s, so all sites take its nodes by position: %s. Give its "
         "nodes the sites' peer-names.",
         plan.topology.spec,
-        listed([brief(site) for site in unknown]),
-        listed([f"{brief(site)} is {brief(name)}" for site, name in pairs if site != name]),
+        format_list([sanitize(site) for site in unknown]),
+        format_list(
+            [f"{sanitize(site)} is {sanitize(name)}" for site, name in pairs if site != name]
+        ),
     )

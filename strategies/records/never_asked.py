@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from math import e, log
 
-from flwr_gossip.server_free.decisions import held_in
+from flwr_gossip.server_free.decisions import occupied_slots_in
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import Batches, Teleport
 
@@ -36,7 +36,7 @@ def never_asked(
             drawn.update(plan._scheduled(round))
             refused.update(set(plan._scheduled(round)).difference(plan.active(round)))
             refused.update(excused.get(round, ()))
-        training = len(held_in(plan.active(round))) - len(excused.get(round, ()))
+        training = len(occupied_slots_in(plan.active(round))) - len(excused.get(round, ()))
         chance *= min(1.0, max(0.0, 1 - training / len(live)))
     passed_over = (others & drawn if is_drawn else others) - away
     if _is_plausible(len(others - away), expected=chance * (plan.num_nodes - len(away))):

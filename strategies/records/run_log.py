@@ -39,7 +39,7 @@ from flwr_gossip.server_free.runs.log_table import (
     training_cells,
 )
 from flwr_gossip.server_free.support.causes import by_cause, summary
-from flwr_gossip.server_free.support.logs import brief, counted, log, node_list, size_text
+from flwr_gossip.server_free.support.logs import format_count, log, node_list, sanitize, size_text
 from flwr_gossip.server_free.support.names import current_names, naming
 from flwr_gossip.server_free.support.shells import shell_line
 from flwr_gossip.strategies.results import GossipResult, SearchResult, lateness, storable
@@ -132,7 +132,7 @@ class RunLog:
     def start(self, shapes: Signature, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
         size = size_text(signature_bytes(shapes))
-        text = f"{counted(self.num_rounds, 'round')}, a model of {size}"
+        text = f"{format_count(self.num_rounds, 'round')}, a model of {size}"
         if every and self.num_rounds:
             self._evaluates_early = every < self.num_rounds
             rounds = [*range(every, self.num_rounds, every)[:4], self.num_rounds]
@@ -347,8 +347,8 @@ def _log_failures(failures: Mapping[int, list[str]]) -> None:
     """Log the total of each of the first causes. All were logged when they first occurred."""
     pairs = ((node, reason) for node in failures for reason in failures[node])
     for nodes, reasons in by_cause(pairs)[:_MOST_CAUSES]:
-        text = brief(summary(reasons), _MAX_REASON)
-        log(WARNING, "%s of %s: %s", counted(len(reasons), "failure"), node_list(nodes), text)
+        text = sanitize(summary(reasons), _MAX_REASON)
+        log(WARNING, "%s of %s: %s", format_count(len(reasons), "failure"), node_list(nodes), text)
 
 
 def _log_turns(plan: Plan) -> None:

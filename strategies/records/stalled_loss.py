@@ -12,7 +12,7 @@ from math import nan
 from statistics import fmean
 from typing import Any
 
-from flwr_gossip.server_free.support.logs import brief, log
+from flwr_gossip.server_free.support.logs import log, sanitize
 
 # Round 1 is left out, since its loss falls even if the training destroys the model.
 _EARLY, _LATE = range(2, 7), range(12, 17)
@@ -30,4 +30,4 @@ def warn_if_stalled(metrics: Mapping[int, Mapping[str, Any]]) -> None:
     losses = {round: one[name] for round, one in metrics.items() if type(one.get(name)) is float}
     early, late = (fmean(losses.get(round, nan) for round in part) for part in (_EARLY, _LATE))
     if late > 0.95 * early > 0:
-        log(WARNING, _STALLED, brief(name, 40), early, late)
+        log(WARNING, _STALLED, sanitize(name, 40), early, late)

@@ -19,7 +19,7 @@ from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState
 
 from .deployed_traffic import DeployedTraffic
-from .runtime import START_S, Moved, PeerSetup, Runtime, Send
+from .runtime import START_S, PeerSetup, Runtime, Send, TransferredBytes
 
 if TYPE_CHECKING:
     from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
@@ -112,8 +112,10 @@ class SharedPeer(Runtime):
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
         return self._failed_writes <= before
 
-    def _moved(self, state: RunState, order: Order, answers: Answers) -> Moved:
-        return self._traffic.moved(state, order, answers, super()._moved(state, order, answers))
+    def _moved(self, state: RunState, order: Order, answers: Answers) -> TransferredBytes:
+        return self._traffic.transferred_bytes(
+            state, order, answers, super()._moved(state, order, answers)
+        )
 
     def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:
         if self._sums is None or answers.shapes:

@@ -34,7 +34,7 @@ from flwr_gossip.server_free.arrays.roles import (
 from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.errors import ModelError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.support.logs import counted, listed, log
+from flwr_gossip.server_free.support.logs import format_count, format_list, log
 from flwr_gossip.strategies.settings import Settings
 
 _FEW = 0.01
@@ -64,7 +64,7 @@ class InitialModel:
         integers and bools are floats in ``shared``, since their mean may have fractions.
     """
 
-    whole: ArrayRecord
+    full_model: ArrayRecord
     shapes: Signature
     shared: ArrayRecord
     private: ArrayRecord
@@ -119,12 +119,12 @@ class InitialModel:
 
         Zeros stand in for those that the given model lacks. They are never trained.
         """
-        given = from_record(self.whole)
+        given = from_record(self.full_model)
         same = set(signature(given))
         model = {s.name: given[s.name] if s in same else np.zeros(s.shape, s.dtype) for s in shapes}
         new = InitialModel.of(to_record(model), settings, self.as_server)
         layout = replace(new.layout, follows_shapes=False, has_stand_ins=True)
-        return with_fields(new, whole=self.whole, layout=layout)
+        return with_fields(new, full_model=self.full_model, layout=layout)
 
     @property
     def fits_parts(self) -> bool:
@@ -152,11 +152,11 @@ class InitialModel:
         groups = {role: [name for name in found if found[name] == role] for role in Role}
         groups[Role.OPTIMIZER] += [f"record {name}" for name in self.roles.travelling]
         weights = groups.pop(Role.WEIGHTS)
-        others = (f"; {role}: {listed(names, 4)}" for role, names in groups.items() if names)
+        others = (f"; {role}: {format_list(names, 4)}" for role, names in groups.items() if names)
         log(
             INFO,
             "Roles of the arrays: %s of weights%s",
-            counted(len(weights), "array"),
+            format_count(len(weights), "array"),
             "".join(others),
         )
         is_plain = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
@@ -167,9 +167,9 @@ class InitialModel:
                 "These arrays count as weights, so %s may take them to zero or below: %s. For a "
                 "variance, write roles={%r: 'statistics'}; 'weights' ends this warning."
             )
-            log(WARNING, text, cause, listed(unsure), unsure[0])
+            log(WARNING, text, cause, format_list(unsure), unsure[0])
         private = list(self.private)
-        if tied := next(self.roles.aliases(from_record(self.whole), private, private), None):
+        if tied := next(self.roles.aliases(from_record(self.full_model), private, private), None):
             text = (
                 "The private array %r begins as a copy of %r. If the model ties them, the training "
                 "fails, so that it does not leave under that name: make both private."

@@ -12,7 +12,7 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
 from flwr_gossip.server_free.messages import MeanParts, MeanTeam, Sharing
-from flwr_gossip.server_free.sections.early_close import Closing
+from flwr_gossip.server_free.sections.early_close import EarlyCutoff
 from flwr_gossip.server_free.sections.ordered_models import ModelOrder
 
 
@@ -223,5 +223,5 @@ class UserRecords:
     """The deadline of this code. As in Flower, a node that misses it is asked again next time."""
     late: frozenset[int] = frozenset()
     """The nodes that have missed it in the round whose models are read."""
-    closing: Closing | None = None
+    early_cutoff: EarlyCutoff | None = None
     """Given if the order need not wait for all its nodes."""

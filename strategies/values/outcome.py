@@ -268,7 +268,7 @@ class ClockChange(Change, frozen=True):
 # their values.
 
 
-class OrderedChange(Change, frozen=True):
+class ModelOrderChange(Change, frozen=True):
     """The models that a project's strategy orders, and the sites that are late for them."""
 
     current: ModelAtNodes | None = None

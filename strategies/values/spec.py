@@ -84,7 +84,7 @@ class RunSpec:
     """True if a project's strategy decides who trains which model, and which mean is computed."""
     absent_sites: tuple[str, ...] = ()
     """The sites for which the training has waited in vain before round 1."""
-    least_nodes: int = 0
+    min_nodes: int = 0
     """The number of nodes without which a project's strategy would not begin a round."""
     has_optimizer: bool = False
     """True if a project's strategy has one of Flower's server optimizers, wherever it steps."""

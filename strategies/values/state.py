@@ -28,8 +28,8 @@ from .outcome import (
     MetricChange,
     MixingChange,
     ModelChange,
+    ModelOrderChange,
     NodeChange,
-    OrderedChange,
     Participation,
     PrivacyChange,
     ProgressChange,
@@ -128,7 +128,7 @@ class RunState:
                 case ClockChange():
                     result.simulated_seconds = _newer(change.seconds, result.simulated_seconds)
                     self.devices = change.devices or self.devices
-                case OrderedChange():
+                case ModelOrderChange():
                     self.current = change.current or self.current
                     self.without_final_model = _newer(
                         change.without_final_model, self.without_final_model

@@ -14,7 +14,7 @@ import pytest
 
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep
-from flwr_gossip.clients.exchange.omissions import OmittingLink
+from flwr_gossip.clients.exchange.omissions import OmittingPeerClient
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.mixing import mix
@@ -101,7 +101,7 @@ def one_round(
             if (slot := plan.slot(node, 1)) is None:
                 continue
             h = model_of(slot) if node != foreign else FOREIGN
-            link = exchanges[node].link
+            link = exchanges[node].peer_client
             if node == crashes:
                 link.publish_all = partial(crash_after_two, link.publish_all)
             try:
@@ -161,7 +161,7 @@ def test_each_node_receives_less_than_two_models(hosts: list[PeerHost]) -> None:
     for slot in range(8):
         assert_same(found[slot], expected(plan, slot))
     for exchange in exchanges.values():
-        traffic = exchange.link.traffic
+        traffic = exchange.peer_client.traffic
         assert traffic.fetches == 14
         assert exchange.traffic.fetches == 7  # as the plan says
         assert traffic.bytes_fetched == pytest.approx(2 * 7 / 8 * NUM_BYTES, rel=0.02)
@@ -174,7 +174,7 @@ def test_a_pair_that_cannot_connect_costs_less_than_whole_models(hosts: list[Pee
     for slot, mixed in found.items():
         missing = {1: [2], 2: [1]}.get(slot, [])
         assert_same(mixed, expected(plan, slot, missing=missing))
-    received = [one.link.traffic.bytes_fetched / NUM_BYTES for one in exchanges.values()]
+    received = [one.peer_client.traffic.bytes_fetched / NUM_BYTES for one in exchanges.values()]
     assert np.median(received) < 4
 
 
@@ -193,7 +193,7 @@ def test_a_missing_member_counts_as_the_own_model(hosts: list[PeerHost]) -> None
             2,
             "the slot's own model",
         )
-        assert exchanges[slot].link.traffic.bytes_fetched < 3 * NUM_BYTES
+        assert exchanges[slot].peer_client.traffic.bytes_fetched < 3 * NUM_BYTES
 
 
 def test_parts_that_never_came_are_not_subtracted_from_the_fetches(hosts: list[PeerHost]) -> None:
@@ -227,7 +227,7 @@ def test_compressed_parts_give_all_nodes_the_same_model(hosts: list[PeerHost], c
         for name in mixed.keys() - {"steps", "mask"}:
             np.testing.assert_array_equal(mixed[name], found[0][name])
         assert_same(mixed, expected(plan, slot), rtol=0.05)
-        assert exchanges[slot].link.traffic.bytes_fetched < 0.6 * 2 * 3 / 4 * NUM_BYTES
+        assert exchanges[slot].peer_client.traffic.bytes_fetched < 0.6 * 2 * 3 / 4 * NUM_BYTES
 
 
 def large_model(seed: int) -> Model:
@@ -241,14 +241,14 @@ def large_model(seed: int) -> Model:
 def test_averages_are_received_in_their_places(
     hosts: list[PeerHost], monkeypatch: Any, is_invalid: bool
 ) -> None:
-    publish, choose, buffers = OmittingLink.publish, Decoder._choose_memory, []
+    publish, choose, buffers = OmittingPeerClient.publish, Decoder._choose_memory, []
 
     def publish_nan(
-        link: OmittingLink, id: ModelId, message: Model, *rest: Any, keep: bool
+        link: OmittingPeerClient, id: ModelId, message: Model, *rest: Any, keep: bool
     ) -> None:
         if is_invalid and (id.kind, id.node) == (Kind.AVERAGE, 1):
             arrays = {name: np.full_like(array, np.nan) for name, array in message.items()}
-            message = models.with_metadata(arrays, **models.metadata_of(message))
+            message = models.with_metadata(arrays, **models.raw_metadata_of(message))
         publish(link, id, message, *rest, keep=keep)
 
     def counted(self: Decoder) -> None:
@@ -256,7 +256,7 @@ def test_averages_are_received_in_their_places(
         if not self._is_in_place:
             buffers.append(self.nbytes)
 
-    monkeypatch.setattr(OmittingLink, "publish", publish_nan)
+    monkeypatch.setattr(OmittingPeerClient, "publish", publish_nan)
     monkeypatch.setattr(Decoder, "_choose_memory", counted)
     plan = Plan(from_spec("complete", 4), AllActive(4), 2)
     found, _ = one_round(hosts, plan, f"in place {is_invalid}", model_of=large_model)
@@ -295,7 +295,7 @@ def test_a_part_without_floats_must_be_empty(codec: str) -> None:
     whole = models.signature({"n": np.zeros(9, np.int8)})
     coder = Direct(Codec(codec).quantizer)
     message = coder.encode(1, 1, {"w": np.ones(9, np.float32)}, whole=True).message
-    part = parts.Part(whole, count=3, place=1).signature()
+    part = parts.Part(whole, count=3, index=1).signature()
     answer = ModelValidator(whole, coder).accept(ModelId(1, 1, 1), message, part)
     assert isinstance(answer, Missing)
     assert answer.kind == "refused"

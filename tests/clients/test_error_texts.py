@@ -90,7 +90,7 @@ def test_an_error_that_ends_a_segment_stays_away_from_the_others_too(heard, monk
     sketch = session.Session.sketch
 
     def failing(self, model):
-        return raises(None) if self.link.context.node == 1 else sketch(self, model)
+        return raises(None) if self.peer_client.context.node == 1 else sketch(self, model)
 
     monkeypatch.setattr(session.Session, "sketch", failing)
     result = deploy(Gossip(evaluate_every=1, rounds_per_message=2), app_with(raises))

@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 
 from flwr_gossip.clients.assembly import open_exchange
-from flwr_gossip.clients.exchange import Exchange, HalfStep, Mixed, Notes
-from flwr_gossip.clients.exchange.averaging import Averaging, Company
-from flwr_gossip.server_free.arrays.models import metadata_of, signature, with_metadata
+from flwr_gossip.clients.exchange import Exchange, HalfStep, Mixed, ModelMetadata
+from flwr_gossip.clients.exchange.averaging import Averaging, MixingScope
+from flwr_gossip.server_free.arrays.models import raw_metadata_of, signature, with_metadata
 from flwr_gossip.server_free.messages import Arrived, ExchangeOptions, MissingModel
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
@@ -61,7 +61,7 @@ def test_notes_have_the_keys_and_texts_that_stores_contain() -> None:
         "failures": "10",
         "witnesses": "3,1",
     }
-    notes = Notes(
+    notes = ModelMetadata(
         examples=3.0,
         is_trained=False,
         failure="no data",
@@ -76,25 +76,29 @@ def test_notes_have_the_keys_and_texts_that_stores_contain() -> None:
         witnesses=(3, 1),
         missing_slots=(2, 10),
     )
-    assert Notes.of(with_metadata({}, **stored), 1, SIGNATURE) == notes
-    assert metadata_of(notes.attached_to({}, SIGNATURE)) == stored
+    assert ModelMetadata.of(with_metadata({}, **stored), 1, SIGNATURE) == notes
+    assert raw_metadata_of(notes.attached_to({}, SIGNATURE)) == stored
 
 
 @pytest.mark.parametrize(("text", "slots"), [("", ()), ("x", None), ("1,", None), ("-1", None)])
 def test_an_average_with_an_invalid_note_has_unknown_models(text: str, slots: Any) -> None:
-    assert Notes.of(with_metadata({}, absent=text), 1, SIGNATURE).missing_slots == slots
+    assert ModelMetadata.of(with_metadata({}, absent=text), 1, SIGNATURE).missing_slots == slots
 
 
 def test_a_mixing_returns_what_it_has_read_and_keeps_no_array(node: Any) -> None:
     reader, trainer, failing = (node(i, weighted_by="n") for i in range(3))
     reader.publish(0, 1, HalfStep(model(4), examples=1.0))
     trainer.publish(
-        1, 1, HalfStep(model(8), examples=3.0, names=(("x", "a"),)), Notes(missing=(LOST,))
+        1, 1, HalfStep(model(8), examples=3.0, names=(("x", "a"),)), ModelMetadata(missing=(LOST,))
     )
     failing.publish_failure(2, 1, model(0), "no data")
     mixed = reader.mix(0, 1, trains=True)
     np.testing.assert_allclose(mixed.model["a"], 7.0)
-    assert (mixed.heard.trained_by, mixed.heard.names, mixed.notes.examples) == (
+    assert (
+        mixed.received_metadata.trained_by,
+        mixed.received_metadata.names,
+        mixed.metadata.examples,
+    ) == (
         {1},
         (("x", "a"),),
         1.0,
@@ -137,11 +141,13 @@ def test_only_the_averaging_publishes_and_reads_half_step_models(node: Any) -> N
     exchange.averaging = averaging = Mock(Averaging)
     averaging.publish.return_value = None, None
     averaging.average.return_value = Mixed(model(1), 2)
-    exchange.link.publish = exchange.link.fetch = exchange.link.fetch_each = peer = Mock()
-    exchange.publish(0, 1, HalfStep(model(1), private=model(2)), start.notes)
+    exchange.peer_client.publish = exchange.peer_client.fetch = exchange.peer_client.fetch_each = (
+        peer
+    ) = Mock()
+    exchange.publish(0, 1, HalfStep(model(1), private=model(2)), start.metadata)
     exchange.mix(0, 1, trains=True)
     exchange.mix(0, 2)
     calls = [call.args for call in averaging.average.call_args_list]
-    assert calls == [(0, 1, Company.NEXT_HOLDERS), (0, 2, Company.ALONE)]
+    assert calls == [(0, 1, MixingScope.NEXT_HOLDERS), (0, 2, MixingScope.ALONE)]
     assert averaging.publish.call_count == 1
     peer.assert_not_called()

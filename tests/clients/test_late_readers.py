@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from flwr_gossip.clients.assembly import open_exchange
-from flwr_gossip.clients.exchange import HalfStep, Notes
+from flwr_gossip.clients.exchange import HalfStep, ModelMetadata
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.clients.session import context_of
 from flwr_gossip.server_free.algorithms import GradientTracking, Momentum
@@ -238,8 +238,8 @@ def test_a_peer_stops_waiting_only_for_nodes_that_are_down_in_this_segment():
         for node, (kind, round) in enumerate(answers)
     ]
     with segment(plan_of("complete", len(answers)), 4, first=3) as (own, *_):
-        report_dead_nodes(own.link, missing)
-        assert [answers[node] for node in own.link.known_missing] == down
+        report_dead_nodes(own.peer_client, missing)
+        assert [answers[node] for node in own.peer_client.known_missing] == down
 
 
 # ----- averages in parts
@@ -295,7 +295,7 @@ def test_a_mixed_model_awaits_the_node_that_trains_it_or_else_is_kept(
     with segment(plan, 1, stored_rounds=stored, mean_in_parts=in_parts) as exchanges:
         for slot, node in enumerate(plan.active(1)):
             if slot:
-                exchanges[node].mean.offer(slot, 1, model(0), Notes())
+                exchanges[node].mean.offer(slot, 1, model(0), ModelMetadata())
             else:
                 exchanges[node].mean.offer_as_mean(slot, 1, model(0))
         for slot, node in enumerate(plan.active(2)):
@@ -312,8 +312,8 @@ def test_the_weighted_mean_is_kept_and_others_take_it_only_from_a_majority(ledge
 
     def work(exchange, slot):
         if slot >= count:
-            return exchange.link.close("it crashed")
-        exchange.mean.offer(slot, 1, model(slot), Notes(examples=slot + 1.0))
+            return exchange.peer_client.close("it crashed")
+        exchange.mean.offer(slot, 1, model(slot), ModelMetadata(examples=slot + 1.0))
         if slot:
             return exchange.mean.add_up(team, 1, is_common=False)
         return exchange.mean.compute(team, 1, offer=True)

@@ -11,7 +11,7 @@ from flwr_gossip import Mixer
 from flwr_gossip.clients import (
     assembly,
 )
-from flwr_gossip.clients.exchange import HalfStep, Notes, shared_mean, ties, users_mixer
+from flwr_gossip.clients.exchange import HalfStep, ModelMetadata, shared_mean, ties, users_mixer
 from flwr_gossip.clients.exchange.fetcher import ValidModel
 from flwr_gossip.clients.exchange.frozen import only_rounded
 from flwr_gossip.clients.exchange.notes import MAX_NOTE
@@ -22,7 +22,7 @@ from flwr_gossip.server_free.algorithms.overlap import START, Overlap
 from flwr_gossip.server_free.algorithms.server_optimizers import FedAdam
 from flwr_gossip.server_free.arrays.layouts import MAX_NAME
 from flwr_gossip.server_free.arrays.models import (
-    metadata_of,
+    raw_metadata_of,
     signature,
     with_metadata,
 )
@@ -107,7 +107,7 @@ def test_a_model_with_an_invalid_note_is_not_mixed(notes):
 def test_the_notes_of_another_node_are_bounded():
     long = ("1" * 15 + ",") * (MAX_NOTE // 16) + "1"
     texts = {"late": "7", "tied": "1=0,5=0", "absent": long, "failed": long, "server-model": long}
-    notes = Notes.of(with_metadata({}, noise="xyz", **texts), 1, SIGNATURE)
+    notes = ModelMetadata.of(with_metadata({}, noise="xyz", **texts), 1, SIGNATURE)
     assert (notes.late_share, notes.tied, notes.noise_key) == (1.0, {}, b"")
     assert notes.missing_slots is None
     assert len(notes.failure + notes.start) < 10_000
@@ -127,7 +127,9 @@ def test_a_false_tie_brings_no_infinity_into_the_weights():
 def test_arrays_that_only_begin_alike_both_travel():
     initial = {"a": np.zeros(100), "b": np.zeros(100)}
     options, plan = ExchangeOptions(roles=find_roles(initial, {})), gossip("complete", 2)
-    link = assembly.open_exchange(plan, Link(Shelf(plan), Mock()), signature(initial), options).link
+    link = assembly.open_exchange(
+        plan, Link(Shelf(plan), Mock()), signature(initial), options
+    ).peer_client
     h = {"a": np.ones(100), "b": np.ones(100)}
     assert (link.omitted(h), options.roles.handling(h).tied) == (["b"], {"b": "a"})
     h["b"][-2] = 2
@@ -182,13 +184,15 @@ def test_an_unusable_state_of_an_algorithm_is_left_out(arrays):
     if arrays:
         shelf[PRIVATE] = join({}, {START: model(3) | arrays})
     assert fetcher.private(0, 1, model(0)) == {}
-    assert fetcher.own_start(0, 1) is None
-    assert isinstance(fetcher.beside(PRIVATE, model(0)), Missing)
+    assert fetcher.overlap_start(0, 1) is None
+    assert isinstance(fetcher.extra_arrays(PRIVATE, model(0)), Missing)
 
     shelf[PRIVATE] = join({}, {START: model(3)})
-    assert fetcher.private(0, 1, model(0)) is fetcher.beside(PRIVATE, model(0)) is shelf[PRIVATE]
+    assert (
+        fetcher.private(0, 1, model(0)) is fetcher.extra_arrays(PRIVATE, model(0)) is shelf[PRIVATE]
+    )
     assert not shelf.awaited()
-    assert value(fetcher.own_start(0, 1)) == 3
+    assert value(fetcher.overlap_start(0, 1)) == 3
 
 
 def test_the_state_of_a_server_optimizer_is_stored_in_each_round():
@@ -202,12 +206,12 @@ def test_the_state_of_a_server_optimizer_is_stored_in_each_round():
 def test_arrays_beside_a_model_cannot_replace_it():
     shelf = Shelf(gossip("complete", 2))
     shelf[PRIVATE] = model(3)
-    assert isinstance(shelf.exchange(0).fetcher.beside(PRIVATE, model(0)), Missing)
+    assert isinstance(shelf.exchange(0).fetcher.extra_arrays(PRIVATE, model(0)), Missing)
 
 
 def test_a_node_that_was_away_does_not_wait_for_a_start_of_its_own():
     shelf = Shelf(gossip("complete", 3, algorithm=Overlap()).with_live(1, (1, 2)))
-    assert shelf.exchange(0).fetcher.own_start(0, 1) is None
+    assert shelf.exchange(0).fetcher.overlap_start(0, 1) is None
     assert not shelf.asked
 
 
@@ -236,7 +240,7 @@ def test_after_failed_trainings_a_slot_continues_from_a_valid_start(start):
 def test_a_slot_without_a_model_of_its_own_takes_no_state_of_that_round():
     shelf = Shelf(gossip("complete", 2, algorithm=Overlap()))
     shelf[PRIVATE] = join({}, {START: model(3)})
-    own = ValidModel(ModelId(1, 0, 0), {}, Notes())
+    own = ValidModel(ModelId(1, 0, 0), {}, ModelMetadata())
     assert shelf.exchange(0).averaging.completed(model(1), 0, 1, own).keys() == model(1).keys()
 
 
@@ -290,7 +294,7 @@ def test_only_a_slow_node_skips_rounds_and_never_the_last(stated, waited_s, next
     shelf[ModelId(4, 0, 0)] = model(3)
     shelf[ModelId(4, 1, 1)] = with_metadata(model(6), round=str(stated))
     exchange = shelf.exchange(0)
-    exchange.link._link.traffic = Traffic(waited_s=waited_s)
+    exchange.peer_client._link.traffic = Traffic(waited_s=waited_s)
     mixed = exchange.mix(0, 4)
     assert (*outcome(mixed), len(mixed.stale), mixed.next_round) == (4, ["dropped"], 1, next_round)
 
@@ -298,7 +302,7 @@ def test_only_a_slow_node_skips_rounds_and_never_the_last(stated, waited_s, next
 def test_a_model_that_may_be_stale_states_its_round_and_awaits_no_slow_reader():
     shelf, id = Shelf(gossip("complete", 2), max_staleness=2), ModelId(4, 0, 0)
     shelf.exchange(0).publish(0, 4, HalfStep(model(1)))
-    assert (metadata_of(shelf[id]), shelf.readers[id]) == ({"round": "4"}, set())
+    assert (raw_metadata_of(shelf[id]), shelf.readers[id]) == ({"round": "4"}, set())
 
 
 def test_a_fetch_has_the_time_limits_of_the_run_and_reports_dead_nodes():
@@ -306,7 +310,7 @@ def test_a_fetch_has_the_time_limits_of_the_run_and_reports_dead_nodes():
     exchange = shelf.exchange(0, hidden=[ModelId(1, 1, 1)])
     exchange.mix(0, 1)
     assert set(shelf.asked.values()) == {FetchTimeouts(2, 3, 5, 5)}
-    assert list(exchange.link.known_missing) == [1]
+    assert list(exchange.peer_client.known_missing) == [1]
 
 
 @pytest.mark.parametrize("stated", ["1", "10"])

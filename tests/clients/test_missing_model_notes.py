@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.clients.exchange.notes import MISSING as NAME
-from flwr_gossip.clients.exchange.notes import Notes
+from flwr_gossip.clients.exchange.notes import ModelMetadata
 from flwr_gossip.server_free.arrays.models import Model, with_metadata
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.messages import MissingModel
@@ -25,11 +25,11 @@ MISSING = MissingModel(
 
 
 def with_note(model: Model, missing: list[MissingModel]) -> Model:
-    return Notes(missing=tuple(missing)).attached_to(model, ())
+    return ModelMetadata(missing=tuple(missing)).attached_to(model, ())
 
 
 def noted_missing(model: Model, holder: int) -> list[MissingModel]:
-    return list(Notes.of(model, holder, ()).missing)
+    return list(ModelMetadata.of(model, holder, ()).missing)
 
 
 def test_a_note_can_be_read_and_leaves_the_arrays_as_they_were() -> None:

@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import FedAdam
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.assembly import open_exchange
 from flwr_gossip.clients.exchange import Exchange, HalfStep
-from flwr_gossip.clients.exchange.omissions import OMITTED, OmittingLink
+from flwr_gossip.clients.exchange.omissions import OMITTED, OmittingPeerClient
 from flwr_gossip.server_free.arrays import models, roles
 from flwr_gossip.server_free.arrays.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.errors import PeerError
@@ -85,7 +85,7 @@ def run(options: dict[str, Any], model: Model, thaws_in: int = 0, **grid: Any) -
 
 
 def send_everything(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(OmittingLink, "_shortened", lambda self, model, slices: model)
+    monkeypatch.setattr(OmittingPeerClient, "_shortened", lambda self, model, slices: model)
 
 
 def cut_alike(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -210,7 +210,7 @@ def test_a_rehearsal_counts_no_frozen_array(
     links = {(a, b): 100.0 for a in range(NODES) for b in range(NODES) if a != b}
     speed = MeasuredSpeed([1.0] * NODES, [1.0] * NODES, [0.0] * NODES, links)
     monkeypatch.setattr(Rehearsal, "_speed", lambda self: speed)
-    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MOST_ROUNDS", 1)
+    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MAX_ROUNDS", 1)
     for role, helps in (("weights", True), ("statistics", False)):
         options = {"topology": "ring", "rehearsal": True, "roles": {"head.*": role}}
         savings = run(options, MODEL, **over_grpc(hosts)).forecast.savings
@@ -302,7 +302,7 @@ class Pair:
     def read(self, message: Model) -> Model | Missing:
         self.links[0].publish(ModelId(1, 0, 0), message, [1])
         reader = self.exchanges[1]
-        return reader.link.fetch([ModelId(1, 0, 0)], reader.timeouts)[0]
+        return reader.peer_client.fetch([ModelId(1, 0, 0)], reader.timeouts)[0]
 
 
 @pytest.fixture
@@ -339,7 +339,7 @@ def test_a_changed_array_with_the_initial_checksum_travels(pair: Pair) -> None:
     assert roles.find_roles(MODEL, {}).is_unchanged("first.weight", changed)
     model = {**MODEL, "first.weight": changed}
     assert sender.publish(0, 1, HalfStep(model)).sizes[0] == changed.nbytes
-    (found,) = reader.link.fetch([ModelId(1, 0, 0)], reader.timeouts)
+    (found,) = reader.peer_client.fetch([ModelId(1, 0, 0)], reader.timeouts)
     assert content_digest(found) == content_digest(model)
 
 
@@ -378,7 +378,7 @@ def test_a_model_with_an_invalid_note_is_missing(pair: Pair, note: str) -> None:
 def test_a_node_without_the_initial_arrays_sends_and_reads_whole_models(pair: Pair) -> None:
     sender, reader = pair.exchanges
     assert sender.publish(0, 1, HalfStep(MODEL)).sizes[0] == models.num_bytes(MODEL)
-    (found,) = reader.link.fetch([ModelId(1, 0, 0)], reader.timeouts)
+    (found,) = reader.peer_client.fetch([ModelId(1, 0, 0)], reader.timeouts)
     assert content_digest(found) == content_digest(MODEL)
 
 

@@ -11,7 +11,7 @@ import pytest
 from flwr.app import Array, ArrayRecord, RecordDict
 
 from flwr_gossip.clients.user import records
-from flwr_gossip.clients.user.records import join, shown, split
+from flwr_gossip.clients.user.records import display_name, join, split
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 
 RNG = np.random.default_rng(0)
@@ -59,7 +59,7 @@ def _npy_header(descr: str) -> bytes:
 def test_joined_records_can_be_split_again() -> None:
     main, beside = {"w": np.ones(2)}, {"optimizer": {"w": np.zeros(2)}}
     joined = join(main, beside)
-    assert [shown(name) for name in joined] == ["w", "optimizer/w"]
+    assert [display_name(name) for name in joined] == ["w", "optimizer/w"]
     back, others = split(joined, ["optimizer", "absent"])
     assert list(back) == ["w"]
     assert {k: list(v) for k, v in others.items()} == {"optimizer": ["w"]}

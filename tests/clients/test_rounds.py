@@ -121,8 +121,8 @@ def lost_count(monkeypatch):
     charged = []
 
     def failing(budget, metrics, noise):
-        charged.append(budget.link.context.node)
-        if (budget.link.context.node, charged.count(0)) == (0, 2):
+        charged.append(budget.peer_client.context.node)
+        if (budget.peer_client.context.node, charged.count(0)) == (0, 2):
             raise MailboxFull("no room")
         return True
 

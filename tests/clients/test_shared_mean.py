@@ -140,8 +140,8 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
 @pytest.mark.slow
 @pytest.mark.usefixtures("few_share")
 def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monkeypatch):
-    sums, sums_in_turn = [], shared_mean.sums_in_turn
-    monkeypatch.setattr(shared_mean, "sums_in_turn", lambda *a: sums.append(1) or sums_in_turn(*a))
+    sums, sums_in_turn = [], shared_mean.rotated_sums
+    monkeypatch.setattr(shared_mean, "rotated_sums", lambda *a: sums.append(1) or sums_in_turn(*a))
     shared, given = run(weighting="equal", more=NARROW, **case)
     assert sums
     monkeypatch.setattr(shared_mean, "MIN_SLOTS", 1000)
@@ -157,7 +157,7 @@ def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monke
 def test_bytes_are_corrected_even_if_the_spared_fetches_cancel_out():
     """That happens to a node that adds for all in one round, and reads their sum in the next."""
     mean = SimpleNamespace(_spared_bytes=40, _spared_fetches=0)
-    counted = shared_mean.SharedMean.counted(mean, Traffic(bytes_fetched=100, fetches=3))
+    counted = shared_mean.SharedMean.logical_traffic(mean, Traffic(bytes_fetched=100, fetches=3))
     assert (counted.bytes_fetched, counted.fetches) == (140, 3)
 
 

@@ -20,7 +20,7 @@ from flwr_gossip.clients import (
     overlapping,
     release,
 )
-from flwr_gossip.clients.exchange import Notes
+from flwr_gossip.clients.exchange import ModelMetadata
 from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.clients.lease import pauses, reporter, serving
 from flwr_gossip.clients.outcomes import Progress
@@ -152,7 +152,7 @@ def site(tmp_path, monkeypatch):
 def inbox(monkeypatch):
     """Let the orders seem to come over a lease."""
     inbox = Mock(is_hung_up=False, silent_s=0.0)
-    inbox.is_dismissed.return_value, inbox.notes.return_value = False, []
+    inbox.is_dismissed.return_value, inbox.notices.return_value = False, []
     monkeypatch.setattr(serving, "_in_work", {METADATA.message_id: (inbox, 1)})
     monkeypatch.setattr(serving, "_left_to_do", {})
     monkeypatch.setattr(serving, "_paused_at", {})
@@ -350,7 +350,7 @@ def test_a_round_is_reported_when_it_is_due_without_waiting_for_a_thread(site, i
 
 # ----- the initial model
 
-PARTS = [part.of(model(3)) for part in broadcast.cut(SIGNATURE, 2)]
+PARTS = [part.of(model(3)) for part in broadcast.split_model(SIGNATURE, 2)]
 
 
 def initial(site, second=PARTS[1], **changes):
@@ -443,7 +443,9 @@ def test_an_unusable_folder_is_reported_and_fails_no_order(site):
 def test_without_the_server_a_site_saves_only_the_mean_of_a_majority(site, inbox, fault):
     site.answer(segment(save=SAVE))
     if fault != "lost":
-        site.shelf[MEAN] = Notes(is_minority=fault == "minority").attached_to(FINAL, SIGNATURE)
+        site.shelf[MEAN] = ModelMetadata(is_minority=fault == "minority").attached_to(
+            FINAL, SIGNATURE
+        )
     if fault == "restart":
         site.info.address = "site:2"
     serving._left_to_do[METADATA.message_id]()
@@ -550,7 +552,7 @@ def test_without_a_lease_a_site_never_pauses():
 
 def test_a_pause_is_reported_until_that_succeeds_and_gets_the_latest_decision(inbox, look):
     inbox.report.side_effect = [PeerError("too much is waiting"), None, None]
-    inbox.notes.return_value = [b'{"given_up": [2]}', b'{"given_up": [1]}']
+    inbox.notices.return_value = [b'{"given_up": [2]}', b'{"given_up": [1]}']
     assert [look(now) for now in range(3)] == [{1}] * 3
     assert inbox.report.call_count == 2
 
@@ -684,4 +686,4 @@ def test_a_training_that_crashes_does_not_wait_for_the_mixing_beside_it(monkeypa
 
 def test_a_node_that_pauses_after_failures_does_not_train_ahead():
     before = Progress(ArrayLayout(), Backoff(paused_until=3))
-    assert overlapping.own_start(Mock(overlaps=True), 0, 3, before) is None
+    assert overlapping.overlap_start(Mock(overlaps=True), 0, 3, before) is None

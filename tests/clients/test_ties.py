@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.assembly import open_exchange
-from flwr_gossip.clients.exchange import Notes
+from flwr_gossip.clients.exchange import ModelMetadata
 from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.server_free.arrays.models import num_bytes, signature, with_metadata
 from flwr_gossip.server_free.arrays.roles import find_roles
@@ -103,7 +103,7 @@ def test_an_array_that_one_node_unties_is_averaged_and_the_others_stay_tied(
 @pytest.mark.parametrize("note", ["", "x", "2=9", "2=-1", "3=0", "=" * 1000, "," * 1000])
 def test_a_note_ties_only_arrays_of_the_model_that_can_be_equal(note):
     specs = signature({**TIED, "bias": WEIGHT[0]})
-    assert Notes.of(with_metadata({}, tied=f"2=0,{note}"), 0, specs).tied == {
+    assert ModelMetadata.of(with_metadata({}, tied=f"2=0,{note}"), 0, specs).tied == {
         "head.weight": "embedding.weight"
     }
 
@@ -112,10 +112,13 @@ def test_a_note_cannot_bring_the_infinities_of_a_mask_into_the_weights():
     model = {"mask": np.full_like(WEIGHT, -np.inf), **UNTIED}
     specs, roles = signature(model), find_roles(model, {})
     plan, options = gossip().plan(NODES, ROUNDS), ExchangeOptions(roles=roles, in_parts=True)
-    in_parts, notes = ModelParts(plan, specs, num_bytes(model)), Notes(tied={"body.weight": "mask"})
+    in_parts, notes = (
+        ModelParts(plan, specs, num_bytes(model)),
+        ModelMetadata(tied={"body.weight": "mask"}),
+    )
     sent = (in_parts.part(1, slot, of_slot=1).of(model) for slot in range(NODES))
     answers = (notes.attached_to(one, specs) for one in sent)
     link = SimpleNamespace(context=SimpleNamespace(node=0), fetch_each=lambda *_: answers)
     received = open_exchange(plan, link, specs, options).fetcher.fetch(ModelId(1, 1, 1))
-    assert received.notes == notes
+    assert received.metadata == notes
     np.testing.assert_equal(received.model, model)

@@ -115,7 +115,7 @@ def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
     expected = unpack(VERSIONS[0], tmp_path, "default")
     with monkeypatch.context() as patch:
         if no_room_for == "models":
-            patch.setattr(store, "write_whole", fail)
+            patch.setattr(store, "write_atomic", fail)
         else:
             patch.setattr(
                 files.Journal, "append", lambda j, r: (fail if "last" in r else append)(j, r)

@@ -228,7 +228,7 @@ def test_old_ids_get_the_kinds_that_this_version_writes(store, num_slots, kinds,
         unpack(version, tmp_path, f"{store}/")
         with opened(tmp_path / store, num_slots) as (box, name):
             # Which older models are left depends on who was faster.
-            held[version] = {id for id in box.held(name) if id.round in (0, last)}
+            held[version] = {id for id in box.stored_ids(name) if id.round in (0, last)}
         (tmp_path / store).rename(tmp_path / version)
     old, new = held.values()
     assert old == {id for id in new if id.kind is not Kind.STATE}  # that release saved no states
@@ -238,9 +238,9 @@ def test_old_ids_get_the_kinds_that_this_version_writes(store, num_slots, kinds,
 def test_old_ids_keep_their_kinds_when_the_peer_is_restarted(tmp_path):
     unpack("0.1.0+12380d0", tmp_path, "momentum/")
     with opened(tmp_path / "momentum/checkpoint/peer", 2) as (box, name):
-        before = box.held(name)
+        before = box.stored_ids(name)
     with opened(tmp_path / "momentum/checkpoint/peer", num_slots=0) as (box, name):
-        assert box.held(name) == before
+        assert box.stored_ids(name) == before
 
 
 def test_a_replaced_privacy_count_does_not_come_back(tmp_path):
@@ -250,7 +250,7 @@ def test_a_replaced_privacy_count_does_not_come_back(tmp_path):
     (old,) = store.glob("*/r00000000-s0-n1.model")
     content, newer = old.read_bytes(), encode({"spent": np.ones(1)})
     with opened(store) as (box, name):
-        assert id in box.held(name)
+        assert id in box.stored_ids(name)
         box.put(name, id, newer)
     assert not old.exists()
     old.write_bytes(content)

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.files import (
     FolderLock,
     Journal,
     private_folder,
-    write_whole,
+    write_atomic,
 )
 from flwr_gossip.server_free.migrations.formats import STORE
 from flwr_gossip.server_free.runs import saved_models, writer
@@ -88,9 +88,9 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path: Path) -> 
         yield b"new"
         raise OSError("full")
 
-    write_whole(tmp_path / "file", [b"old"])
+    write_atomic(tmp_path / "file", [b"old"])
     with pytest.raises(OSError, match="full"):
-        write_whole(tmp_path / "file", parts())
+        write_atomic(tmp_path / "file", parts())
     assert [one.read_bytes() for one in tmp_path.iterdir()] == [b"old"]
 
 
@@ -99,7 +99,7 @@ def test_private_files_are_for_their_user_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = private_folder(tmp_path / "store", "store")
-    write_whole(folder / "key", [b"secret"])
+    write_atomic(folder / "key", [b"secret"])
     Journal(folder / "journal")
     assert not any(one.stat().st_mode & 0o077 for one in (folder, *folder.iterdir()))
     monkeypatch.setattr(os, "geteuid", lambda: folder.stat().st_uid + 1)

@@ -14,9 +14,9 @@ def transfers(top):
     """Return (sender, receiver) for each part that travels, upwards and downwards."""
     edges = [
         (term, owner)
-        for cell in top.cells()
+        for cell in top.subgroups()
         for part, owner in enumerate(cell.owners)
-        for term in cell.terms(part)
+        for term in cell.contributors(part)
         if term != owner
     ]
     return edges + [(owner, term) for term, owner in edges]
@@ -96,13 +96,13 @@ def test_the_parts_stay_equal_if_only_some_large_arrays_travel():
 
 def test_a_slow_upload_is_blamed_on_its_holder_only():
     rates = {r: {h: 1e4 if h == 2 else 1e5 for h in range(4) if h != r} for r in range(4)}
-    assert speeds.unusual(speeds.of_lines(rates)) == {2: 0.125}
-    assert speeds.of_lines({0: rates[0]}) == {}
+    assert speeds.unusual(speeds.link_bandwidths(rates)) == {2: 0.125}
+    assert speeds.link_bandwidths({0: rates[0]}) == {}
 
 
 def test_a_line_that_was_timed_in_one_direction_does_not_count_as_fast():
     rates = {1: {0: 1e5}, 2: {0: 1e5, 1: 1e5}, 3: {0: 1e5, 1: 1e5, 2: 1e5}, 4: {0: 9e5}}
-    assert speeds.of_lines(rates) == dict.fromkeys(range(5), 3e5)
+    assert speeds.link_bandwidths(rates) == dict.fromkeys(range(5), 3e5)
 
 
 def test_readers_take_turns_among_the_holders_and_ask_slow_ones_last():

@@ -133,7 +133,7 @@ def mixed(models: dict[int, Model], own: int = 0) -> tuple[Model, dict[int, floa
     mixture = RobustMixture(own, liars=1)
     for slot, model in models.items():
         mixture.add(slot, model, 1 / len(models))
-    return mixture.finish(), mixture.kept
+    return mixture.finish(), mixture.clipping_factors
 
 
 def test_false_statistics_are_clipped_too() -> None:

@@ -26,7 +26,7 @@ from flwr.clientapp import ClientApp
 from numpy.typing import NDArray
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.peers.client import missing as missing_module
 from flwr_gossip.server_free.peers.client.deadlines import FetchDeadline
@@ -85,7 +85,7 @@ def make_app(folder: str, faults: Sequence[Fault], struck_s: float | None = None
             int(msg.content["config"]["server-round"]),
         )
         z = msg.content["arrays"]["w"].numpy().astype(np.float64)
-        write_whole(Path(folder) / f"trace-{node}-{round}.bin", [z.tobytes()])
+        write_atomic(Path(folder) / f"trace-{node}-{round}.bin", [z.tobytes()])
         h = local_update(z, node, round)
         for after in (False, True):
             for fault in faults:

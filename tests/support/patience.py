@@ -25,7 +25,7 @@ def patient_with(is_healthy: Callable[[Fetch], bool]) -> Iterator[None]:
 
     def ask_again(fetch: Fetch, timer: asyncio.Timeout) -> Missing | None:
         now = time.monotonic()
-        if is_healthy(fetch) and now < fetch.deadline.began + PATIENCE_S:
+        if is_healthy(fetch) and now < fetch.deadline.started_at + PATIENCE_S:
             fetch.deadline.restart_silence(now)
             return None
         return timed_out(fetch, timer)

@@ -30,8 +30,8 @@ from flwr_gossip.addons.secure.protocol import (
     Next,
     Opened,
     Step,
-    Terms,
-    Turn,
+    StepMessages,
+    SumParams,
     quorum_of,
 )
 
@@ -75,7 +75,7 @@ class State(NamedTuple):
     client: Client
     ledger: Nodes | None
     member: Member | None = None
-    turn: Turn | None = None
+    turn: StepMessages | None = None
     masked: Masked | None = None
     result: Nodes | None = None
     """The members of the sum that it has opened."""
@@ -156,7 +156,7 @@ class Members:
     ) -> int:
         """Return the first state of a client. Its terms are made as in ``SecureGroup``."""
         label = hashlib.sha256(bytes(sorted(planned))).digest()
-        terms = Terms(label, planned, quorum_of(len(planned)), minimum, ledger)
+        terms = SumParams(label, planned, quorum_of(len(planned)), minimum, ledger)
         member = self._kind(client.node, terms, hides, b"", None, client.secret)
         return self._reached(State(client, ledger), member, member.begin())
 
@@ -232,20 +232,20 @@ class Members:
                 raise Violation(f"node {member.node} has opened a wrong sum")
             result = frozenset(following.group.members)
             return self._number(self.states, State(before.client, before.ledger, result=result))
-        if not isinstance(following, Turn):
+        if not isinstance(following, StepMessages):
             return self._number(self.states, State(before.client, before.ledger))
         # As NodeSums does before each turn.
-        ledger = member.exposed_with or member.terms.bound_to if member.hides else before.ledger
+        ledger = member.exposed_with or member.params.bound_to if member.hides else before.ledger
         masked = self._masked(before.client, member, following) if following.to_each else None
         return self._number(self.states, State(before.client, ledger, member, following, masked))
 
-    def _masked(self, client: Client, member: Member, turn: Turn) -> Masked:
+    def _masked(self, client: Client, member: Member, turn: StepMessages) -> Masked:
         context = next(iter(turn.to_each.values())).note.context
         signs = self._keys.latest_signs
         for key, _ in signs:
             self._keys.use(key, turn.attempt, context)
         members, hiding = frozenset(self._group.members), self._group.hiding
-        return Masked(client, turn.attempt, context, members, hiding, member.terms.minimum, signs)
+        return Masked(client, turn.attempt, context, members, hiding, member.params.minimum, signs)
 
     def _number(self, table: list[Any], value: State | SumMessage) -> int:
         number = self._numbers.setdefault(_frozen(value), len(table))

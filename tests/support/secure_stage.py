@@ -20,7 +20,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.secure.client.transport import Purpose, Transport
-from flwr_gossip.addons.secure.protocol import Step, Turn
+from flwr_gossip.addons.secure.protocol import Step, StepMessages
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -68,7 +68,7 @@ def dying(deaths: Sequence[Death], hosts: Sequence[PeerHost]) -> Iterator[list[D
     sent, heard = Transport._sent, Transport._heard
 
     def die(transport: Transport, step: int, has_sent: bool) -> None:
-        now = transport.link.context.node, transport.round, transport.purpose, step, has_sent
+        now = transport.peer_client.context.node, transport.round, transport.purpose, step, has_sent
         for death in list(pending):
             if now == (death.node, death.round, death.purpose, death.step, death.has_sent):
                 pending.remove(death)
@@ -76,7 +76,7 @@ def dying(deaths: Sequence[Death], hosts: Sequence[PeerHost]) -> Iterator[list[D
                     hosts[death.node].stop()
                 raise Crash("killed")
 
-    def send(transport: Transport, turn: Turn, *rest: Any) -> Any:
+    def send(transport: Transport, turn: StepMessages, *rest: Any) -> Any:
         die(transport, turn.step, has_sent=False)
         return sent(transport, turn, *rest)
 

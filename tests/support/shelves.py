@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 
 from flwr_gossip.clients.assembly import open_exchange
-from flwr_gossip.server_free.arrays.models import metadata_of, signature, with_metadata
+from flwr_gossip.server_free.arrays.models import raw_metadata_of, signature, with_metadata
 from flwr_gossip.server_free.arrays.serialization import SharedModel
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.interface import PeerClient
@@ -62,7 +62,7 @@ class Shelf(dict):
 
     def falsify(self, id, number=1000.0, **notes):
         """Give a message other weights and notes; a note of None is removed."""
-        texts = {k: v for k, v in {**metadata_of(self[id]), **notes}.items() if v is not None}
+        texts = {k: v for k, v in {**raw_metadata_of(self[id]), **notes}.items() if v is not None}
         self[id] = with_metadata({**self[id], "w": np.full_like(self[id]["w"], number)}, **texts)
 
 

@@ -86,7 +86,7 @@ def _patient_on_working_ways(network: SplitNetwork) -> Iterator[None]:
 
     def is_healthy(fetch: Fetch) -> bool:
         deadline = fetch.deadline
-        return network.has_worked(fetch.shared.context.node, deadline.id.node, deadline.began)
+        return network.has_worked(fetch.shared.context.node, deadline.id.node, deadline.started_at)
 
     async def count_again(
         counter: HeadCounter,
@@ -98,7 +98,7 @@ def _patient_on_working_ways(network: SplitNetwork) -> Iterator[None]:
         began = time.monotonic()
         while True:
             found = await count(counter, nodes, limit_s, is_enough, **options)
-            unheard = set(nodes) - found.heard - found.down
+            unheard = set(nodes) - found.reachable - found.down
             slow = [
                 node for node in unheard if network.has_worked(counter.context.node, node, began)
             ]

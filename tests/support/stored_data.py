@@ -381,7 +381,7 @@ def declared_fields():
     # The plan in a run folder has its own format.
     config = msgspec.defstruct("Config", list(reader.RunConfig.__dataclass_fields__))
     stored = {
-        "checkpoint": [journal.RunHead, journal.Entry],
+        "checkpoint": [journal.RunHeader, journal.Entry],
         "run folder": [config, rows.Row],
         "saved model": [saved_models.ModelInfo],
         "model file": [model_files._Header, model_files._Layout, store._About],

@@ -40,7 +40,7 @@ def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(line, "TICK_S", 0.1)
     monkeypatch.setattr(lease_manager, "_SLOW_S", 0.1)
     monkeypatch.setattr(lease, "AGAIN_S", 0.05)
-    monkeypatch.setattr(terms.Terms, "call_s", 1.0)
+    monkeypatch.setattr(terms.LeaseConfig, "call_s", 1.0)
     monkeypatch.setattr(failure_detector, "EARLIEST_S", 1.4)
     monkeypatch.setattr(failure_detector, "LATEST_S", 1.8)
     monkeypatch.setattr(failure_detector, "_MARGIN_S", 0.3)

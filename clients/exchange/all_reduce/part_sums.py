@@ -16,21 +16,21 @@ from msgspec import structs
 from flwr_gossip.clients.exchange import ties
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.clients.exchange.fetched_sum import (
-    Sum,
+    Accumulator,
     mean_examples,
     mean_late_share,
     new_mixture,
 )
 from flwr_gossip.clients.exchange.fetcher import Fetcher
-from flwr_gossip.clients.exchange.model_parts import ModelParts, Team
-from flwr_gossip.clients.exchange.notes import NOTHING_HEARD, Heard, Notes
-from flwr_gossip.clients.exchange.validator import ValidModel, heard_in
+from flwr_gossip.clients.exchange.model_parts import ModelParts, ReduceGroup
+from flwr_gossip.clients.exchange.notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
+from flwr_gossip.clients.exchange.validator import ValidModel, received_metadata_in
 from flwr_gossip.server_free.arrays.models import Model, Signature
-from flwr_gossip.server_free.arrays.trees import Cell
+from flwr_gossip.server_free.arrays.trees import Subgroup
 from flwr_gossip.server_free.messages import NO_ANSWER, ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
-from flwr_gossip.server_free.plans import VACANT, Source, in_turn
+from flwr_gossip.server_free.plans import VACANT, Source, in_fetch_order
 
 _WITNESSES = 3
 """The typical models that a sum names: several, so that a reader whose own differs is outvoted."""
@@ -38,30 +38,30 @@ _WITNESSES = 3
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One pass through the trees, for the parts in ``places`` and ``without`` some slots.
+    """One pass through the trees, for the parts in ``part_indices`` and ``without`` some slots.
 
     ``takes_part`` tells whether another node makes the same attempt, so that it can be waited for.
     ``one_tree`` replaces the team's trees.
     """
 
     number: int
-    places: Sequence[int]
+    part_indices: Sequence[int]
     without: frozenset[int] = frozenset()
     takes_part: Callable[[int], bool] = lambda node: True
-    one_tree: Cell | None = None
+    one_tree: Subgroup | None = None
 
 
 @dataclass(slots=True)
-class PartSums:
+class PartReducer:
     """Adds up parts for the node that mixes ``slot``, and remembers what it learns on the way."""
 
-    team: Team
+    reduce_group: ReduceGroup
     slot: int
-    link: PeerClient
+    peer_client: PeerClient
     parts: ModelParts
     options: ExchangeOptions
     fetcher: Fetcher
-    heard: Heard = NOTHING_HEARD
+    received_metadata: ReceivedMetadata = NOTHING_RECEIVED
     """The notes of the models of which this node has read a part."""
     not_arrived: dict[int, Missing] = field(default_factory=dict)
     """Slot -> why a part of its model has not arrived here."""
@@ -69,13 +69,13 @@ class PartSums:
     """Holder -> its messages that have arrived."""
     _rest: Model | None = None  # the bool and integer tensors of the slot's own model
 
-    def over(self, cell: Cell, place: int, attempt: Attempt) -> ValidModel:
+    def over(self, cell: Subgroup, place: int, attempt: Attempt) -> ValidModel:
         """Return a part's sum over a cell."""
         (found,) = self.each_over(cell, [place], attempt, {})
         return found
 
     def each_over(
-        self, cell: Cell, places: Sequence[int], attempt: Attempt, own: dict[int, ValidModel]
+        self, cell: Subgroup, places: Sequence[int], attempt: Attempt, own: dict[int, ValidModel]
     ) -> Iterator[ValidModel]:
         """Yield the sums of these parts over a cell.
 
@@ -89,18 +89,18 @@ class PartSums:
             for place in places:
                 yield self._of_sums(cell, place, attempt, own.pop(place, None), asked[place], sums)
             return
-        slots = self.team.slots
+        slots = self.reduce_group.slots
         parts = [(one, slots[at]) for at in places for one in self._sources(cell, at, attempt)]
-        answers = self.fetcher.fetch_parts(parts, self.team.round)
+        answers = self.fetcher.fetch_parts(parts, self.reduce_group.round)
         for place in places:
             yield self._of_models(cell, place, attempt, answers)
 
     def alike(
-        self, cell: Cell, sums: dict[int, ValidModel], attempt: Attempt
+        self, cell: Subgroup, sums: dict[int, ValidModel], attempt: Attempt
     ) -> dict[int, ValidModel]:
         """Return part -> its sum over a cell, without the models that any of these sums lacks."""
         while True:  # each turn but the last finds further missing models
-            lacking = {place: set(one.notes.missing_slots or ()) for place, one in sums.items()}
+            lacking = {place: set(one.metadata.missing_slots or ()) for place, one in sums.items()}
             missing = frozenset[int]().union(*lacking.values())
             places = [place for place in sums if lacking[place] != missing]
             if not places:
@@ -109,13 +109,16 @@ class PartSums:
             sums = sums | {place: self.over(cell, place, again) for place in places}
 
     def fetch(
-        self, wanted: Sequence[tuple[int, int, Cell]], attempt: Attempt, into: Model | None = None
+        self,
+        wanted: Sequence[tuple[int, int, Subgroup]],
+        attempt: Attempt,
+        into: Model | None = None,
     ) -> Iterator[tuple[ValidModel | None, Model]]:
         """Yield the valid sum and its message for each node, part and cell; else None.
 
         The parts may be received ``into`` their places in a whole model, whether valid or not.
         """
-        team = self.team
+        team = self.reduce_group
         ids = [team.sum_id(node, place, cell, attempt.number) for node, place, cell in wanted]
         parts = [self.parts.part(team.round, team.slots[place]) for _, place, _ in wanted]
         signatures = [part.signature() for part in parts]
@@ -124,45 +127,45 @@ class PartSums:
         for (node, _, cell), (answer, message) in zip(wanted, answers, strict=True):
             if isinstance(answer, ValidModel):
                 self.transfers[node] += 1
-                yield (answer if self._is_over(cell, answer.notes) else None), message
+                yield (answer if self._is_over(cell, answer.metadata) else None), message
                 continue
             if answer.kind in NO_ANSWER:  # else each of its sums would cost a timeout
-                report_dead_nodes(self.link, [(Source(0, node, 0.0), answer)])
+                report_dead_nodes(self.peer_client, [(Source(0, node, 0.0), answer)])
             yield None, message
 
     def rest_of(self, slot: int) -> Model | None:
         """Return the bool and integer tensors of a slot's model, or None if they do not arrive."""
         if slot == self.slot and self._rest is not None:
             return self._rest
-        round = self.team.round
+        round = self.reduce_group.round
         id = ModelId(round, slot, self.parts.plan.active(round)[slot])
         answer = self.fetcher.with_counters(id)
-        self.heard |= heard_in(answer)
+        self.received_metadata |= received_metadata_in(answer)
         if isinstance(answer, Missing):
             return None
         self.transfers[id.node] += 1
         return _without_floats(answer.model)
 
-    def _child_owners(self, cell: Cell, place: int, attempt: Attempt) -> dict[Cell, int]:
+    def _child_owners(self, cell: Subgroup, place: int, attempt: Attempt) -> dict[Subgroup, int]:
         """Return child -> the other node that is asked for its sum, if there is one."""
-        owners = {child: self.team.owner(child, place) for child in cell.children}
+        owners = {child: self.reduce_group.owner(child, place) for child in cell.children}
         return {
             child: owner
             for child, owner in owners.items()
-            if owner not in (VACANT, self.link.context.node) and attempt.takes_part(owner)
+            if owner not in (VACANT, self.peer_client.context.node) and attempt.takes_part(owner)
         }
 
     def _of_sums(
         self,
-        cell: Cell,
+        cell: Subgroup,
         place: int,
         attempt: Attempt,
         own: ValidModel | None,
-        asked: Collection[Cell],
+        asked: Collection[Subgroup],
         answers: Iterator[tuple[ValidModel | None, Model]],
     ) -> ValidModel:
         """Add up the sums of a cell's children; the next ``answers`` are for those ``asked``."""
-        team, node = self.team, self.link.context.node
+        team, node = self.reduce_group, self.peer_client.context.node
         terms = self._new_terms()
         for child in cell.children:
             found = own if team.owner(child, place) == node else None
@@ -173,21 +176,21 @@ class PartSums:
             terms.add_sum(found, len(child.members))
         return terms.finish(team.sum_id(node, place, cell, attempt.number))
 
-    def _sources(self, cell: Cell, place: int, attempt: Attempt) -> list[Source]:
+    def _sources(self, cell: Subgroup, place: int, attempt: Attempt) -> list[Source]:
         """Return the models of a cell that count, in the order in which a part of them is added."""
-        active = self.parts.plan.active(self.team.round)
-        slots = self.team.slots[cell.members.start : cell.members.stop]
-        sources = in_turn(
+        active = self.parts.plan.active(self.reduce_group.round)
+        slots = self.reduce_group.slots[cell.members.start : cell.members.stop]
+        sources = in_fetch_order(
             tuple(Source(slot, active[slot], 1.0 / len(slots)) for slot in slots),
             slots[place % len(slots)],
         )
         return [source for source in sources if source.slot not in attempt.without]
 
     def _of_models(
-        self, cell: Cell, place: int, attempt: Attempt, answers: Iterator[ValidModel | Missing]
+        self, cell: Subgroup, place: int, attempt: Attempt, answers: Iterator[ValidModel | Missing]
     ) -> ValidModel:
         """Add up a part of a cell's models, which are the next ``answers``."""
-        team = self.team
+        team = self.reduce_group
         part_slot, slots = team.slots[place], team.slots[cell.members.start : cell.members.stop]
         terms = self._new_terms()
         terms.missing.update(attempt.without.intersection(slots))
@@ -197,7 +200,7 @@ class PartSums:
         if self.parts.plan._averages(team.round):  # for the same bits as with whole models
             found = sorted(found, key=lambda pair: pair[0].slot)
         for source, answer in found:
-            self.heard |= heard_in(answer)
+            self.received_metadata |= received_metadata_in(answer)
             terms.add_model(source, answer)
             if isinstance(answer, Missing):
                 not_arrived.append((source, answer))
@@ -207,28 +210,28 @@ class PartSums:
             is_own = source.slot == self.slot
             if is_own and part_slot == self.parts.with_rest(self.slot, team.round):
                 self._rest = _without_floats(answer.model)
-        report_dead_nodes(self.link, not_arrived)
-        return terms.finish(team.sum_id(self.link.context.node, place, cell, attempt.number))
+        report_dead_nodes(self.peer_client, not_arrived)
+        return terms.finish(team.sum_id(self.peer_client.context.node, place, cell, attempt.number))
 
     def _new_terms(self) -> _Terms:
-        is_periodic = self.parts.plan._averages(self.team.round)
+        is_periodic = self.parts.plan._averages(self.reduce_group.round)
         # Without an own slot, the others share the weight of the missing models.
         mixture = new_mixture(
             self.options, VACANT, is_exact=True, in_parts=True, is_periodic=is_periodic
         )
-        return _Terms(Sum(mixture), self.parts.signature, len(self.team.slots))
+        return _Terms(Accumulator(mixture), self.parts.signature, len(self.reduce_group.slots))
 
-    def _has_any(self, found: ValidModel, cell: Cell, slots: frozenset[int]) -> bool:
+    def _has_any(self, found: ValidModel, cell: Subgroup, slots: frozenset[int]) -> bool:
         """Return whether a sum over a cell has the model of one of these slots."""
-        unwanted = slots.difference(found.notes.missing_slots or ())
-        return any(self.team.member(slot) in cell.members for slot in unwanted)
+        unwanted = slots.difference(found.metadata.missing_slots or ())
+        return any(self.reduce_group.member(slot) in cell.members for slot in unwanted)
 
-    def _is_over(self, cell: Cell, notes: Notes) -> bool:
+    def _is_over(self, cell: Subgroup, notes: ModelMetadata) -> bool:
         """Return whether the notes can be those of a sum over a cell."""
         if notes.missing_slots is None or (self.options.weighted_by and notes.examples is None):
             return False
         missing = set(notes.missing_slots)
-        slots = set(self.team.slots[cell.members.start : cell.members.stop])
+        slots = set(self.reduce_group.slots[cell.members.start : cell.members.stop])
         is_sorted = notes.missing_slots == tuple(sorted(missing))
         has_witnesses = 0 < len(notes.witnesses) <= _WITNESSES
         is_inside = missing <= slots and set(notes.witnesses) <= slots - missing
@@ -239,7 +242,7 @@ class PartSums:
 class _Terms:
     """Adds up parts of models, or sums of them, in a group of ``size`` slots."""
 
-    sum: Sum
+    sum: Accumulator
     signature: Signature
     size: int
     missing: set[int] = field(default_factory=set)
@@ -253,26 +256,29 @@ class _Terms:
             if answer.kind == FAILED:
                 self._failed.add(source.slot)
         else:
-            notes = structs.replace(answer.notes, witnesses=(source.slot,))
-            self._add(source, structs.replace(answer, notes=notes), 1)
+            notes = structs.replace(answer.metadata, witnesses=(source.slot,))
+            self._add(source, structs.replace(answer, metadata=notes), 1)
 
     def add_sum(self, found: ValidModel, num_slots: int) -> None:
-        missing = found.notes.missing_slots or ()
+        missing = found.metadata.missing_slots or ()
         self.missing.update(missing)
-        self._failed.update(set(missing).intersection(found.notes.failed_slots))
+        self._failed.update(set(missing).intersection(found.metadata.failed_slots))
         if count := num_slots - len(missing):
             self._add(Source(len(self._added), found.id.node, count / self.size), found, count)
 
     def finish(self, id: ModelId) -> ValidModel:
         added = [one for one, _ in self._added]
-        tied = ties.common([one.notes.tied for one in added], self.signature)
-        left_out = {name for one in added for name in ties.left_out(one.notes.tied, self.signature)}
+        tied = ties.common([one.metadata.tied for one in added], self.signature)
+        left_out = {
+            name for one in added for name in ties.omitted_ties(one.metadata.tied, self.signature)
+        }
         notes = structs.replace(
-            _typical([one.notes for one in added]),
-            examples=mean_examples((one.notes, count) for one, count in self._added),
-            late_share=mean_late_share((one.notes, count) for one, count in self._added),
+            _typical([one.metadata for one in added]),
+            examples=mean_examples((one.metadata, count) for one, count in self._added),
+            late_share=mean_late_share((one.metadata, count) for one, count in self._added),
             tied=tied,
-            needs_whole=any(one.notes.needs_whole for one in added) or not left_out <= tied.keys(),
+            needs_whole=any(one.metadata.needs_whole for one in added)
+            or not left_out <= tied.keys(),
             missing_slots=tuple(sorted(self.missing)),
             failed_slots=tuple(sorted(self._failed)),
         )
@@ -288,25 +294,29 @@ class _Terms:
         self._added.append((structs.replace(term, model={}), count))
 
 
-def witnessed(notes: Notes, round: int, holders: Sequence[int]) -> Heard:
+def witnessed(notes: ModelMetadata, round: int, holders: Sequence[int]) -> ReceivedMetadata:
     """Return what the notes of a sum say about its typical models; ``holders`` is by slot."""
-    typical = Notes(
+    typical = ModelMetadata(
         examples=notes.examples, is_trained=notes.is_trained, names=notes.names, start=notes.start
     )
-    return Heard({ModelId(round, slot, holders[slot]): typical for slot in notes.witnesses})
+    return ReceivedMetadata(
+        {ModelId(round, slot, holders[slot]): typical for slot in notes.witnesses}
+    )
 
 
-def _typical(terms: Sequence[Notes]) -> Notes:
+def _typical(terms: Sequence[ModelMetadata]) -> ModelMetadata:
     """Return the names and the start that most trained terms have, with some of their slots."""
     trained = [one for one in terms if one.is_trained] or terms
     votes = [(one.names, one.start) for one in trained for _ in one.witnesses]
     if not votes:
-        return Notes()
+        return ModelMetadata()
     names, start = mode(votes)
     alike = [one for one in trained if (one.names, one.start) == (names, start)]
     alike.sort(key=lambda one: not one.examples)
     slots = [slot for one in alike for slot in one.witnesses][:_WITNESSES]
-    return Notes(is_trained=alike[0].is_trained, names=names, start=start, witnesses=tuple(slots))
+    return ModelMetadata(
+        is_trained=alike[0].is_trained, names=names, start=start, witnesses=tuple(slots)
+    )
 
 
 def _without_floats(part: Model) -> Model:

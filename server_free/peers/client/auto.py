@@ -28,7 +28,7 @@ from flwr_gossip.server_free.files import (
 from flwr_gossip.server_free.peers.site_folders import SiteClaim, claim_folder
 from flwr_gossip.server_free.peers.types import WIRE_VERSION
 from flwr_gossip.server_free.support.child_imports import main_command
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.platforms import check_peers_can_run
 from flwr_gossip.server_free.support.versions import plugin_version
 
@@ -124,7 +124,7 @@ def _start(folder: Path) -> str:
     while not (folder / READY).exists():
         if process.poll() is not None:
             said = (folder / LOG).read_text("utf-8", "replace").strip().rpartition("\n")[2]
-            raise OSError(f"it ended with exit code {process.returncode}: {brief(said, 200)}")
+            raise OSError(f"it ended with exit code {process.returncode}: {sanitize(said, 200)}")
         if time.monotonic() > deadline:
             process.kill()
             process.wait()

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.support.platforms import check_peers_can_run
 
 from .interface import Pausing as Pausing
 from .interface import PeerClient as PeerClient
-from .spares import current_spares
+from .spares import current_resource_cache
 
 
 def connect(
@@ -62,7 +62,7 @@ def connect(
     from .moving import MovingPeerClient
     from .subprocess import PeerClientProcess
 
-    spares = current_spares.get()
+    spares = current_resource_cache.get()
 
     def make(kind: Callable[..., PeerClient]) -> PeerClient:
         return kind(

@@ -95,11 +95,11 @@ class FetchDeadline:
     id: ModelId
     address: str
     timeouts: FetchTimeouts
-    began: float
+    started_at: float
     spent_s: float = 0.0
     was_at_work: bool = False
     ends_at: float = math.inf
-    last_heard: float = field(init=False)
+    last_seen_at: float = field(init=False)
     _last_at_work: float = field(init=False)  # at first: when the fetch began
     _is_away: bool = False
     _waited_s: float = 0.0  # for how long the holder has waited for others, up to the last answer
@@ -107,21 +107,21 @@ class FetchDeadline:
     _paused_since: float = math.inf
 
     def __post_init__(self) -> None:
-        self.last_heard = self.began
-        self._last_at_work = self.began - self.spent_s
+        self.last_seen_at = self.started_at
+        self._last_at_work = self.started_at - self.spent_s
 
     @property
     def silent_at(self) -> float:
         """The time from which the peer counts as silent, unless it is heard of before."""
-        return self.last_heard + self.timeouts.silence_s
+        return self.last_seen_at + self.timeouts.silence_s
 
     def restart_silence(self, now: float) -> None:
         """Count the silence from ``now``: something has arrived, or nothing could have."""
-        self.last_heard = now
+        self.last_seen_at = now
 
     def update(self, answer: NotReady, now: float) -> None:
         """Take note of a heartbeat."""
-        self.last_heard = now
+        self.last_seen_at = now
         # The first heartbeat that says "away" still counts as work. The client may have left just
         # before it, or the peer itself was down until now and its client needs time to return.
         is_or_was_here = answer.started or (self.was_at_work and not self._is_away)
@@ -136,7 +136,7 @@ class FetchDeadline:
 
     def give_up_at(self, answer: NotReady) -> float:
         """Return the time at which the fetch ends if the peer keeps sending this answer."""
-        began, ceiling_s = self.began - self.spent_s, self.timeouts.ceiling_s
+        began, ceiling_s = self.started_at - self.spent_s, self.timeouts.ceiling_s
         ends_at = min(began + MAX_PATIENCE * ceiling_s, self.ends_at)
         if answer.waiting:
             return ends_at
@@ -155,7 +155,7 @@ class FetchDeadline:
         """
         timeouts = self.timeouts
         usual_s = timeouts.silence_s * (2 + nbytes / CHUNK_BYTES)
-        most_s = min(timeouts.transfer_s - self.spent_s, self.ends_at - self.last_heard)
+        most_s = min(timeouts.transfer_s - self.spent_s, self.ends_at - self.last_seen_at)
         return min(usual_s, max(2 * timeouts.silence_s, most_s))
 
     @property
@@ -187,14 +187,16 @@ class FetchDeadline:
 
     def overloaded(self, detail: str, now: float) -> Missing | None:
         """Take note that a live peer had no room for the request; return None to ask again."""
-        self.last_heard = now
+        self.last_seen_at = now
         as_before = NotReady(self.was_at_work, 0, {})  # it says nothing about its client
-        if now < max(self.give_up_at(as_before), self.began + self.timeouts.silence_s):
+        if now < max(self.give_up_at(as_before), self.started_at + self.timeouts.silence_s):
             return None
-        return self.missing("late", f"was overloaded for {time_text(now - self.began)}: {detail}")
+        return self.missing(
+            "late", f"was overloaded for {time_text(now - self.started_at)}: {detail}"
+        )
 
     def _how_late(self, answer: NotReady, now: float) -> str:
-        waited_s = self.timeouts.ceiling_s if not answer.waiting else now - self.began
+        waited_s = self.timeouts.ceiling_s if not answer.waiting else now - self.started_at
         text = (
             f"is alive, at round {answer.round}, and had no model of round {self.id.round} "
             f"after {waited_s:g} s"

@@ -19,14 +19,14 @@ from typing import Any, NamedTuple, TypeVar
 
 import grpc
 
-from flwr_gossip.server_free.arrays.models import Model, metadata_of, signature
+from flwr_gossip.server_free.arrays.models import Model, raw_metadata_of, signature
 from flwr_gossip.server_free.arrays.serialization import Chunk, encoded_bytes, stream
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.auth import fingerprint
 from flwr_gossip.server_free.peers.event_loop import in_thread
-from flwr_gossip.server_free.peers.lasting import LastingCalls, take_turn
+from flwr_gossip.server_free.peers.lasting import PersistentCalls, take_turn
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
 from flwr_gossip.server_free.peers.shared_memory import FileWriter
 from flwr_gossip.server_free.peers.stored_means import MeanMatcher
@@ -85,7 +85,7 @@ class LocalPeerClient:
     def __init__(self, channel: Any, local: str, timeout_s: float) -> None:
         self._stub = LocalPeerStub(channel)
         self._publish = raw_publish(channel)
-        self._publish_whole = LastingCalls(raw_publish_whole(channel))
+        self._publish_whole = PersistentCalls(raw_publish_whole(channel))
         self._local, self._timeout_s = local, timeout_s
         self._stream: Any = None
         self._attachment: int | None = None
@@ -360,7 +360,7 @@ def _outgoing(context: RunContext, publication: Publication, keep: bool) -> _Out
     nbytes = encoded_bytes(tensors)
     present = set(readers) - context.unread_by
     header = frames.publish_header(
-        context, id, tensors, nbytes, metadata_of(model), present, keep, replaces
+        context, id, tensors, nbytes, raw_metadata_of(model), present, keep, replaces
     )
     return _Outgoing(header, model, nbytes)
 

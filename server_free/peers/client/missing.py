@@ -14,7 +14,7 @@ from flwr_gossip.server_free.peers.types import (
     NotReady,
     RunContext,
 )
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .deadlines import FetchDeadline, patience
 
@@ -105,7 +105,7 @@ class MissingNodes:
         if only_here:
             self._unreported.update(missing)
         ignored = self.reasons.keys() | {self._context.node}
-        new = {n: brief(reason, MAX_REASON) for n, reason in missing.items() if n not in ignored}
+        new = {n: sanitize(reason, MAX_REASON) for n, reason in missing.items() if n not in ignored}
         self.reasons.update(new)
         now = asyncio.get_running_loop().time()
         for node in new:
@@ -120,14 +120,14 @@ class MissingNodes:
         node, timeouts, found = deadline.id.node, deadline.timeouts, []
         is_at_work = state.at_work(HANGS_AFTER * timeouts.ceiling_s)
         if is_at_work and not self._context.is_own(deadline.id):
-            self.last_at_work[node] = deadline.last_heard
+            self.last_at_work[node] = deadline.last_seen_at
             self._skipped_until.pop(node, None)
             if self.reasons.pop(node, None) is not None:
                 found.append(node)
         new: Mapping[int, str] = {}
         if state.known_missing:
             # Without the limit a faulty peer could fill the memory with invented nodes.
-            count, recent = len(self._context.addresses), deadline.last_heard - timeouts.silence_s
+            count, recent = len(self._context.addresses), deadline.last_seen_at - timeouts.silence_s
             new = self.add(
                 {
                     other: reason
@@ -150,7 +150,7 @@ class MissingNodes:
             return False
         timeouts = deadline.timeouts
         limit_s = timeouts.ceiling_s if state.busy else timeouts.start_s
-        return deadline.last_heard < self._began + limit_s
+        return deadline.last_seen_at < self._began + limit_s
 
     # ----- the time that a node may cost
 

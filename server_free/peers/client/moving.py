@@ -25,7 +25,7 @@ from flwr_gossip.server_free.reachability import Unreachable
 
 from .interface import NO_DESTINATIONS, Destinations, PeerClient, Publication
 from .link import GrpcPeerClient
-from .spares import Spares
+from .spares import ResourceCache
 from .subprocess import PeerClientProcess
 
 _num_forks = 0
@@ -56,7 +56,7 @@ class _ForkWatch:
 class MovingPeerClient(PeerClient):
     """Passes all calls on to the client that ``make`` returns for the class in use."""
 
-    def __init__(self, make: Callable[[type], PeerClient], spares: Spares | None) -> None:
+    def __init__(self, make: Callable[[type], PeerClient], spares: ResourceCache | None) -> None:
         self._make = make
         self._watch = (spares and spares.take(_ForkWatch)) or _ForkWatch()
         if spares:

@@ -15,10 +15,10 @@ from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, RunConte
 from flwr_gossip.server_free.reachability import Unreachable
 
 from .channels import Target, open_node_channel, target_of
-from .fetch import Fetch, FetchState, Wanted
-from .own_peer import OwnPeer
+from .fetch import Fetch, FetchState, RequestedModel
+from .own_peer import LocalPeer
 from .probe import PROBE_S, Prober, with_proxy_note
-from .redial import Line, RedialingChannel
+from .redial import PeerChannel, RedialingChannel
 from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
 
 RELAYED_S = 120.0
@@ -52,7 +52,7 @@ class NodePeers:
     ``own`` provides the TLS files and the tunnels.
     """
 
-    def __init__(self, context: RunContext, own: OwnPeer, fetches: FetchState) -> None:
+    def __init__(self, context: RunContext, own: LocalPeer, fetches: FetchState) -> None:
         self._context = context
         self._own = own
         self._fetches = fetches
@@ -60,7 +60,7 @@ class NodePeers:
         self.routes = Routes(context, own, self._probe_peer, self._is_awaited)
         self._channels: dict[Target, RedialingChannel] = {}
 
-    async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+    async def fetch(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
         """Fetch a model from its holder's peer, and again if a better route has come up."""
         node = wanted.id.node
         if self._context.is_own(wanted.id):
@@ -81,7 +81,7 @@ class NodePeers:
                 return answer
 
     async def _fetch_by_tunnel(
-        self, tunnel: Target, wanted: Wanted, timeouts: FetchTimeouts
+        self, tunnel: Target, wanted: RequestedModel, timeouts: FetchTimeouts
     ) -> Model | Missing:
         """Fetch a model with time for a relay's restart, and ask the relays about a silence."""
         patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
@@ -93,7 +93,7 @@ class NodePeers:
         return answer
 
     async def _fetch_from(
-        self, holder: Target | None, wanted: Wanted, timeouts: FetchTimeouts
+        self, holder: Target | None, wanted: RequestedModel, timeouts: FetchTimeouts
     ) -> Model | Missing:
         """Fetch a model of the peer ``holder``, or of the own one if that is None."""
         label = self._own.address if holder is None else holder.label
@@ -113,7 +113,7 @@ class NodePeers:
             # Whatever another machine sends, this node must not fail for it.
             answer = deadline.missing("damaged", f"caused an error here: {one_line(error)}")
         if isinstance(answer, Missing):
-            self._missing.waited_in_vain(wanted.id, time.monotonic() - deadline.began)
+            self._missing.waited_in_vain(wanted.id, time.monotonic() - deadline.started_at)
         return answer
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
@@ -123,7 +123,7 @@ class NodePeers:
         return [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
 
     async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
-        async def probe_on(line: Line) -> Unreachable | None:
+        async def probe_on(line: PeerChannel) -> Unreachable | None:
             failed = await prober.probe(line.channel, node)
             if failed is None:
                 line.hear()

@@ -1,7 +1,7 @@
 """Keeps a client registered and attached at its own peer, which may restart at any time.
 
-:mod:`.local_peer` has the calls on one connection. Make them through :meth:`OwnPeer.call` to have
-them repeated after a restart, or through :meth:`OwnPeer.notify` if nobody needs the answer.
+:mod:`.local_peer` has the calls on one connection. Make them through :meth:`LocalPeer.call` to have
+them repeated after a restart, or through :meth:`LocalPeer.notify` if nobody needs the answer.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Registration:
 
 
 @dataclass(frozen=True, slots=True)
-class OwnConnection:
+class LocalConnection:
     """The channel to the own peer and the streams on it, without an attachment."""
 
     channel: RedialingChannel
@@ -52,7 +52,7 @@ class OwnConnection:
         await self.channel.close()
 
 
-class OwnPeer:
+class LocalPeer:
     """A client's own peer. All methods must be called in the event loop.
 
     Parameters
@@ -185,7 +185,7 @@ class OwnPeer:
             self._channel = RedialingChannel(partial(open_channel, self.address), redials=False)
         return self._channel
 
-    def adopt(self, earlier: OwnConnection) -> None:
+    def adopt(self, earlier: LocalConnection) -> None:
         """Use the connection of an earlier client of the same peer; call this before all else."""
         self._channel = earlier.channel
         self._adopted = earlier.peer
@@ -208,7 +208,7 @@ class OwnPeer:
                 self._unreachable_since = self._unreachable_since or now
                 within_s = max(0.0, self._unreachable_since + self._return_s - now)
             peer = self._adopted or LocalPeerClient(
-                self.channel.line.channel, self.address, self._timeout_s
+                self.channel.channel.channel, self.address, self._timeout_s
             )
             self._adopted = None
             try:
@@ -249,14 +249,14 @@ class OwnPeer:
         if connection is not None:
             await connection.close()
 
-    async def hand_over(self, failure: str | None, *, for_good: bool) -> OwnConnection | None:
+    async def hand_over(self, failure: str | None, *, for_good: bool) -> LocalConnection | None:
         """Do the same as :meth:`disconnect`, but return the connection instead of closing it."""
         await self._notifications.finish(CLOSE_S)
         self._is_closed = for_good
         await self._watchers.cancel()
         if self._peer is not None:
             await self._peer.detach(failure)  # this also ends a wait that was announced
-        connection = OwnConnection(self._channel, self._peer) if self._channel else None
+        connection = LocalConnection(self._channel, self._peer) if self._channel else None
         self._peer = None
         self._channel = None
         self._connecting = asyncio.Lock()  # a lock belongs to its loop, and a fork brings a new one

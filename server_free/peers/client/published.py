@@ -6,7 +6,7 @@ bases back from the peer would cost as much CPU time as sending them to another 
 
 from __future__ import annotations
 
-from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, metadata_of, read_only
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, raw_metadata_of, read_only
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 
 _READ_AGAIN = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.ORDERED)
@@ -27,7 +27,7 @@ class PublishedMessages:
         if any(old.round < id.round or old.kind == Kind.ORDERED for old in self._messages):
             self.close()
         views = ReadOnlyModel((name, read_only(array[...])) for name, array in message.items())
-        views.metadata = metadata_of(message)
+        views.metadata = raw_metadata_of(message)
         self._messages[id] = views
 
     def take(self, id: ModelId) -> Model | None:

@@ -34,7 +34,7 @@ import grpc
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.event_loop import Tasks
-from flwr_gossip.server_free.peers.lasting import LastingCalls
+from flwr_gossip.server_free.peers.lasting import PersistentCalls
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.tunnel.connection import expire
 from flwr_gossip.server_free.peers.wire import RELAY, raw_ask, raw_fetch
@@ -51,7 +51,7 @@ _RETRY_S = 0.5
 
 
 @dataclass(eq=False)
-class Line:
+class PeerChannel:
     """One gRPC channel, and the calls on it.
 
     ``silent_since`` leaves out the time without calls, in which the peer had nothing to answer.
@@ -62,19 +62,19 @@ class Line:
     calls: dict[object, Callable[[], None]] = field(default_factory=dict)  # -> its on_replaced
     silent_since: float = field(default_factory=lambda: time.monotonic())
     idle_since: float = field(default_factory=lambda: time.monotonic())
-    heard_at: float = 0.0
+    last_seen_at: float = 0.0
     dialled_at: float = 0.0  # of the latest attempt to replace it
     gap_s: float = 0.0  # from then to the next attempt, if it stays silent
     knocked_at: float = 0.0  # of the latest attempt, also a short one
 
     def __post_init__(self) -> None:
         self.fetch = raw_fetch(self.channel)
-        self.ask = LastingCalls(raw_ask(self.channel))
+        self.ask = PersistentCalls(raw_ask(self.channel))
         self.fetch_relayed = raw_fetch(self.channel, RELAY)
 
     def hear(self) -> None:
         """Take note that something has arrived."""
-        self.heard_at = self.silent_since = time.monotonic()
+        self.last_seen_at = self.silent_since = time.monotonic()
 
     async def close(self) -> None:
         """End the streams and the connection."""
@@ -98,7 +98,7 @@ class RedialingChannel:
     def __init__(
         self, dial: Callable[[], Any], redials: bool = True, is_direct: bool = True
     ) -> None:
-        self.line = Line(dial())
+        self.channel = PeerChannel(dial())
         self.opened_at = time.monotonic()
         self._dial = dial
         self._redials = redials
@@ -106,18 +106,18 @@ class RedialingChannel:
         self._pause_s = REDIAL_S
         self._watch: asyncio.Task[None] | None = None
         self._tasks = Tasks()
-        self._open = {self.line}
+        self._open = {self.channel}
 
     @contextmanager
     def use(
         self, silence_s: float, on_replaced: Callable[[], None] = lambda: None
-    ) -> Iterator[Line]:
+    ) -> Iterator[PeerChannel]:
         """Yield the line for one call, whose caller gives up after ``silence_s`` without an answer.
 
-        The caller reports every answer with :meth:`Line.hear`. If another line takes over,
+        The caller reports every answer with :meth:`PeerChannel.hear`. If another line takes over,
         ``on_replaced`` is called. The old one stays open until its last call has ended.
         """
-        line, call = self.line, object()
+        line, call = self.channel, object()
         if not line.calls:
             # Silence adds up over calls: a node that counts as missing gets only short ones.
             line.silent_since += time.monotonic() - line.idle_since
@@ -132,7 +132,7 @@ class RedialingChannel:
             self._close_if_unused(line)
 
     @asynccontextmanager
-    async def use_until_replaced(self, silence_s: float) -> AsyncIterator[Line]:
+    async def use_until_replaced(self, silence_s: float) -> AsyncIterator[PeerChannel]:
         """Like :meth:`use`, but end the block with ``TimeoutError`` if another line takes over."""
         async with asyncio.timeout(None) as timer:
             with self.use(silence_s, partial(expire, timer)) as line:
@@ -140,7 +140,7 @@ class RedialingChannel:
 
     async def connect(self, limit_s: float) -> Literal["open", "opening", "failed"]:
         """Connect without a call, and return the state after at most ``limit_s``."""
-        channel = self.line.channel
+        channel = self.channel.channel
         try:
             with suppress(TimeoutError):
                 await asyncio.wait_for(channel.channel_ready(), limit_s)
@@ -153,7 +153,7 @@ class RedialingChannel:
     @property
     def is_connected(self) -> bool:
         """True if gRPC has a connection, which a NAT may have forgotten nonetheless."""
-        return bool(self.line.channel.get_state() == grpc.ChannelConnectivity.READY)
+        return bool(self.channel.channel.get_state() == grpc.ChannelConnectivity.READY)
 
     async def close(self) -> None:
         """End all attempts and close all lines."""
@@ -174,9 +174,9 @@ class RedialingChannel:
         self._watch = self._tasks.start(self._redial_while_silent())
 
     async def _redial_while_silent(self) -> None:
-        while (line := self.line).calls:
+        while (line := self.channel).calls:
             now = time.monotonic()
-            is_repeated = line.dialled_at > line.heard_at
+            is_repeated = line.dialled_at > line.last_seen_at
             due = line.dialled_at + line.gap_s if is_repeated else line.silent_since + self._pause_s
             knock_due = line.knocked_at + KNOCK_S if is_repeated and self._is_direct else due
             if now >= due:
@@ -190,30 +190,30 @@ class RedialingChannel:
             else:
                 await asyncio.sleep(min(due - now, knock_due - now, self._pause_s))
 
-    async def _try_to_replace(self, old: Line, limit_s: float) -> None:
+    async def _try_to_replace(self, old: PeerChannel, limit_s: float) -> None:
         began = time.monotonic()
         try:
-            new = Line(self._dial())
+            new = PeerChannel(self._dial())
         except PeerError:  # the TLS files cannot be read at the moment
             return
         self._open.add(new)
 
         def is_needed() -> bool:
-            return not old.is_replaced and old.heard_at < began
+            return not old.is_replaced and old.last_seen_at < began
 
         if await _answers(new.channel, limit_s, is_needed) and is_needed():
-            self.line, old.is_replaced = new, True
+            self.channel, old.is_replaced = new, True
             for on_replaced in list(old.calls.values()):
                 on_replaced()
             self._close_if_unused(old)
         else:
             await self._close(new)
 
-    def _close_if_unused(self, line: Line) -> None:
+    def _close_if_unused(self, line: PeerChannel) -> None:
         if line.is_replaced and not line.calls and line in self._open:
             self._tasks.start(self._close(line))
 
-    async def _close(self, line: Line) -> None:
+    async def _close(self, line: PeerChannel) -> None:
         await line.close()
         self._open.discard(line)
 

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.reachability import NO_WAY, Unreachable
 
 from .channels import Target, target_of
-from .own_peer import OwnPeer
+from .own_peer import LocalPeer
 
 DIRECT_S = 3.0
 """How long the direct way is waited for. If it answers later, later fetches still take it."""
@@ -42,7 +42,7 @@ class Routes:
 
     Parameters
     ----------
-    own : OwnPeer
+    local_peer : LocalPeer
         Opens the tunnels, and knows why one cannot be opened.
     probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
         Probes the peer of a node on one way.
@@ -53,7 +53,7 @@ class Routes:
     """
 
     context: RunContext
-    own: OwnPeer
+    local_peer: LocalPeer
     probe_peer: Callable[[Target, int], Awaitable[Unreachable | None]]
     is_awaited: Callable[[Target, float], Awaitable[bool]]
     indirect: frozenset[int] = frozenset()
@@ -82,7 +82,9 @@ class Routes:
             if not await self.is_awaited(self._tunnel(node), _PAUSE_S):
                 self._starting.discard(node)
             elif time.monotonic() > asked_at + _OPENING_S:
-                if not await self.own.diagnose(node, DIAGNOSE_S):  # the fetch shows what is wrong
+                if not await self.local_peer.diagnose(
+                    node, DIAGNOSE_S
+                ):  # the fetch shows what is wrong
                     self._starting.discard(node)
                 asked_at = time.monotonic()
 
@@ -91,7 +93,7 @@ class Routes:
 
         Otherwise the node itself is gone, and a second wait would only delay its readers.
         """
-        if self.context.relays is None or await self.own.diagnose(node, DIRECT_S):
+        if self.context.relays is None or await self.local_peer.diagnose(node, DIRECT_S):
             return False
         self._is_direct[node] = False
         return True
@@ -103,7 +105,10 @@ class Routes:
 
     def has_changed(self, target: Target, node: int) -> bool:
         """Return whether there is a newer way to ``node`` than the tunnel ``target``."""
-        return self._is_direct.get(node, False) or target.gateway != self.own.registration.gateway
+        return (
+            self._is_direct.get(node, False)
+            or target.gateway != self.local_peer.registration.gateway
+        )
 
     async def probe(self, node: int, silence_s: float) -> Unreachable | None:
         """Return why ``node`` cannot be reached; a tunnel gets as much time as in a fetch."""
@@ -113,7 +118,7 @@ class Routes:
         if target.gateway and await self.probe_peer(target, node) is None:
             return None
         while target.gateway:
-            if reason := await self.own.diagnose(node, DIAGNOSE_S):
+            if reason := await self.local_peer.diagnose(node, DIAGNOSE_S):
                 found = Unreachable(self.context.node, node, target.address, "no-relay", reason)
             elif (failed := await self.probe_peer(target, node)) is None:
                 return None
@@ -140,7 +145,7 @@ class Routes:
         await cancel(self._tests.values())
 
     def _tunnel(self, node: int) -> Target:
-        gateway = self.own.registration.gateway
+        gateway = self.local_peer.registration.gateway
         return replace(target_of(self.context, node), gateway=gateway, node=node)
 
     async def _connects(self, direct: Target, node: int) -> bool:

@@ -23,7 +23,7 @@ class Spare(Protocol):
 S = TypeVar("S", bound=Spare)
 
 
-class Spares:
+class ResourceCache:
     """Holds at most one spare of each class. Any thread may call its methods."""
 
     def __init__(self) -> None:
@@ -55,16 +55,16 @@ class Spares:
             spare.close()
 
 
-current_spares: ContextVar[Spares | None] = ContextVar("spares", default=None)
+current_resource_cache: ContextVar[ResourceCache | None] = ContextVar("spares", default=None)
 
 
 @contextmanager
 def keep_connections() -> Iterator[None]:
     """Let each client that this thread connects in the block take over from the previous one."""
-    spares = Spares()
-    token = current_spares.set(spares)
+    spares = ResourceCache()
+    token = current_resource_cache.set(spares)
     try:
         yield
     finally:
-        current_spares.reset(token)
+        current_resource_cache.reset(token)
         spares.close()

@@ -14,7 +14,7 @@ import grpc
 from flwr_gossip.server_free.errors import OrderNotTaken, PeerUnreachable
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import stop_text
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress, Ways, reason_of
+from flwr_gossip.server_free.peers.orders.ways import ChannelFactory, PeerAddress, reason_of
 from flwr_gossip.server_free.peers.own_keys import sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.tunnel.connection import cancel
@@ -29,7 +29,7 @@ _RETRY_S = 0.5
 class _Caller:
     """Calls the peer of one node, and keeps the channel for the next order."""
 
-    ways: Ways
+    ways: ChannelFactory
     peer: PeerAddress
     node: int
     reason: str = "no answer"
@@ -89,7 +89,7 @@ class SegmentStop:
     ) -> AsyncIterator[dict[int, _Caller]]:
         """Yield a caller for each node, and close their connections afterwards."""
         async with AsyncExitStack() as stack:
-            ways = Ways(self.identity, tickets)
+            ways = ChannelFactory(self.identity, tickets)
             stack.push_async_callback(ways.close)
             callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
             for caller in callers.values():
@@ -138,19 +138,19 @@ class SegmentStop:
 class Recall:
     """Ends the segment of a run that has died, and follows which of its clients still work.
 
-    ``ordered`` are the nodes that have got it. A peer that is silent for ``silence_s`` is left out:
-    the others must not train on for long because one site is down.
+    ``notified`` are the nodes that have got it. A peer that is silent for ``silence_s`` is left
+    out: the others must not train on for long because one site is down.
     """
 
     stop: SegmentStop
-    ordered: frozenset[int]
+    notified: frozenset[int]
     silence_s: float
     at_work: frozenset[int] = field(init=False)
     """With those that have yet to answer for the first time. Any thread may read this."""
     _ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
-        self.at_work = self.ordered
+        self.at_work = self.notified
 
     async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> None:
         """Work until :meth:`end`; the arguments are those of :meth:`SegmentStop.run`."""
@@ -172,7 +172,7 @@ class Recall:
             # After a restart, a peer's only client may be the one that asks for a final model.
             if not is_stopped and any(begun[node] for node in heard & self.at_work):
                 with suppress(PeerUnreachable):  # the next pass leaves that peer out
-                    last = await self.stop.agree({n: callers[n] for n in heard & self.ordered})
+                    last = await self.stop.agree({n: callers[n] for n in heard & self.notified})
                     is_stopped = True
                     text = "The sites still train for the earlier run, and end after round %d."
                     log(INFO, text, last)

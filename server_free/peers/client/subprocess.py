@@ -27,7 +27,7 @@ from flwr_gossip.server_free.arrays.models import (
     Model,
     ReadOnlyModel,
     Signature,
-    metadata_of,
+    raw_metadata_of,
     read_only,
     signature,
 )
@@ -56,7 +56,7 @@ from flwr_gossip.server_free.support.platforms import process_bytes
 
 from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
 from .link import GrpcPeerClient
-from .spares import Spares
+from .spares import ResourceCache
 
 POLL_S = 0.2
 _GIVE_UP_S = 5.0
@@ -143,7 +143,7 @@ class PeerClientProcess(PeerClient):
         *,
         timeout_s: float,
         return_s: float,
-        spares: Spares | None = None,
+        spares: ResourceCache | None = None,
         pausing: Pausing | None = None,
     ) -> None:
         self.context = context
@@ -287,7 +287,7 @@ class PeerClientProcess(PeerClient):
         return reply.result if model is None else model
 
 
-def _spare_child(spares: Spares | None) -> _ChildProcess | None:
+def _spare_child(spares: ResourceCache | None) -> _ChildProcess | None:
     child = spares.take(_ChildProcess) if spares else None
     if child is not None and not child.is_alive:
         child.close()
@@ -304,7 +304,7 @@ def _socket_pair() -> tuple[socket.socket, socket.socket]:
 
 
 def _send(line: socket.socket, content: object, model: Model | None = None) -> None:
-    about = None if model is None else (signature(model), dict(metadata_of(model)))
+    about = None if model is None else (signature(model), dict(raw_metadata_of(model)))
     header = msgspec.msgpack.encode((content, about), enc_hook=dict)
     line.sendall(len(header).to_bytes(8) + header)
     for array in (model or {}).values():
@@ -342,7 +342,7 @@ class _Child:
     is_closed = False
 
     def __init__(self) -> None:
-        self._spares = Spares()
+        self._spares = ResourceCache()
         self._news = _News()
         self._may_pause = False
         self._line: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.peers.peer_pb2_grpc import DesksStub
 from flwr_gossip.server_free.peers.tunnel.connection import race
 
 from .invitation import Invitation
-from .stream import Content, Parcel, Stream
+from .stream import Content, Stream, StreamMessage
 from .stripes import decode_stripes
 
 _SWEEP_S = 0.1
@@ -47,7 +47,7 @@ class OrderInbox:
     local : str
         The address of the own peer, which need not know the training.
     invitation : bytes
-        The result of :meth:`.lines.Lines.invite`.
+        The result of :meth:`.lines.OrderConnections.invite`.
     timeout_s, return_s : float (default: 10.0)
         As in :func:`..client.connect.connect`.
 
@@ -70,14 +70,14 @@ class OrderInbox:
         self._return_s = return_s
         self._stream = Stream(self._invitation.key, self._invitation.max_bytes, gives_orders=False)
         self._changed = threading.Condition()  # guards the next eight
-        self._orders: deque[Parcel] = deque()
+        self._orders: deque[StreamMessage] = deque()
         self._error: PeerError | None = None  # raised after the last order
         self._is_open: bool = False
         self._is_called = False
         self._heard_at = time.monotonic()
         self.is_hung_up = False
         self._dismissed = 0
-        self._notes: deque[Parcel] = deque(maxlen=_MAX_NOTES)
+        self._notes: deque[StreamMessage] = deque(maxlen=_MAX_NOTES)
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
         # The rest belongs to the loop.
         self._id = secrets.token_bytes(16)
@@ -103,7 +103,7 @@ class OrderInbox:
         inboxes = [self, *striped.inboxes] if striped else [self]
         return time.monotonic() - max(inbox._heard_at for inbox in inboxes)
 
-    def notes(self, number: int) -> list[bytes]:
+    def notices(self, number: int) -> list[bytes]:
         """Return what the ServerApp has said since it gave an order, oldest first."""
         with self._changed:
             return [note.data for note in self._notes if note.number == number]
@@ -145,7 +145,9 @@ class OrderInbox:
         """Queue a report on an order. An interim one with ``number`` 0 belongs to no order."""
         if self._loop.is_closed:
             raise PeerError("this inbox is closed")
-        self._stream.put(Parcel(Content.FINAL if is_final else Content.INTERIM, number, data))
+        self._stream.put(
+            StreamMessage(Content.FINAL if is_final else Content.INTERIM, number, data)
+        )
 
     def close(self, timeout_s: float = 30.0) -> bool:
         """Leave the inbox, and return whether the ServerApp has all reports.
@@ -159,7 +161,7 @@ class OrderInbox:
             with self._changed:
                 is_complete = stream.is_delivered
                 if not self._error:
-                    stream.put(Parcel(Content.END))
+                    stream.put(StreamMessage(Content.END))
                 while self._is_called and not (stream.is_delivered or self._error):
                     has_moved = partial(self._has_moved, stream.acknowledged)
                     if not self._changed.wait_for(has_moved, timeout_s):
@@ -177,7 +179,7 @@ class OrderInbox:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _next_parcel(self, timeout_s: float | None) -> Parcel | None:
+    def _next_parcel(self, timeout_s: float | None) -> StreamMessage | None:
         with self._changed:
             self._changed.wait_for(lambda: self._orders or self._error, timeout_s)
             if self._orders:
@@ -253,12 +255,12 @@ class OrderInbox:
             with self._changed:
                 self._is_open = True
                 if accepted:
-                    self._take(accepted.parcel)
+                    self._take(accepted.message)
                 elif envelope.notice == pb.LEFT:
                     self.is_hung_up |= time.monotonic() - self._heard_at < _HANG_UP_S
                 self._changed.notify_all()
 
-    def _take(self, parcel: Parcel | None) -> None:
+    def _take(self, parcel: StreamMessage | None) -> None:
         self._is_called = True
         self.is_hung_up = False
         self._heard_at = time.monotonic()
@@ -293,7 +295,7 @@ class OrderInbox:
 class _StripedOrder:
     """The inboxes at which the stripes of one order arrive, all at the same time."""
 
-    def __init__(self, order: Parcel, local: str, return_s: float) -> None:
+    def __init__(self, order: StreamMessage, local: str, return_s: float) -> None:
         self._number = order.number
         self._stripes: dict[OrderInbox, bytes] = {}
         self.inboxes: list[OrderInbox] = []

@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.own_keys import MAX_CERTIFICATE
 from flwr_gossip.server_free.peers.types import KEY_BYTES
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 DESK_BYTES = 16
 MAX_INVITATION_BYTES = 64 << 10
@@ -50,7 +50,7 @@ class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise WireError(f"the invitation is malformed: {brief(str(error))}") from None
+            raise WireError(f"the invitation is malformed: {sanitize(str(error))}") from None
 
 
 def call_text(call: pb.DeskCall) -> bytes:

@@ -22,8 +22,8 @@ from flwr_gossip.server_free.peers.types import WIRE_VERSION
 
 from .events import ClientReport, Connected, Event, Gone, Unanswered
 from .invitation import Invitation, call_text
-from .stream import Content, Parcel, Pieces, Stream
-from .ways import RETRY_S, PeerAddress, Ways, reason_of
+from .stream import Content, Pieces, Stream, StreamMessage
+from .ways import RETRY_S, ChannelFactory, PeerAddress, reason_of
 
 TICK_S = 0.5
 """Silence is counted in ticks, so that a pause of this process is not held against a node."""
@@ -35,7 +35,7 @@ no longer count. The line may be cut at the same place each time, and would neve
 CLOSED = "its client has closed its inbox"
 
 
-class OrderLine:
+class OrderConnection:
     """One invitation at the ServerApp. ``seat`` is its number at the relays.
 
     :meth:`run` belongs to the event loop, and may be cancelled and started again. The caller keeps
@@ -50,7 +50,7 @@ class OrderLine:
         invitation: Invitation,
         secret: bytes,
         silence_s: float,
-        on_event: Callable[[OrderLine, Event], None],
+        on_event: Callable[[OrderConnection, Event], None],
     ) -> None:
         self._node = node
         self.seat = seat
@@ -72,7 +72,7 @@ class OrderLine:
         self._ended_at: float | None = None
         self._finished = False
         self.problem = "it has not been called yet"
-        self.heard_at = time.monotonic()
+        self.last_seen_at = time.monotonic()
         self.round_trip_s = 0.0  # until the peer's first answer to the latest call
 
     def send(self, order: Pieces, content: Content = Content.FINAL) -> int:
@@ -86,23 +86,23 @@ class OrderLine:
 
     def tell(self, note: bytes) -> None:
         """Queue a note on the latest order."""
-        self._stream.put(Parcel(Content.INTERIM, self._num_orders, note))
+        self._stream.put(StreamMessage(Content.INTERIM, self._num_orders, note))
 
     def dismiss(self) -> None:
         """Tell the client that nobody waits for its work on the orders so far."""
-        self._stream.put(Parcel(Content.DISMISSAL, self._num_orders))
+        self._stream.put(StreamMessage(Content.DISMISSAL, self._num_orders))
 
     def end(self) -> None:
         """Queue the end."""
-        self._stream.put(Parcel(Content.END))
+        self._stream.put(StreamMessage(Content.END))
         self._ended_at = time.monotonic()
 
     def release(self, event: Event) -> None:
         """Note that the program has taken an event."""
         if isinstance(event, ClientReport):
-            self._stream.release(Parcel(Content.INTERIM, event.number, event.data))
+            self._stream.release(StreamMessage(Content.INTERIM, event.number, event.data))
 
-    async def run(self, ways: Ways) -> None:
+    async def run(self, ways: ChannelFactory) -> None:
         """Keep the line up until the client is gone, or has heard of the end."""
         try:
             await race(self._keep_up(ways), self._count_silence())
@@ -121,7 +121,7 @@ class OrderLine:
                 self.problem = self.problem or f"no answer for {self._silent_s:g} s"
                 self._tell(Unanswered(self._node, self.problem))
 
-    async def _keep_up(self, ways: Ways) -> None:
+    async def _keep_up(self, ways: ChannelFactory) -> None:
         while not self._finished:
             channel, self._spare = self._spare, None
             if channel is None:
@@ -131,7 +131,7 @@ class OrderLine:
             finally:
                 await channel.close()
 
-    async def _replace_if_silent(self, ways: Ways) -> None:
+    async def _replace_if_silent(self, ways: ChannelFactory) -> None:
         """Return with a spare channel once the peer answers there, and still not on the old one.
 
         Silence alone ends no connection, for the reasons in :mod:`..client.redial`.
@@ -215,7 +215,7 @@ class OrderLine:
         accepted = self._stream.accept(frame)
         if accepted is None:
             return
-        parcel = accepted.parcel
+        parcel = accepted.message
         if accepted.is_progress:
             self._num_breaks = 0
         if self._hear():
@@ -233,7 +233,7 @@ class OrderLine:
         elif parcel:
             self._tell(self._checked(parcel))
 
-    def _checked(self, parcel: Parcel) -> ClientReport:
+    def _checked(self, parcel: StreamMessage) -> ClientReport:
         is_final = parcel.content == Content.FINAL
         if parcel.number not in self._open_orders and (parcel.number or is_final):
             raise WireError(f"it reports on order {parcel.number}, which is not open")
@@ -252,7 +252,7 @@ class OrderLine:
         if self._num_breaks >= _MOST_BREAKS and now - self._answered_at < _SHORT_S:
             return False
         self._silent_s = 0.0
-        self.heard_at = now
+        self.last_seen_at = now
         return True
 
     def _note(self, reason: str) -> None:

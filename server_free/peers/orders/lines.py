@@ -18,17 +18,17 @@ from flwr_gossip.server_free.peers.types import KEY_BYTES
 
 from .events import Event
 from .invitation import DESK_BYTES, Invitation
-from .line import OrderLine
+from .line import OrderConnection
 from .stream import Content, Pieces, cut
 from .stripes import encode_stripes, stripe_bytes
-from .ways import NO_NODE, PeerAddress, Ways
+from .ways import NO_NODE, ChannelFactory, PeerAddress
 
 FAREWELL_S = 2.0
-"""How long :meth:`Lines.close` waits for clients to hear of the end."""
+"""How long :meth:`OrderConnections.close` waits for clients to hear of the end."""
 _DISCONNECT_S = 10.0
 
 
-class Lines:
+class OrderConnections:
     """Sends orders to running clients and receives their reports. Any thread may call its methods.
 
     Parameters
@@ -56,15 +56,19 @@ class Lines:
         self._max_bytes = max_bytes
         # The relays take this for a run of its own, so the tunnels of the training are unaffected.
         self._name = f"orders-{secrets.token_hex(16)}"
-        self._ways = Ways(identity)
+        self._ways = ChannelFactory(identity)
         self._changed = threading.Condition()  # guards the next six
         self._num_invited = 0
-        self._current: dict[int, OrderLine] = {}  # by node
-        self._unfinished: set[OrderLine] = set()  # also ended ones whose client may not know yet
-        self._stripes: dict[OrderLine, int] = {}  # with the node, until they finish or are ended
-        self._events: deque[tuple[OrderLine, Event]] = deque()
+        self._current: dict[int, OrderConnection] = {}  # by node
+        self._unfinished: set[OrderConnection] = (
+            set()
+        )  # also ended ones whose client may not know yet
+        self._stripes: dict[
+            OrderConnection, int
+        ] = {}  # with the node, until they finish or are ended
+        self._events: deque[tuple[OrderConnection, Event]] = deque()
         self._is_woken = False
-        self._running: set[OrderLine] = set()  # belongs to the loop
+        self._running: set[OrderConnection] = set()  # belongs to the loop
         self._tasks = Tasks()
         self._loop = ForkSafeLoop(self._disconnect, self._dial, _DISCONNECT_S)
         suspend_during_forks(self._loop)
@@ -131,7 +135,7 @@ class Lines:
     def signs(self, node: int) -> tuple[float, bool]:
         """Return when an invited node was last heard, and whether its port refuses connections."""
         line = self._current[node]
-        return line.heard_at, self._ways.is_refused(line.peer)
+        return line.last_seen_at, self._ways.is_refused(line.peer)
 
     @property
     def lacks_relay(self) -> bool:
@@ -181,7 +185,7 @@ class Lines:
 
     def _new_line(
         self, node: int, seat: int, peer: PeerAddress, max_bytes: int, tickets: Sequence[Ticket]
-    ) -> tuple[OrderLine, bytes]:
+    ) -> tuple[OrderConnection, bytes]:
         """Return a line that is not running yet, and the invitation to its inbox."""
         key, certificate = self._identity
         invitation = Invitation(
@@ -191,10 +195,10 @@ class Lines:
             max_bytes=max_bytes,
             tickets=tuple(ticket.encode() for ticket in tickets),
         )
-        line = OrderLine(node, seat, peer, invitation, key, self._silence_s, self._add)
+        line = OrderConnection(node, seat, peer, invitation, key, self._silence_s, self._add)
         return line, invitation.encode()
 
-    def _send_stripe(self, node: int, main: OrderLine, stripe: Pieces) -> bytes:
+    def _send_stripe(self, node: int, main: OrderConnection, stripe: Pieces) -> bytes:
         """Queue a stripe on a new line, whose events are dropped, and return the invitation."""
         # No tickets: the relays reach all inboxes of the peer by the seat of the main one.
         line, invitation = self._new_line(node, main.seat, main.peer, sum(map(len, stripe)), ())
@@ -203,7 +207,7 @@ class Lines:
         self._unfinished.add(line)
         return invitation
 
-    def _add(self, line: OrderLine, event: Event) -> None:
+    def _add(self, line: OrderConnection, event: Event) -> None:
         with self._changed:
             if self._current.get(event.node) is line:
                 self._events.append((line, event))
@@ -217,7 +221,7 @@ class Lines:
         for line in idle:
             self._tasks.start(self._run(line))
 
-    async def _run(self, line: OrderLine) -> None:
+    async def _run(self, line: OrderConnection) -> None:
         with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
             await line.run(self._ways)
             self._running.discard(line)

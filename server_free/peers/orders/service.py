@@ -110,7 +110,7 @@ class _Registration:
             self.client.tell(pb.JOINED)
 
 
-class Switchboard(OrdersServicer, DesksServicer):
+class InboxRegistry(OrdersServicer, DesksServicer):
     """The inboxes at one peer. All methods but :meth:`certificates` belong to one event loop."""
 
     def __init__(self) -> None:

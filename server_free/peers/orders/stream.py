@@ -63,7 +63,7 @@ class Content(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Parcel:
+class StreamMessage:
     """One message of a stream; ``number`` is that of an order."""
 
     content: Content
@@ -136,7 +136,7 @@ class Seal:
 class AcceptedFrame(NamedTuple):
     """The result of an authentic, new frame: the message that it completes, if any."""
 
-    parcel: Parcel | None
+    message: StreamMessage | None
     is_progress: bool = False
     """True if it has brought the next chunk, or has acknowledged one."""
 
@@ -179,7 +179,7 @@ class Stream:
         """True if the other end has acknowledged everything."""
         return not self._unacknowledged
 
-    def put(self, parcel: Parcel) -> None:
+    def put(self, parcel: StreamMessage) -> None:
         """Queue a message; raises ``MailboxFull`` if it is too large or too much is waiting."""
         self.put_pieces(parcel.content, parcel.number, [parcel.data])
 
@@ -246,7 +246,7 @@ class Stream:
             self._wake_writer()
         return AcceptedFrame(parcel, is_progress)
 
-    def release(self, parcel: Parcel) -> None:
+    def release(self, parcel: StreamMessage) -> None:
         """Make room for further messages."""
         with self._lock:
             self._waiting -= 1
@@ -284,7 +284,7 @@ class Stream:
         if header.missed or self._cursor < header.received:
             self._cursor = header.received
 
-    def _take(self, header: FrameHeader, chunk: bytes) -> Parcel | None:
+    def _take(self, header: FrameHeader, chunk: bytes) -> StreamMessage | None:
         """Add a chunk if it is the next one, and return the message that it completes."""
         if header.position > self._received:
             self._missed = True
@@ -310,7 +310,7 @@ class Stream:
         self._pieces.write(chunk)
         if len(chunk) < left:
             return None
-        parcel = Parcel(Content(begun.content), begun.number, self._pieces.getvalue())
+        parcel = StreamMessage(Content(begun.content), begun.number, self._pieces.getvalue())
         self._begun = None
         self._pieces = BytesIO()
         self._waiting += 1

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 
 from flwr_gossip.server_free.errors import WireError
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 MAX_STRIPES = 16
 MIN_STRIPE_BYTES = 512 << 10
@@ -51,4 +51,4 @@ def decode_stripes(data: bytes) -> list[bytes]:
     try:
         return list(msgspec.msgpack.decode(data, type=_Invitations))
     except (msgspec.DecodeError, RecursionError) as error:
-        raise WireError(f"the list of stripes is malformed: {brief(str(error))}") from None
+        raise WireError(f"the list of stripes is malformed: {sanitize(str(error))}") from None

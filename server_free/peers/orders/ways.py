@@ -30,7 +30,7 @@ from flwr_gossip.server_free.peers.tunnel.connection import cancel
 from flwr_gossip.server_free.peers.tunnel.site import Site
 from flwr_gossip.server_free.peers.tunnel.tickets import Ticket
 from flwr_gossip.server_free.peers.types import MAX_REASON
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 if TYPE_CHECKING:
     from flwr_gossip.server_free.messages import JoinReply
@@ -67,7 +67,7 @@ class PeerAddress:
         return self.tls or bool(self.certificate)
 
 
-class Ways:
+class ChannelFactory:
     """Opens channels for the ServerApp with this ``identity``, in one event loop.
 
     ``tickets`` are its own for the relays.
@@ -192,11 +192,11 @@ class Ways:
 
 def reason_of(error: grpc.aio.AioRpcError) -> str:
     """Return the text of another machine's error as one short line."""
-    return brief(error.details() or error.code().name, MAX_REASON)
+    return sanitize(error.details() or error.code().name, MAX_REASON)
 
 
 def _way(target: Target) -> str:
-    return "through the relay" if target.gateway else f"at {brief(target.address)}"
+    return "through the relay" if target.gateway else f"at {sanitize(target.address)}"
 
 
 async def _answers_soon(channel: Any) -> bool:

@@ -23,10 +23,10 @@ from flwr_gossip.server_free.connectivity.quorum import (
     may_go_on,
 )
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.peers.client.fetch import FetchState, Wanted
+from flwr_gossip.server_free.peers.client.fetch import FetchState, RequestedModel
 from flwr_gossip.server_free.peers.client.interface import Pausing
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers, is_silence
-from flwr_gossip.server_free.peers.client.own_peer import OwnPeer
+from flwr_gossip.server_free.peers.client.own_peer import LocalPeer
 from flwr_gossip.server_free.peers.types import FetchTimeouts, LeftBehind, Missing, ModelId
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.support.logs import node_list, time_text
@@ -45,7 +45,7 @@ class PausingFetches:
     """The fetches of one client. All but :meth:`tell_caller` belongs to the event loop."""
 
     def __init__(
-        self, pausing: Pausing, own: OwnPeer, peers: NodePeers, shared: FetchState
+        self, pausing: Pausing, own: LocalPeer, peers: NodePeers, shared: FetchState
     ) -> None:
         self._pause: PauseState | None = None
         self._on_pause = pausing.on_pause
@@ -68,7 +68,7 @@ class PausingFetches:
         self._paused_at = 0.0  # the beginning of the latest pause
         self._stalled_at = -math.inf  # of the latest headcount that found no majority
 
-    async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+    async def fetch(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
         """Return a model, or why the client may do without it.
 
         Raises ``LeftBehind``, or ``PeerError`` if the pause has lasted for too long.
@@ -77,7 +77,7 @@ class PausingFetches:
         if self._context.is_own(id):
             return await self._peers.fetch(wanted, timeouts)
         limit_s = _count_s(timeouts.silence_s)
-        wanted = replace(wanted, on_heard=partial(self._resume, id))
+        wanted = replace(wanted, on_response=partial(self._resume, id))
         may_be_back = True
         try:
             while True:
@@ -104,14 +104,14 @@ class PausingFetches:
                     return answer
                 if time.monotonic() < self._stalled_at + RETURN_S:
                     self._missing.excuse(id.node, began)
-                elif may_be_back and (id.node in count.heard or not self._was_prompt):
+                elif may_be_back and (id.node in count.reachable or not self._was_prompt):
                     may_be_back = False  # a break has ended just now, or so it seems
                 else:
                     return answer
         finally:
             self._resume(id)
 
-    async def _attempt(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+    async def _attempt(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
         """Fetch a model. Without a ServerApp, an ended client gets as long as a silent peer.
 
         A fault at the coordinator can end all SuperNodes, a few seconds apart. The last ones must
@@ -202,7 +202,7 @@ class PausingFetches:
             return is_left_behind(replace(count, in_step=count.in_step & voters), has_paused)
 
         def is_enough(count: Headcount) -> bool:
-            unheard = asked - count.heard - count.down
+            unheard = asked - count.reachable - count.down
             at_best = replace(count, in_step=count.in_step | unheard)
             at_worst = replace(count, gone_on=count.gone_on | unheard)
             return is_left(at_best) == is_left(at_worst)
@@ -244,7 +244,7 @@ class PausingFetches:
         self._pause = PauseState(
             round=min(id.round for id in self._stalled),
             awaited=frozenset(id.node for id in self._stalled),
-            heard=self._count.heard,
+            heard=self._count.reachable,
             down=self._count.down,
             lacks_relay=self._count.lacks_relay,
         )

@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client.channels import Target
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
-from flwr_gossip.server_free.peers.client.own_peer import OwnPeer
+from flwr_gossip.server_free.peers.client.own_peer import LocalPeer
 from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED, diagnose, probe_request
 from flwr_gossip.server_free.peers.event_loop import in_thread
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
@@ -34,7 +34,7 @@ class HeadCounter:
     """Takes the headcounts of one client, in its event loop."""
 
     context: RunContext
-    own: OwnPeer
+    local_peer: LocalPeer
     peers: NodePeers
 
     async def count(
@@ -70,7 +70,9 @@ class HeadCounter:
                 return count
             # A closed site pauses without a relay, since some nodes cannot reach it. So nobody
             # counts it towards a majority, even if a direct connection to it still works.
-            return replace(count, heard=alone.heard if me in closed else count.heard - closed)
+            return replace(
+                count, reachable=alone.reachable if me in closed else count.reachable - closed
+            )
 
         tasks = [asyncio.create_task(one) for one in asking]
         count = alone
@@ -86,7 +88,7 @@ class HeadCounter:
 
     async def _ask_relays(self, limit_s: float, may_dial: asyncio.Event) -> Headcount:
         """Return as soon as a relay leads to this site; try until cancelled."""
-        while await self.own.diagnose(self.context.node, limit_s):
+        while await self.local_peer.diagnose(self.context.node, limit_s):
             await asyncio.sleep(_RELAY_RETRY_S)
         may_dial.set()
         return Headcount(frozenset())
@@ -115,14 +117,14 @@ class HeadCounter:
                 async with diagnoses:
                     kind = await self._diagnose(target, limit_s)
                 if kind == NOT_INTRODUCED and not needs_reply:
-                    return replace(nobody, heard=only)
+                    return replace(nobody, reachable=only)
                 # In a tunnel, it may be the relay that refuses or hangs up.
                 if kind in _REFUSALS and not target.gateway:
                     return replace(nobody, down=only)
             else:
                 gone_on = only if reply.has_gone_on else frozenset()
                 in_step = only - gone_on if reply.has_same_order else frozenset()
-                return replace(nobody, heard=only, gone_on=gone_on, in_step=in_step)
+                return replace(nobody, reachable=only, gone_on=gone_on, in_step=in_step)
             await asyncio.sleep(_RETRY_S)
 
     async def _probe(self, target: Target, node: int, limit_s: float) -> pb.ProbeReply:
@@ -134,7 +136,7 @@ class HeadCounter:
             return reply
 
     async def _diagnose(self, target: Target, limit_s: float) -> str:
-        tls = self.own.registration.info.tls_files
+        tls = self.local_peer.registration.info.tls_files
         with suppress(OSError):  # the own TLS files are being replaced
             found = await in_thread(
                 lambda: diagnose(target.address, tls, limit_s, target.pin, target)
@@ -146,7 +148,7 @@ class HeadCounter:
 def _joined(one: Headcount, other: Headcount) -> Headcount:
     """Return the answers of both; the relay is lacking until one of them has found it."""
     return Headcount(
-        heard=one.heard | other.heard,
+        reachable=one.reachable | other.reachable,
         down=one.down | other.down,
         gone_on=one.gone_on | other.gone_on,
         in_step=one.in_step | other.in_step,

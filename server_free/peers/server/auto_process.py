@@ -22,7 +22,7 @@ from pathlib import Path
 
 from flwr_gossip.server_free import peers
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.files import FolderLock, delete_folder, write_whole
+from flwr_gossip.server_free.files import FolderLock, delete_folder, write_atomic
 from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
 from flwr_gossip.server_free.peers.client.auto import GATE, READY, is_running, stamp
 from flwr_gossip.server_free.runs.saved_models import default_models_folder
@@ -63,8 +63,8 @@ def main() -> None:
     store, models = Store(folder / "store"), default_models_folder(folder.name)
     host = PeerHost(_listen(folder), store=store, save_models=models, own_key=True)
     with without_repeats(), host:
-        write_whole(folder / PORT, [host.address.rpartition(":")[2].encode()])
-        write_whole(folder / READY, [f"{stamp()} {host.local_address}".encode()])
+        write_atomic(folder / PORT, [host.address.rpartition(":")[2].encode()])
+        write_atomic(folder / READY, [f"{stamp()} {host.local_address}".encode()])
         log.info("peer ready: listen=%s local=%s", host.address, host.local_address)
         while not stop.wait(CHECK_S) and host.is_serving and (folder / READY).exists():
             end_if_idle(folder, host.mailbox.trainings)

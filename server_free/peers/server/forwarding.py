@@ -19,7 +19,7 @@ from flwr_gossip.server_free.errors import PeerError, WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client.channels import Target, open_node_channel
 from flwr_gossip.server_free.peers.client.probe import awaits_members
-from flwr_gossip.server_free.peers.client.redial import Line, RedialingChannel
+from flwr_gossip.server_free.peers.client.redial import PeerChannel, RedialingChannel
 from flwr_gossip.server_free.peers.peer_pb2_grpc import RelayServicer
 from flwr_gossip.server_free.peers.tunnel.connection import expire
 from flwr_gossip.server_free.peers.wire import parse
@@ -129,7 +129,7 @@ class _RelayedFetch(Admission):
                 raise Refusal(grpc.StatusCode.ABORTED, reason) from None
             raise Refusal(error.code(), reason) from None
 
-    async def _copy(self, line: Line, timeout_s: float) -> int:
+    async def _copy(self, line: PeerChannel, timeout_s: float) -> int:
         """Send the request on ``line``, pass its answers on, and return their size in bytes."""
         call = line.fetch(self._request, timeout=timeout_s)
         nbytes, is_transfer = 0, False

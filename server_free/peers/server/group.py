@@ -17,7 +17,7 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.peers.types import PeerInfo
 
 _FILES = ("certfile", "keyfile", "ca_certfile")
@@ -61,7 +61,7 @@ class ClientGroup:
                 copy, content = Path(f"{self._socket}.{field}"), Path(original).read_bytes()
                 if not copy.exists() or copy.read_bytes() != content:
                     # Clients must never find the new copy before they may read it.
-                    write_whole(new := Path(f"{copy}.new"), [content])
+                    write_atomic(new := Path(f"{copy}.new"), [content])
                     self.share(new, 0o640)
                     new.replace(copy)
                 files = replace(files, **{field: str(copy)})  # type: ignore[arg-type]

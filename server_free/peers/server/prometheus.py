@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen, parse_host_port
 from flwr_gossip.server_free.peers.types import NotComing, Ready
-from flwr_gossip.server_free.support.logs import RateLimitedLog, brief
+from flwr_gossip.server_free.support.logs import RateLimitedLog, sanitize
 
 from .limits import Refusal
 from .mailbox import Mailbox
@@ -99,10 +99,10 @@ class Monitor:
                 # If a model is only absent, its reader reports that, and the ServerApp tells it.
                 log = self._log if event.outcome == "refused" else self._details
                 log.warning(
-                    f"gossip peer: {event.outcome} training={brief(request.training)} "
-                    f"key={request.run.hex()[:16]} segment={brief(request.segment)} "
+                    f"gossip peer: {event.outcome} training={sanitize(request.training)} "
+                    f"key={request.run.hex()[:16]} segment={sanitize(request.segment)} "
                     f"round={request.id.round} slot={request.id.slot} node={request.id.node} "
-                    f"requester={request.requester}: {brief(event.reason, 300)}"
+                    f"requester={request.requester}: {sanitize(event.reason, 300)}"
                 )
 
 

@@ -132,7 +132,7 @@ class MissingReports:
             self._reasons[segment] = {**missing, **self._reasons.get(segment, {})}
         self._not_reading.update(missing)
 
-    def found(self, nodes: Iterable[int]) -> None:
+    def mark_reachable(self, nodes: Iterable[int]) -> None:
         """Remove nodes that were heard of."""
         for node in nodes:
             self._not_reading.discard(node)
@@ -259,7 +259,7 @@ class TrainingState:
         state.segment = segment
         state.first = max(state.first, first)
         state.gone = None
-        self.missing.found([node])
+        self.missing.mark_reachable([node])
         if segment in self.recent:
             return False
         self.segment_no += 1
@@ -353,7 +353,7 @@ class TrainingState:
         self._rounds.setdefault(id.round, {})[id] = _Held(model, waited_for, segment_no, keep)
         node = self._nodes[id.node]
         node.newest, node.last_heard = max(node.newest, id.round), time.monotonic()
-        self.missing.found([id.node])
+        self.missing.mark_reachable([id.node])
         self.announce(id)
 
     def announce(self, id: ModelId) -> None:

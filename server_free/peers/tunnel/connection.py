@@ -36,7 +36,7 @@ class Connection:
 
     def __init__(self, sock: socket.socket) -> None:
         self.sock = sock
-        self.heard_at = time.monotonic()  # when bytes from it were last forwarded
+        self.last_seen_at = time.monotonic()  # when bytes from it were last forwarded
         self._owns_socket = True
         sock.setblocking(False)
         with suppress(OSError):  # macOS refuses if the other end has gone already
@@ -103,7 +103,7 @@ class Connection:
 
     def hear(self) -> None:
         """Take note that bytes from this connection were forwarded."""
-        self.heard_at = time.monotonic()
+        self.last_seen_at = time.monotonic()
 
     def close(self) -> None:
         """Close the socket."""
@@ -235,7 +235,7 @@ async def forward(
             await both_ended.wait()
 
     async def watch() -> None:
-        while (left_s := max(one.heard_at, other.heard_at) + idle_s - time.monotonic()) > 0:
+        while (left_s := max(one.last_seen_at, other.last_seen_at) + idle_s - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
 
     await race(run(one, other), run(other, one), watch())
@@ -254,13 +254,13 @@ class _Direction:
         with suppress(EOFError):
             while True:
                 await self._source.ready()
-                if time.monotonic() - self._source.heard_at > 2 * LONGEST_GATHER_S:
+                if time.monotonic() - self._source.last_seen_at > 2 * LONGEST_GATHER_S:
                     began = time.monotonic()
                 with _pipe() as pipe:  # an idle tunnel holds none
                     while size := await self._move_batch(pipe):
                         if size < BULK_BYTES:  # small messages in turn are no long transfer
-                            began = self._source.heard_at
-                        gather_s = max(SHORTEST_GATHER_S, (self._source.heard_at - began) / 10)
+                            began = self._source.last_seen_at
+                        gather_s = max(SHORTEST_GATHER_S, (self._source.last_seen_at - began) / 10)
                         is_full = size >= BATCH_BYTES
                         await asyncio.sleep(0 if is_full else min(gather_s, LONGEST_GATHER_S))
         self._sink.sock.shutdown(socket.SHUT_WR)

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from msgspec.structs import replace
 
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .connection import Connection, cancel, race, system_reason
 from .protocol import (
@@ -99,7 +99,7 @@ async def dial(
                 if isinstance(reply, Rejected):
                     if direct and reply.reason == MALFORMED:
                         raise OnlyRelayed("it is older than 0.12; upgrade and restart it")
-                    raise TunnelError(brief(reply.reason, 120))
+                    raise TunnelError(sanitize(reply.reason, 120))
                 if not isinstance(hello, Hold):
                     await connection.stop_tls()
             on_failure.pop_all()

@@ -111,7 +111,9 @@ class DirectPath:
     def _note_stalls(self, now: float) -> None:
         """Count the silent connections, once. The node itself is alive, since it has answered."""
         since = now - STALL_S
-        if stalled := {one for one in self._reading if one.is_connected and one.heard_at < since}:
+        if stalled := {
+            one for one in self._reading if one.is_connected and one.last_seen_at < since
+        }:
             self._reading -= stalled
             if now < self._broke_at + REMEMBER_S:
                 self._note_failure()

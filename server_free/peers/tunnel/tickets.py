@@ -25,7 +25,7 @@ from msgspec import Meta
 from flwr_gossip.server_free.errors import PlanError, WireError
 from flwr_gossip.server_free.files import flower_home, read_text
 from flwr_gossip.server_free.peers.addresses import parse_host_port
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 TOKEN_VARIABLE = "FLWR_GOSSIP_RELAY_TOKEN"
 TOKEN_FILE = "token"
@@ -68,7 +68,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise WireError(f"a relay's ticket is malformed: {brief(str(error))}") from None
+            raise WireError(f"a relay's ticket is malformed: {sanitize(str(error))}") from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,7 +61,7 @@ class RoundTrips:
     ) -> None:
         self.clock = ServerClock(network, len(node_ids), max_seconds, self._ended)
         self.seconds = 0.0
-        self.moved_bytes = 0
+        self.transferred_bytes = 0
         self._network = network
         self._node_ids = node_ids
         self._max_seconds = max_seconds
@@ -185,7 +185,7 @@ class RoundTrips:
 
     def _note_time(self) -> None:
         self.seconds = self.clock.now
-        self.moved_bytes = self._bytes_so_far
+        self.transferred_bytes = self._bytes_so_far
 
     def _ended(self, trip: RoundTrip) -> None:
         self._bytes_so_far += sum(transfer.sent for transfer in trip.transfers)

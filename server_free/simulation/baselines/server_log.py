@@ -36,7 +36,7 @@ from flwr_gossip.server_free.runs.rows import (
     SegmentRow,
     ServerEvaluationRow,
 )
-from flwr_gossip.server_free.support.logs import brief, counted, log, size_text
+from flwr_gossip.server_free.support.logs import format_count, log, sanitize, size_text
 from flwr_gossip.server_free.support.patching import entered
 
 _requests: list[object] = []
@@ -82,7 +82,7 @@ class ServerLog:
     def start(self) -> None:
         """Log the strategy and the size of the run."""
         config = self._config
-        sizes = [counted(config.num_nodes, "node"), counted(config.num_rounds, "round")]
+        sizes = [format_count(config.num_nodes, "node"), format_count(config.num_rounds, "round")]
         if config.model_bytes:  # the old API does not tell it at the start
             sizes.append(f"a model of {size_text(config.model_bytes)}")
         log(INFO, "%s with a server: %s", config.strategy["name"], ", ".join(sizes))
@@ -126,7 +126,7 @@ def log_last_metrics(result: object) -> None:
     for place, rounds in by_round.items():
         last = {name: value for round in sorted(rounds) for name, value in rounds[round].items()}
         if last:
-            values = ", ".join(f"{brief(str(k))} {_value_text(k, v)}" for k, v in last.items())
+            values = ", ".join(f"{sanitize(str(k))} {_value_text(k, v)}" for k, v in last.items())
             parts.append(f"{values} {place}")
     if parts:
         log(INFO, "Last metrics: %s.", "; ".join(parts))
@@ -163,4 +163,4 @@ def _by_round(history: Mapping[str, Iterable[tuple[int, Any]]]) -> dict[int, dic
 def _value_text(name: object, value: object) -> str:
     if isinstance(value, Real) and not isinstance(value, Integral):
         return metric_text(str(name), float(value))
-    return brief(str(value))
+    return sanitize(str(value))

@@ -211,7 +211,9 @@ class ServerRows:
             seconds=max(ended.seconds.values(), default=self._seconds()),
             live=len(self._nodes),
             missing=dict(sorted(ended.failures.items())),
-            bytes_through_server=self._timing.trips.moved_bytes if self._timing else self._bytes,
+            bytes_through_server=self._timing.trips.transferred_bytes
+            if self._timing
+            else self._bytes,
             simulated_seconds=simulated,
             active=active,
         )

@@ -23,7 +23,7 @@ def add_work(states: DeviceStates, ended: Iterable[Job | Transfer]) -> None:
         if isinstance(one, Transfer):
             for end in (one.sender, one.receiver):
                 if end.node >= 0:
-                    states.add(end.node, "transfer", one.began, one.since)
+                    states.add(end.node, "transfer", one.started_at, one.since)
         elif one.trained:
             states.add(one.node.node, "training", *one.training)
 

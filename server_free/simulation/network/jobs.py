@@ -190,7 +190,7 @@ class Transfer:
     offered: bool = False
     fails: bool = False
     then: Callable[[Transfer], None] | None = None
-    began: float = nan
+    started_at: float = nan
     arrived: float = nan
     reason: str = ""
     left: float = field(init=False)
@@ -247,9 +247,9 @@ class RoundJobs:
         return [transfer for job in self.jobs.values() for transfer in job.inputs] + self.secure
 
 
-def usual_s(transfers: Iterable[Transfer]) -> float:
+def mean_transfer_s(transfers: Iterable[Transfer]) -> float:
     """Return the mean time of those transfers that have arrived from other nodes; 0 without any."""
-    times = [one.arrived - one.began for one in transfers]
+    times = [one.arrived - one.started_at for one in transfers]
     return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])
 
 
@@ -281,7 +281,7 @@ class Flows:
 
     def start(self, transfer: Transfer, now: float) -> None:
         """Start a new transfer; it stalls at once if one of its nodes is offline."""
-        transfer.began = now - transfer.latency
+        transfer.started_at = now - transfer.latency
         if transfer.is_stalled:
             transfer.sender.stalled[transfer] = transfer.receiver.stalled[transfer] = None
         else:

@@ -23,7 +23,7 @@ import numpy as np
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_saved_text
-from flwr_gossip.server_free.support.logs import brief, log
+from flwr_gossip.server_free.support.logs import log, sanitize
 from flwr_gossip.server_free.support.tables import (
     AMBIGUOUS,
     COMMENT,
@@ -401,7 +401,7 @@ def _by_name(
     if columns == names:
         return [_Line(row.number, row.cells[1:]) for row in rows]
     odd = set(columns) ^ set(names)
-    differences = brief(", ".join(map(repr, sorted(odd))), 200) or "a name that is used twice"
+    differences = sanitize(", ".join(map(repr, sorted(odd))), 200) or "a name that is used twice"
     has_repeats = len(set(names)) < len(names) or len(set(columns)) < width
     # A node's name in the corner means that the rows lack a cell, and nothing says which.
     is_shifted = len(titles) > width and titles[0] in odd

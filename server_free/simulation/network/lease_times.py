@@ -19,13 +19,13 @@ class LeaseTimes:
     """
 
     lease_s: float
-    most_rounds: int | None
+    max_rounds: int | None
     due_s: float = -inf
     first: int = 0
 
     def is_due(self, round: int, now_s: float) -> bool:
         """Return whether the order for a round needs a new lease."""
-        return now_s >= self.due_s or round - self.first >= (self.most_rounds or inf)
+        return now_s >= self.due_s or round - self.first >= (self.max_rounds or inf)
 
     def renewed(self, round: int, began_s: float) -> LeaseTimes:
         """Return the times with a lease that begins with this round."""

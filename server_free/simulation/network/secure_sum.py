@@ -20,7 +20,7 @@ from flwr_gossip.addons.secure.sizes import StepBytes, SumSizes, pair_bytes
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 
 from .clock import Clock
-from .jobs import Job, Node, RoundJobs, Transfer, usual_s
+from .jobs import Job, Node, RoundJobs, Transfer, mean_transfer_s
 from .networks import Network, chances
 from .pairs import Average, Pair
 from .tree_average import DRAWS_PER_STEP, DRAWS_PER_TRY, GroupMember
@@ -96,7 +96,7 @@ class Messages:
 
 
 @dataclass(slots=True)
-class PlayedSum:
+class SimulatedSum:
     """Plays the sums of the ``nodes`` that are there; ``transfer_s`` is the time of their parts."""
 
     messages: Messages
@@ -160,7 +160,7 @@ class PlayedSum:
                 ends = transfer.sender, transfer.receiver
                 given_up.update([end.node for end in ends if end.given_up] or [ends[0].node])
             if len(ended) == len(pairs):
-                self.transfer_s += usual_s(ended) if is_part else 0.0
+                self.transfer_s += mean_transfer_s(ended) if is_part else 0.0
                 self._continue(steps, frozenset(given_up))
 
         self._num_steps += 1
@@ -184,7 +184,7 @@ class SecureAverage:
     direct: dict[Pair, float] = field(default_factory=dict)
     """No reader gets a single model."""
     _trained: dict[int, bool] = field(default_factory=dict)
-    _sum: PlayedSum | None = None
+    _sum: SimulatedSum | None = None
     _begun: dict[int, None] = field(default_factory=dict)
     _ended_at: dict[int, float] = field(default_factory=dict)
     _cut_off: dict[int, str] = field(default_factory=dict)  # the reasons of readers without a model
@@ -199,7 +199,7 @@ class SecureAverage:
         nodes = {node.node: node for slot, node in holders.items() if self._trained[slot]}
         updates = {node.node: self.members[slot].model_bytes for slot, node in holders.items()}
         work = SumWork.of(self.sizes, {node: updates[node] for node in nodes}, len(holders))
-        self._sum = PlayedSum(self.messages, nodes, work, self._summed)
+        self._sum = SimulatedSum(self.messages, nodes, work, self._summed)
         self._sum.begin()
 
     def begin(self, slot: int) -> None:

@@ -19,25 +19,25 @@ from .planned_averages import SlotBytes
 
 @dataclass(slots=True)
 class StoredStart:
-    """Brings each job its average. ``lacking`` is slot -> the models that the stored one lacks."""
+    """Brings each job its average. ``missing_models`` is slot -> what the stored average lacks."""
 
     clock: Clock
-    before: RoundJobs
+    previous_jobs: RoundJobs
     sizes: SlotBytes
     stored: StoredAverages
     unstored: Collection[int]
-    lacking: Mapping[int, Mapping[int, str]]
+    missing_models: Mapping[int, Mapping[int, str]]
     missing: dict[int, Mapping[int, str]] = field(default_factory=dict)
     """Slot -> the models that its job does without, and the reasons."""
 
     def begin(self, job: Job) -> None:
         """Let a job fetch the average and its slot's state, unless its node has them."""
         slot, sources = job.slot, [job.slot]
-        holder = self.before.jobs.get(slot)
+        holder = self.previous_jobs.jobs.get(slot)
         if not (holder and holder.node is job.node) or slot in self.unstored:
             sources = self.stored.sources(job.node.node, slot, self.unstored)
         job.pending += 1
-        if holder and sources[0] != slot and slot not in self.lacking[sources[0]]:
+        if holder and sources[0] != slot and slot not in self.missing_models[sources[0]]:
             job.pending += 1
             self._fetch(job, slot, 0)
         self._ask(job, sources, {})
@@ -46,7 +46,7 @@ class StoredStart:
         source = sources[0]
 
         def ended(transfer: Transfer) -> None:
-            lacking = self.lacking[source]
+            lacking = self.missing_models[source]
             if transfer.reason:
                 failed[source] = transfer.reason
                 if sources[1:]:
@@ -61,7 +61,7 @@ class StoredStart:
     def _fetch(
         self, job: Job, source: int, size: int, then: Callable[[Transfer], None] | None = None
     ) -> None:
-        clock, sender = self.clock, self.before.jobs[source].node
+        clock, sender = self.clock, self.previous_jobs.jobs[source].node
         size += self.sizes.own[source] * (source == job.slot) + clock.network.overhead_bytes
         transfer = Transfer(sender, job.node, size, job, source, then=then)
         job.inputs.append(transfer)
@@ -69,5 +69,7 @@ class StoredStart:
             clock.at(clock.now, clock.arrive, transfer)
             return
         link = sender.node, job.node.node
-        ((transfer.latency, transfer.fails),) = chances(clock.network, [link], self.before.number)
+        ((transfer.latency, transfer.fails),) = chances(
+            clock.network, [link], self.previous_jobs.number
+        )
         clock.at(clock.now, clock.fetch, transfer)

@@ -17,13 +17,13 @@ from statistics import fmean
 from typing import NamedTuple
 
 from flwr_gossip.server_free.arrays import speeds, trees
-from flwr_gossip.server_free.arrays.trees import NOBODY, Cell, edges
+from flwr_gossip.server_free.arrays.trees import NOBODY, Subgroup, edges
 
 from .clock import Clock
 from .jobs import Job, Node, Transfer
 from .networks import Network, chances
 from .pairs import Average, Pair
-from .tree_steps import MODEL, NONE, Lacking, TreeSteps, Work
+from .tree_steps import MODEL, NONE, MissingBySlot, TreeSteps, Work
 
 DRAWS_PER_TRY, DRAWS_PER_STEP = 1 << 26, 1 << 20
 """Added to a round, so that repeated transfers and its other steps get other random numbers."""
@@ -96,7 +96,7 @@ class KnownSpeeds:
         """Return the speeds that go with the order that has ``round``."""
         return next((one for first, one in reversed(self._orders) if first <= round), {})
 
-    def tree(self, group: Group, round: int) -> Cell:
+    def tree(self, group: Group, round: int) -> Subgroup:
         """Return the trees of a group that averages in the order that has ``round``."""
         known = self.in_order(round)
         readers = (member.reader for member in group.members)
@@ -109,7 +109,7 @@ class _Fetch:
     """The parts that a member fetches at once, and how many transfers it still waits for."""
 
     place: int
-    answers: list[Lacking | None]
+    answers: list[MissingBySlot | None]
     pending: int
 
 
@@ -143,7 +143,7 @@ class TreeAverage:
         self,
         clock: Clock,
         group: Group,
-        top: Cell,
+        top: Subgroup,
         round: int,
         on_end: Callable[[Job], None],
         repeats: int = 0,
@@ -159,17 +159,17 @@ class TreeAverage:
         self._readers = {place: one.reader for place, one in enumerate(members) if one.reader}
         self._steps = TreeSteps(top, self._holders, self._publish, self._note_repeat)
         self._repeated_at = inf
-        self._working: dict[int, Work[Lacking]] = {}
-        self._ended: dict[int, Lacking | None] = {}  # None if it has no average
+        self._working: dict[int, Work[MissingBySlot]] = {}
+        self._ended: dict[int, MissingBySlot | None] = {}  # None if it has no average
         self._ended_at: dict[int, float] = {}
-        self._present: dict[Lacking, frozenset[int]] = {}  # the slots that an average has
+        self._present: dict[MissingBySlot, frozenset[int]] = {}  # the slots that an average has
         self.direct: dict[Pair, float] = {}
         """When a reader had parts of a slot's own model, if it has fetched any."""
         self._trained: dict[int, bool] = {}
-        self._published: dict[tuple[int, int], dict[int, Lacking]] = {}  # by member and step
+        self._published: dict[tuple[int, int], dict[int, MissingBySlot]] = {}  # by member and step
         self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
         self._reasons = defaultdict[int, dict[int, str]](dict)  # by reader, or NOBODY, and source
-        self._missing: dict[Lacking, dict[int, str]] = {}  # the reasons that readers share
+        self._missing: dict[MissingBySlot, dict[int, str]] = {}  # the reasons that readers share
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
         self._timed: dict[tuple[int, int], speeds.TimedParts] = {}  # by reader and holder
         self._links = _Links(clock.network, round, is_repeated=repeats > 0)
@@ -209,7 +209,7 @@ class TreeAverage:
         """Return whether the reader of a slot has done all its work."""
         return self._ended.get(self._places[slot]) is not None
 
-    def lacking(self, slot: int) -> Lacking:
+    def missing_models(self, slot: int) -> MissingBySlot:
         """Return the members whose models the reader of a slot has to do without."""
         place = self._places[slot]
         if (lacking := self._ended.get(place)) is not None:
@@ -219,7 +219,7 @@ class TreeAverage:
 
     def average(self, slot: int) -> Average:
         """Return the average that the reader of a slot has got."""
-        lacking = self.lacking(slot)
+        lacking = self.missing_models(slot)
         if lacking not in self._present:  # one set for all readers
             places = self._holders.keys() - lacking
             self._present[lacking] = frozenset(self._members[place].slot for place in places)
@@ -227,7 +227,7 @@ class TreeAverage:
 
     def missing(self, slot: int) -> Mapping[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
-        lacking, own = self.lacking(slot), self._reasons[self._places[slot]]
+        lacking, own = self.missing_models(slot), self._reasons[self._places[slot]]
         if not self.has_average(slot):
             return self._explained(lacking, own)
         if lacking not in self._missing:
@@ -250,7 +250,7 @@ class TreeAverage:
             found[reader][holder] = timed.rate
         return found
 
-    def _explained(self, lacking: Lacking, reasons: Mapping[int, str]) -> dict[int, str]:
+    def _explained(self, lacking: MissingBySlot, reasons: Mapping[int, str]) -> dict[int, str]:
         found = {}
         for source in sorted(lacking):
             reason = "untrained" if self._trained.get(source) is False else reasons.get(source)
@@ -259,7 +259,7 @@ class TreeAverage:
 
     # --- the members on the clock ---------------------------------------------------------------
 
-    def _continue(self, place: int, answers: list[Lacking | None] | None) -> None:
+    def _continue(self, place: int, answers: list[MissingBySlot | None] | None) -> None:
         """Let a member work until it needs further parts, and ask for them."""
         if place in self._ended:
             return
@@ -295,14 +295,14 @@ class TreeAverage:
             return source in self._trained
         return source == NOBODY or source in self._ended or (source, step) in self._published
 
-    def _publish(self, place: int, step: int, parts: dict[int, Lacking]) -> None:
+    def _publish(self, place: int, step: int, parts: dict[int, MissingBySlot]) -> None:
         self._published[place, step] = parts
         self._serve_waiting(place, step)
 
     def _note_repeat(self) -> None:
         self._repeated_at = min(self._repeated_at, self._clock.now)
 
-    def _end(self, place: int, lacking: Lacking | None) -> None:
+    def _end(self, place: int, lacking: MissingBySlot | None) -> None:
         self._ended[place] = lacking
         self._ended_at[place] = self._clock.now
         if self._working.pop(place, None):
@@ -347,7 +347,7 @@ class TreeAverage:
         self._clock.fetch(transfer)
 
     def _ended_transfer(
-        self, request: _Request, sent: dict[int, Lacking], tries: int, transfer: Transfer
+        self, request: _Request, sent: dict[int, MissingBySlot], tries: int, transfer: Transfer
     ) -> None:
         fetch, step, source, parts, _ = request
         if fetch.place in self._ended:
@@ -364,8 +364,8 @@ class TreeAverage:
             if step == MODEL:
                 pair = (self._members[fetch.place].slot, transfer.slot)
                 self.direct.setdefault(pair, self._clock.now)
-            if not isnan(transfer.began):
-                self._times[step].append(transfer.arrived - transfer.began)
+            if not isnan(transfer.started_at):
+                self._times[step].append(transfer.arrived - transfer.started_at)
                 self._time_parts(request, len(sent), transfer)
         elif step == MODEL:
             self._reasons[fetch.place][source] = self._reasons[NOBODY][source] = transfer.reason
@@ -373,7 +373,7 @@ class TreeAverage:
 
     def _time_parts(self, request: _Request, count: int, transfer: Transfer) -> None:
         """Time the parts of a transfer as a real reader does."""
-        since = transfer.began
+        since = transfer.started_at
         if transfer.size >= count * speeds.MIN_STREAMED_BYTES:
             since += transfer.latency
         elif request.step != MODEL or not request.is_ready:
@@ -382,7 +382,7 @@ class TreeAverage:
         before = self._timed.get(pair, speeds.TimedParts())
         self._timed[pair] = before.plus(transfer.size, since, transfer.arrived, count)
 
-    def _size(self, source: GroupMember, step: int, parts: dict[int, Lacking]) -> int:
+    def _size(self, source: GroupMember, step: int, parts: dict[int, MissingBySlot]) -> int:
         group = self._group
         whole = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
         part_bytes = ceil((source.model_bytes if step == MODEL else whole) / group.num_parts)
@@ -398,7 +398,9 @@ class _Links:
     is_repeated: bool
     _drawn: dict[tuple[Pair, int], tuple[float, bool]] = field(default_factory=dict)
 
-    def draw_edges(self, top: Cell, holders: Mapping[int, Node], nodes: Mapping[int, Node]) -> None:
+    def draw_edges(
+        self, top: Subgroup, holders: Mapping[int, Node], nodes: Mapping[int, Node]
+    ) -> None:
         """Draw the numbers of all edges at once, which is much faster than one at a time."""
         up, down = [], []
         for level, term, owner, _ in edges(top):

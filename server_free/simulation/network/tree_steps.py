@@ -23,22 +23,22 @@ from statistics import mode
 from typing import TypeVar
 
 from flwr_gossip.server_free.arrays import trees
-from flwr_gossip.server_free.arrays.trees import Cell
+from flwr_gossip.server_free.arrays.trees import Subgroup
 
 MODEL = -1
 """The step after which a member's trained model is there."""
 
 T = TypeVar("T")
 
-Lacking = frozenset[int]
+MissingBySlot = frozenset[int]
 """The members whose models a sum does not have."""
 
-NONE: Lacking = frozenset()
+NONE: MissingBySlot = frozenset()
 
 Ask = tuple[int, int, int]
 """(step, member, part): a part as that member has it after that step."""
 
-Work = Generator[list[Ask], list[Lacking | None], T]
+Work = Generator[list[Ask], list[MissingBySlot | None], T]
 """Yields what a member fetches at once, and gets the answers; None if one was not delivered."""
 
 
@@ -46,22 +46,22 @@ Work = Generator[list[Ask], list[Lacking | None], T]
 class TreeSteps:
     """The work of a group's members.
 
-    The ``counted`` members have a model that goes into the average. ``publish`` gets a member, a
+    The ``included`` members have a model that goes into the average. ``publish`` gets a member, a
     step that it has done, and the parts that others can fetch from then on. ``on_repeat`` is called
     whenever a member begins to compute parts again.
     """
 
-    top: Cell
-    counted: Collection[int]
-    publish: Callable[[int, int, dict[int, Lacking]], None]
+    top: Subgroup
+    included: Collection[int]
+    publish: Callable[[int, int, dict[int, MissingBySlot]], None]
     on_repeat: Callable[[], None]
-    _unions: dict[frozenset[Lacking], Lacking] = field(default_factory=dict)
-    _disputed: dict[frozenset[Lacking], int] = field(default_factory=dict)
+    _unions: dict[frozenset[MissingBySlot], MissingBySlot] = field(default_factory=dict)
+    _disputed: dict[frozenset[MissingBySlot], int] = field(default_factory=dict)
 
     @property
     def all(self) -> range:
         """The steps of all passes through the trees."""
-        return range(2 * self._depth * trees.MOST_PASSES)
+        return range(2 * self._depth * trees.MAX_PASSES)
 
     @property
     def _depth(self) -> int:
@@ -71,7 +71,7 @@ class TreeSteps:
         """Return whether the result of a step is an average, and not a model or a partial sum."""
         return step != MODEL and step % (2 * self._depth) >= self.top.level
 
-    def of(self, member: int, beside: int, further: Sequence[Ask] = ()) -> Work[Lacking]:
+    def of(self, member: int, beside: int, further: Sequence[Ask] = ()) -> Work[MissingBySlot]:
         """Do all steps of a member, and return what its average lacks.
 
         One that is not in the trees fetches the averages in the cell of the member ``beside`` it.
@@ -79,7 +79,7 @@ class TreeSteps:
         """
         path, everything = self.top.path(beside), range(len(self.top.owners))
         parts = yield from self._run(member, path, 0, everything, NONE, further)
-        for number in range(1, trees.MOST_PASSES):
+        for number in range(1, trees.MAX_PASSES):
             lacking = self._union(parts.values())
             again = [part for part in everything if parts[part] is not lacking]
             if not again:
@@ -96,14 +96,14 @@ class TreeSteps:
     def _run(
         self,
         member: int,
-        path: Sequence[Cell],
+        path: Sequence[Subgroup],
         first: int,
         parts: Sequence[int],
-        left_out: Lacking,
+        left_out: MissingBySlot,
         further: Sequence[Ask] = (),
-    ) -> Work[dict[int, Lacking]]:
+    ) -> Work[dict[int, MissingBySlot]]:
         """Go up and down the trees from the step ``first`` on; return what each average lacks."""
-        found: dict[int, Lacking] = {}
+        found: dict[int, MissingBySlot] = {}
         for cell in path:
             owned = [part for part in parts if cell.owners[part] == member]
             found = yield from self._sums(first, cell, owned, left_out, further)
@@ -122,11 +122,11 @@ class TreeSteps:
     def _sums(
         self,
         first: int,
-        cell: Cell,
+        cell: Subgroup,
         parts: Sequence[int],
-        left_out: Lacking,
+        left_out: MissingBySlot,
         further: Sequence[Ask] = (),
-    ) -> Work[dict[int, Lacking]]:
+    ) -> Work[dict[int, MissingBySlot]]:
         """Add up parts of a cell, and return what each sum lacks."""
         found = {part: [left_out] for part in parts}
         wanted = [(cell, part) for part in parts]
@@ -144,24 +144,24 @@ class TreeSteps:
         return {part: self._union(lacking) for part, lacking in found.items()}
 
     def _terms(
-        self, first: int, cell: Cell, part: int, left_out: Lacking
-    ) -> list[tuple[Ask, Cell | None]]:
+        self, first: int, cell: Subgroup, part: int, left_out: MissingBySlot
+    ) -> list[tuple[Ask, Subgroup | None]]:
         """Return the terms of a sum, each with the cell of which it is the sum, if it is one."""
         if cell.children:
             return [((first + one.level, one.owners[part], part), one) for one in cell.children]
-        sources = (one for one in cell.members if one in self.counted and one not in left_out)
+        sources = (one for one in cell.members if one in self.included and one not in left_out)
         return [((MODEL, source, part), None) for source in sources]
 
     def _averages(
-        self, first: int, ancestors: Sequence[Cell], parts: Sequence[int]
-    ) -> Work[dict[int, Lacking]]:
+        self, first: int, ancestors: Sequence[Subgroup], parts: Sequence[int]
+    ) -> Work[dict[int, MissingBySlot]]:
         """Fetch averages, each from the lowest owner among the ``ancestors`` that delivers it."""
         # An owner has an average after the step for the highest level on which it owns that part.
         owners = {
             part: list({cell.owners[part]: cell.level for cell in ancestors}.items())
             for part in parts
         }
-        found: dict[int, Lacking] = {}
+        found: dict[int, MissingBySlot] = {}
         while left := [part for part in parts if owners[part] and part not in found]:
             asked = [(part, *owners[part].pop(0)) for part in left]
             answers = yield [(self._step_down(first, level), n, part) for part, n, level in asked]
@@ -169,7 +169,9 @@ class TreeSteps:
             found |= {part: answer for part, answer in pairs if answer is not None}
         return found
 
-    def _agree_alone(self, member: int, parts: dict[int, Lacking]) -> Work[dict[int, Lacking]]:
+    def _agree_alone(
+        self, member: int, parts: dict[int, MissingBySlot]
+    ) -> Work[dict[int, MissingBySlot]]:
         """Bring the averages of one cell to the same models, without the help of others."""
         own = [lacking for part, lacking in parts.items() if self.top.owners[part] == member]
         usual = mode(own or parts.values())
@@ -183,7 +185,7 @@ class TreeSteps:
         """Return the step after which the owners on a level have their averages."""
         return first + 2 * self.top.level - level
 
-    def _num_disputed(self, sets: Iterable[Lacking]) -> int:
+    def _num_disputed(self, sets: Iterable[MissingBySlot]) -> int:
         """Return how many models only some of these averages lack."""
         key = frozenset(sets)
         if key not in self._disputed:
@@ -191,7 +193,7 @@ class TreeSteps:
             self._disputed[key] = len(union - union.intersection(*key))
         return self._disputed[key]
 
-    def _union(self, sets: Iterable[Lacking]) -> Lacking:
+    def _union(self, sets: Iterable[MissingBySlot]) -> MissingBySlot:
         """Return the union; as one object for all, or comparing would take quadratic time."""
         key = frozenset(sets)
         if key not in self._unions:

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
 from flwr_gossip.server_free.compat.members import OldLayout
 from flwr_gossip.server_free.errors import ModelError, PlanError, one_line
 from flwr_gossip.server_free.simulation.network.distributions import Ints
-from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.server_free.support.logs import format_list, log
 from flwr_gossip.server_free.support.rng import random_words, uniforms
 
 Function = Callable[..., Any]
@@ -316,7 +316,7 @@ class BatchedModel:
                 "Weight decay and codecs also change the parameters that get no gradient: %s. To "
                 "keep them as they are, set their requires_grad to False."
             )
-            log(WARNING, text, listed(unused))
+            log(WARNING, text, format_list(unused))
 
     def allows_padding(self, inputs: Tensor, targets: Tensor) -> bool:
         """Return whether padding a batch of these samples leaves its gradients and loss unchanged.

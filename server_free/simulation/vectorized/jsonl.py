@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import FOR_ALL, read_text, write_whole
+from flwr_gossip.server_free.files import FOR_ALL, read_text, write_atomic
 from flwr_gossip.server_free.migrations.formats import HISTORY
 
 Record = dict[str, float]
@@ -28,7 +28,7 @@ def write_jsonl(history: Sequence[Record], path: str | os.PathLike[str]) -> None
     plain = ({k: v if math.isfinite(v) else None for k, v in one.items()} for one in history)
     lines = (f"{json.dumps(record)}\n".encode() for record in plain)
     try:
-        write_whole(target, lines, mode=FOR_ALL)
+        write_atomic(target, lines, mode=FOR_ALL)
     except OSError as error:
         raise PlanError(f"{target} cannot be written: {error.strerror}.") from error
 

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.arrays.mixing import kept_parts
+from flwr_gossip.server_free.arrays.mixing import clipping_factors
 from flwr_gossip.server_free.arrays.parts import Part
 from flwr_gossip.server_free.compression import Quantizer, as_decoded, coding_words
 from flwr_gossip.server_free.plans import VACANT, Plan
@@ -319,7 +319,7 @@ def _matrix(num_slots: int, receivers: Ints, senders: Ints, weights: Tensor) -> 
 
 
 def _clipped(exchange: MixingMatrix, h: Tensor, liars: int) -> Tensor:
-    """Return the matrix W that clips the models h, (k, width), by the rule of ``kept_parts``."""
+    """Return the matrix W that clips the models h, (k, width), as in ``clipping_factors``."""
     weights = dict(enumerate(exchange.weights.tolist()))
     ends = np.cumsum(np.bincount(exchange.receivers, minlength=len(h)))
     for slot, (start, end) in enumerate(zip([0, *ends], ends, strict=False)):
@@ -330,7 +330,7 @@ def _clipped(exchange: MixingMatrix, h: Tensor, liars: int) -> Tensor:
         distances = dict(enumerate(gaps.norm(dim=1).tolist(), start))
         own = start + int(np.flatnonzero(senders == slot)[0])
         del distances[own]
-        for place, part in kept_parts(distances, weights, liars).items():
+        for place, part in clipping_factors(distances, weights, liars).items():
             weights[own] += (1.0 - part) * weights[place]
             weights[place] *= part
     values = torch.tensor([*weights.values()], dtype=h.dtype)

@@ -13,7 +13,7 @@ from flwr_gossip.server_free.compression.codec import NONE, Codec, coded_sizes, 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import (
     ChosenOptions,
-    Place,
+    OptionScope,
     check_run,
     refuse,
     warn_without_averages,
@@ -115,8 +115,8 @@ def applied_options(
             chosen[f"simulate's {name}"] = value
     if network is None and (seconds := arguments["peer_timeout"]) not in (None, PEER_TIMEOUT):
         log(WARNING, "peer_timeout is %r, which has no effect without a network.", seconds)
-    place = Place.NO_NETWORK if network is None else Place.NETWORK
-    applied = check_run(chosen, Place.SIMULATE, place)
+    place = OptionScope.NO_NETWORK if network is None else OptionScope.NETWORK
+    applied = check_run(chosen, OptionScope.SIMULATE, place)
     text = applied.get("codec", NONE)
     sizes = coded_sizes(parts.empty(model), codecs=(text, NONE))
     warn_if_useless(text, sizes[text], sizes[NONE])
@@ -130,7 +130,7 @@ def plan_of(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
         plan = replace(strategy, num_rounds=num_rounds)
     elif callable(getattr(strategy, "plan", None)) and not isinstance(strategy, type):
         if search_of(strategy, num_nodes) is not None:
-            refuse({"num_active": "auto"}, Place.SIMULATE)
+            refuse({"num_active": "auto"}, OptionScope.SIMULATE)
         plan = strategy.plan(num_nodes, num_rounds)
     if not isinstance(plan, Plan):
         given: object = strategy
@@ -142,7 +142,7 @@ def plan_of(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
     if plan.num_nodes != num_nodes:
         raise PlanError(f"the plan is for {plan.num_nodes} nodes, but the data are of {num_nodes}.")
     if plan.mixer:
-        refuse({"mixer": plan.mixer.name}, Place.SIMULATE)
+        refuse({"mixer": plan.mixer.name}, OptionScope.SIMULATE)
     chosen = changed_settings(strategy) or {}
     check_graph(plan, chosen)
     warn_without_averages(plan, chosen)

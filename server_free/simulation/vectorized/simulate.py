@@ -30,7 +30,7 @@ from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import coded_bytes
 from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.options import Place, overlap_advice, refuse
+from flwr_gossip.server_free.options import OptionScope, overlap_advice, refuse
 from flwr_gossip.server_free.plans import Plan, auto_period
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.verdict import Verdict, few_trainers
@@ -229,7 +229,9 @@ def simulate(
     evaluator = None
     if test_data is not None:
         evaluator = Evaluator(batched, "test_data", test_data, metrics)
-    refuse({"algorithm": plan.algorithm}, Place.SIMULATE)  # also that of a plan without options
+    refuse(
+        {"algorithm": plan.algorithm}, OptionScope.SIMULATE
+    )  # also that of a plan without options
     check_algorithm(plan.algorithm, batched.start[None].clone())
     if plan.num_slots > 1:
         check_rows(plan.algorithm, batched.start)
@@ -340,7 +342,7 @@ def simulate(
         warn_of_bias(plan.algorithm)
     chosen = changed_settings(strategy)
     if timeline and diverged_at is None and chosen is not None:
-        other = overlap_advice.switched(plan, chosen, Place.SIMULATE, Place.NETWORK)
+        other = overlap_advice.switched(plan, chosen, OptionScope.SIMULATE, OptionScope.NETWORK)
         times = [record["seconds"] for record in history]
         if advice := replayed_advice(plan, other, times, timeline.network, new_timeline):
             log(INFO, "%s", advice)

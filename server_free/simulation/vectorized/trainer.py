@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from flwr_gossip.server_free.algorithms import State
-from flwr_gossip.server_free.decisions import held_in
+from flwr_gossip.server_free.decisions import occupied_slots_in
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.plans.contact_runs import warn_if_behind
 from flwr_gossip.server_free.runs.verdict import MissingTally
@@ -232,7 +232,7 @@ class Trainer:
             holders = step.plan.active(round)
             blamed = (holders[_blamed_slot(edge, before, step)] for edge in missing)
             self.missing.add(set(blamed) - {VACANT})
-        present = tuple(held_in(before.active))
+        present = tuple(occupied_slots_in(before.active))
         self.rounds_apart += not self.plan._averages(round) and self._splits(present)
         if present:
             warn_if_behind(self._warned, self.plan, round, float(np.nanmin(before.start)))

@@ -98,7 +98,7 @@ class AskWho(Struct, frozen=True):
 class Forward(Struct, frozen=True):
     """Send a message that was meant for a lease."""
 
-    parcel: PackedMessage
+    message: PackedMessage
 
 
 class Hurry(Struct, frozen=True):

@@ -45,9 +45,9 @@ class OrderState(NamedTuple):
     """Flower node id -> node."""
     live: Nodes
     voters: Nodes
-    asked: Nodes
+    recipients: Nodes
     awaited: Set[int]
-    """Those of ``asked`` that have not replied."""
+    """Those of ``recipients`` that have not replied."""
     pauses: Mapping[int, PauseState]
     silence_s: float
     is_standing: bool
@@ -87,7 +87,7 @@ class Arbiter:
     _paused_at: float = math.inf  # so while no node pauses
     _decided_at: float = -math.inf
 
-    def look(self, now: float, order: OrderState, detector: FailureDetector) -> Ruling:
+    def poll(self, now: float, order: OrderState, detector: FailureDetector) -> Ruling:
         """Decide on the current pauses."""
         if not (order.pauses or self._paused_at < math.inf or self._left_out):
             return Ruling({}, {}, {}, self._name_absent(now, order, detector))
@@ -127,7 +127,7 @@ class Arbiter:
         if hears != self._hears:
             self._hears = hears
             self._changed_at = now
-        replied = order.asked - order.awaited
+        replied = order.recipients - order.awaited
         return Standstill(
             voters=voters,
             reached=reached,
@@ -168,7 +168,7 @@ class Arbiter:
         unheard = order.numbers(detector.quiet(max(QUIET_S, order.silence_s)))
         if not (order.has_turns and has_majority(order.voters, order.voters - unheard)):
             unheard = frozenset()
-        failed = order.asked - order.live
+        failed = order.recipients - order.live
         if unheard == self._named and failed == self._failed:
             return []
         self._named = unheard

@@ -17,7 +17,7 @@ from flwr_gossip.server_free.messages import MAX_COUNT, MAX_TEXT
 from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.peers.orders.events import Connected, Event, Gone, Unanswered
 from flwr_gossip.server_free.support.causes import without_details
-from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.server_free.support.logs import format_list, sanitize
 
 from .actions import (
     Action,
@@ -38,7 +38,7 @@ from .arbiter import Arbiter, OrderState, Ruling
 from .failure_detector import FailureDetector, HealthCheck
 from .gate import Gate, GateStep
 from .lease import AHEAD_S, Calls, Lease, Phase
-from .terms import LEASE_PER_START, LONGEST_LEASE_S, Terms
+from .terms import LEASE_PER_START, LONGEST_LEASE_S, LeaseConfig
 
 REPEAT_S = 60.0
 """Seconds between two :class:`.AskWho` for a node."""
@@ -79,7 +79,7 @@ class Control:
     gets one :class:`.Answer`, unless its sender withdraws it.
     """
 
-    def __init__(self, terms: Terms, random: Random) -> None:
+    def __init__(self, terms: LeaseConfig, random: Random) -> None:
         self.now = 0.0
         self.detector = FailureDetector(terms.call_s)
         self._terms = terms
@@ -214,7 +214,7 @@ class Control:
 
     def arbitrate(self, key: Hashable, order: OrderState) -> Ruling:
         """Decide on the pauses in the order with this ``key``."""
-        ruling = self._arbiters[key].look(self.now, order, self.detector)
+        ruling = self._arbiters[key].poll(self.now, order, self.detector)
         for node, reason in ruling.dismissed.items():
             self.detector.dismiss(order.node_ids[node], reason)
         self._actions += ruling.actions
@@ -242,8 +242,8 @@ class Control:
     def tick(self, look: HealthCheck) -> None:
         """Act on silence and on the time that has passed. Only this sends through Flower.
 
-        ``look`` has the lines of :meth:`with_line`. Raises ``NoNodesLeft`` if an outage has lasted
-        too long.
+        ``look`` has the lines of :meth:`connected_nodes`. Raises ``NoNodesLeft`` if an outage has
+        lasted too long.
         """
         self._lose_silent(look)
         self.expire_messages(list(self._open))
@@ -265,7 +265,7 @@ class Control:
             if lease.phase is Phase.DUE and self.now >= lease.not_before:
                 lease.phase = Phase.ASKED
                 lease.number = next(self._numbers)
-                lease.asked_at = lease.changed_at = self.now
+                lease.requested_at = lease.changed_at = self.now
                 self._actions.append(AskLease(node_id, lease.number, lease.site))
 
     def add_event(self, event: Event) -> None:
@@ -275,7 +275,7 @@ class Control:
             return
         if isinstance(event, Connected):
             calls = self._calls[event.node]
-            calls.start_s = min(calls.start_s or math.inf, self.now - lease.asked_at)
+            calls.start_s = min(calls.start_s or math.inf, self.now - lease.requested_at)
             calls.failed_at = math.inf
             lease.phase = Phase.LIVE
             lease.changed_at = self.now
@@ -316,25 +316,25 @@ class Control:
             self._remove(node_id, self._after_error(node_id, lease, ending))
             return
         self.answer(lease.settle(ending))
-        calls, had_outage = self._calls[node_id], self.detector.had_outage(since=lease.asked_at)
+        calls, had_outage = self._calls[node_id], self.detector.had_outage(since=lease.requested_at)
         # In an outage the sites need their network anyway, and Flower's way is slow.
         if ending.ending == "silent" and had_outage:
-            self._remove(node_id, lease.next_one(self.now), self.detector.outage is not None)
+            self._remove(node_id, lease.replacement(self.now), self.detector.outage is not None)
         elif ending.ending == "told":
             self._remove(node_id, lease.successor)
         elif ending.ending != "uncalled":
-            why = without_details(brief(ending.reason, MAX_TEXT))
+            why = without_details(sanitize(ending.reason, MAX_TEXT))
             self._log(INFO, f"The ClientApp of {lease.site.name} has ended early: {why}")
             calls.is_cut |= not lease.waiting
             self._remove(node_id, None)
         elif calls.retries(self.now, had_outage, self._terms.lease_s):
-            self._remove(node_id, lease.next_one(self.now), is_unreached=True)
+            self._remove(node_id, lease.replacement(self.now), is_unreached=True)
         else:
             calls.uncalled = lease.site.peer
             calls.uncalled_at = self.now
             if not lease.is_expired or lease.successor:  # else it was not needed any more
                 why = ending.reason or (problem if lease.phase is Phase.ASKED else "")
-                self._warn_once(_UNCALLED, lease.site, brief(why or "no answer", MAX_TEXT))
+                self._warn_once(_UNCALLED, lease.site, sanitize(why or "no answer", MAX_TEXT))
             self._remove(node_id, None)
 
     def answer(self, answers: Iterable[Answer]) -> None:
@@ -377,7 +377,7 @@ class Control:
         return not (self.is_changing or is_silent or self.detector.outage)
 
     @property
-    def left_s(self) -> float:
+    def remaining_s(self) -> float:
         """Seconds until the leases are due."""
         return min(self._terms.lease_s, max(0.0, self._due_at - self.now))
 
@@ -400,7 +400,7 @@ class Control:
         """Return the nodes whose leases are not over; these may still be starting."""
         return {id for id, lease in self._leases.items() if not (only_idle and lease.running)}
 
-    def with_line(self) -> list[int]:
+    def connected_nodes(self) -> list[int]:
         """Return the nodes whose clients have answered the call for their current leases."""
         return [id for id, lease in self._leases.items() if lease.phase is Phase.LIVE]
 
@@ -425,10 +425,12 @@ class Control:
     # ----- silence
 
     def _lose_silent(self, look: HealthCheck) -> None:
-        leases = {node_id: self._leases[node_id] for node_id in self.with_line()}
-        lines = {id: look.lines[id]._replace(is_silent=one.is_silent) for id, one in leases.items()}
+        leases = {node_id: self._leases[node_id] for node_id in self.connected_nodes()}
+        lines = {
+            id: look.connections[id]._replace(is_silent=one.is_silent) for id, one in leases.items()
+        }
         busy = {node_id for node_id, lease in leases.items() if lease.is_dismissed}
-        lost, news = self.detector.look(self.now, look._replace(lines=lines), busy)
+        lost, news = self.detector.poll(self.now, look._replace(connections=lines), busy)
         self._actions += news
         for node_id in lost.keys() & leases.keys():
             self.answer(leases[node_id].give_up(lost[node_id]))
@@ -464,7 +466,7 @@ class Control:
                 self._crashed.add(node_id)
             if lease.running:  # the node may have taken it, and none must run twice
                 self.answer([Answer(lease.running.id, error)])
-            return lease.next_one(self.now) if self.detector.is_counted(node_id) else None
+            return lease.replacement(self.now) if self.detector.is_available(node_id) else None
         self._crashed.add(node_id)
         if error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered:
             self._warn_once(_CRASHED, lease.site)
@@ -539,8 +541,8 @@ class Control:
         )
         if step is GateStep.RELEASE:
             text = (
-                f"No ClientApp has started yet on {listed(missing)}, which may work for another "
-                "run. The other nodes are released, and asked again."
+                f"No ClientApp has started yet on {format_list(missing)}, which may work for "
+                "another run. The other nodes are released, and asked again."
             )
             self._log(INFO, text)
             not_before = self.now + gate.delay_s()
@@ -548,7 +550,7 @@ class Control:
                 lease.expire(Lease(lease.site._replace(initial=None), not_before))
         elif step is not GateStep.WAIT:
             if step is GateStep.GIVE_UP:
-                text = f"The run begins its next round without waiting for {listed(missing)}."
+                text = f"The run begins its next round without waiting for {format_list(missing)}."
                 self._log(INFO, text)
             self._gate = None
             self._due_at = self._usual_due_at = self.now + self._terms.lease_s
@@ -577,7 +579,7 @@ class Control:
     def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
         """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
         waiting = self._leases.pop(node_id).waiting
-        self.detector.end_line(node_id, is_unreached and successor is not None)
+        self.detector.end_connection(node_id, is_unreached and successor is not None)
         if successor is None:
             self._for_flower += waiting
         else:

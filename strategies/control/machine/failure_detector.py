@@ -45,10 +45,10 @@ _MARGIN_S = 5.0
 """Covers the time between two looks at a line or at Flower's nodes."""
 
 
-class LineState(NamedTuple):
+class ConnectionState(NamedTuple):
     """The line of a lease that has begun."""
 
-    heard_at: float
+    last_seen_at: float
     is_refused: bool
     """True if the port of its peer, which has answered before, refuses connections."""
     problem: str
@@ -60,7 +60,7 @@ class HealthCheck(NamedTuple):
 
     online: Collection[int]
     """The nodes that Flower has online."""
-    lines: Mapping[int, LineState]
+    connections: Mapping[int, ConnectionState]
     lacks_relay: bool = False
     """True if the run has relays, and none of them answers."""
     is_stopped: bool = False
@@ -87,7 +87,7 @@ class Presence:
     is_member: bool = False
     status: MemberStatus = MemberStatus.AWAITED
     dismissal: str = ""  # the reason, until the next look
-    line: LineState | None = None
+    connection: ConnectionState | None = None
     word_at: float = -math.inf  # of its client, over a line or in a reply
     silent_at: float = -math.inf  # the latest time at which its line was silent
     excused_at: float = -math.inf  # the latest time at which most lines were quiet with its own
@@ -97,11 +97,11 @@ class Presence:
     has_crashed: bool = False
     is_unreached: bool = False  # its line has failed, and no other one has taken its place yet
 
-    def see(self, now: float, is_online: bool, line: LineState | None) -> None:
+    def see(self, now: float, is_online: bool, line: ConnectionState | None) -> None:
         """Take the signs of one look."""
-        self.line = line
+        self.connection = line
         if line:
-            self.word_at = max(self.word_at, line.heard_at)
+            self.word_at = max(self.word_at, line.last_seen_at)
             self.is_unreached = line.is_silent
             self.silent_at = now if line.is_silent else self.silent_at
         if is_online:
@@ -138,7 +138,7 @@ class Presence:
         return self.status is not MemberStatus.AWAITED
 
     @property
-    def is_counted(self) -> bool:
+    def is_available(self) -> bool:
         """True if it is live, and not lost."""
         return self.is_member and not self.is_lost
 
@@ -151,15 +151,15 @@ class Presence:
     @property
     def is_silent(self) -> bool:
         """True if its line is silent, or if it has none and is offline."""
-        return self.line.is_silent if self.line else self.offline_at is not None
+        return self.connection.is_silent if self.connection else self.offline_at is not None
 
     @property
     def line_at(self) -> float:
         """The time at which its line was last heard; infinity without one."""
-        return self.line.heard_at if self.line else math.inf
+        return self.connection.last_seen_at if self.connection else math.inf
 
     @property
-    def is_heard(self) -> bool:
+    def is_responsive(self) -> bool:
         """False also while a line that has failed has no successor."""
         return not (self.is_silent or self.is_unreached)
 
@@ -167,13 +167,13 @@ class Presence:
     def has_ended(self) -> bool:
         """True if its silence is known not to come from the network."""
         has_left = self.offline_at is not None and (self.has_crashed or self.has_said_goodbye)
-        return self.is_silent and (has_left or bool(self.line and self.line.is_refused))
+        return self.is_silent and (has_left or bool(self.connection and self.connection.is_refused))
 
     @property
     def reason(self) -> str:
         """The known cause of its silence."""
-        if self.line:
-            return f"the ServerApp has lost its connection to it ({self.line.problem})"
+        if self.connection:
+            return f"the ServerApp has lost its connection to it ({self.connection.problem})"
         return "the node is offline" if self.offline_at is not None else "its peer does not answer"
 
     def surely_heard_at(self, now: float) -> float:
@@ -182,7 +182,7 @@ class Presence:
 
     def surely_silent_at(self, silence_s: float) -> float:
         """Return a time after which no node was heard whose network failed together with its."""
-        if self.line is None and self.offline_at is not None:
+        if self.connection is None and self.offline_at is not None:
             return self.offline_at - EARLIEST_S
         return self.word_at + silence_s / 2
 
@@ -235,13 +235,13 @@ class FailureDetector:
         """Go on without a node's reply from the next look on, whether it is heard or not."""
         self._nodes[node_id].dismissal = reason
 
-    def end_line(self, node_id: int, is_unreached: bool) -> None:
+    def end_connection(self, node_id: int, is_unreached: bool) -> None:
         """Note that a lease is over, and whether the node stays unheard until its next one."""
         node = self._nodes[node_id]
-        node.line = None
+        node.connection = None
         node.is_unreached = is_unreached
 
-    def look(
+    def poll(
         self, now: float, look: HealthCheck, busy: Collection[int]
     ) -> tuple[dict[int, str], list[Action]]:
         """Return node -> reason for the nodes that are lost now, and the news of an outage.
@@ -250,11 +250,11 @@ class FailureDetector:
         outage has lasted too long.
         """
         self._looked_at = now
-        self._has_had_lines |= bool(look.lines)
+        self._has_had_lines |= bool(look.connections)
         for node_id, node in self._nodes.items():
-            node.see(now, node_id in look.online, look.lines.get(node_id))
+            node.see(now, node_id in look.online, look.connections.get(node_id))
             node.review(node_id in busy)
-        counted = [node for _, node in sorted(self._nodes.items()) if node.is_counted]
+        counted = [node for _, node in sorted(self._nodes.items()) if node.is_available]
         self._heard_at = _by_half([node.line_at for node in counted])
         news = self._follow_outage(now, counted, look)
         for node in self._in_common_gap(now, counted, look.lacks_relay):
@@ -272,20 +272,20 @@ class FailureDetector:
         self, now: float, counted: Sequence[Presence], look: HealthCheck
     ) -> list[Action]:
         outage = self.outage
-        unheard = {node.name: node.reason for node in counted if not node.is_heard}
+        unheard = {node.name: node.reason for node in counted if not node.is_responsive}
         num_heard = len(counted) - len(unheard)
         num_silent = len(unheard) + len(self.in_doubt())
         has_half = not unheard or num_silent <= num_heard
         if look.lacks_relay and unheard and num_silent == num_heard:
             # The other half is probably well. With its relay back, no round is lost.
-            has_half = outage is not None and now - outage.began >= RELAY_S
+            has_half = outage is not None and now - outage.started_at >= RELAY_S
         if outage is None:
             return [] if has_half else self._begin_outage(now, counted, look.wall_time)
         news = outage.follow(now, list(unheard), num_heard, has_half, look.is_stopped)
         if outage.is_over:
             self.outage = None
             self._calm_since = now
-            self._stood_s += now - outage.began
+            self._stood_s += now - outage.started_at
             for node in counted:  # they have had their time
                 node.is_unreached = False
                 node.lose_if_silent()
@@ -297,8 +297,8 @@ class FailureDetector:
         began = min(now, max(self._heard_at, self._calm_since))
         # Other lines are about to count as silent too.
         quiet_at = now - self._silence_s / 2
-        named = [one for one in counted if not one.is_heard or one.line_at < quiet_at]
-        reasons = {one.name: "" if one.is_heard else one.reason for one in named}
+        named = [one for one in counted if not one.is_responsive or one.line_at < quiet_at]
+        reasons = {one.name: "" if one.is_responsive else one.reason for one in named}
         cause = f"the ServerApp hears {len(counted) - len(named)} of {len(counted)} nodes"
         self.outage = Outage(began, wall_time - (now - began), cause, self._has_had_lines)
         return self.outage.announcement(reasons)
@@ -329,9 +329,9 @@ class FailureDetector:
 
     def stood_s(self, now: float) -> float:
         """Return the seconds of all outages so far."""
-        return self._stood_s + (now - self.outage.began if self.outage else 0.0)
+        return self._stood_s + (now - self.outage.started_at if self.outage else 0.0)
 
-    def heard_at(self, now: float) -> float:
+    def last_seen_at(self, now: float) -> float:
         """Return the time up to which it is known that there was no new outage."""
         return -math.inf if self.outage else min(self._heard_at, now)
 
@@ -339,13 +339,13 @@ class FailureDetector:
         """Return whether the run does not wait for a node."""
         return node_id in self._nodes and self._nodes[node_id].is_lost
 
-    def is_counted(self, node_id: int) -> bool:
+    def is_available(self, node_id: int) -> bool:
         """Return whether a node is live, and not lost."""
-        return self._nodes[node_id].is_counted
+        return self._nodes[node_id].is_available
 
     def unheard(self) -> set[int]:
         """Return the live nodes of which nothing is heard now."""
-        return {id for id, node in self._nodes.items() if node.is_member and not node.is_heard}
+        return {id for id, node in self._nodes.items() if node.is_member and not node.is_responsive}
 
     def quiet(self, seconds: float) -> set[int]:
         """Return the live nodes that are lost, or whose lines have been quiet for this time."""
@@ -365,7 +365,7 @@ class FailureDetector:
 
         Those that Flower lacks keep their places, so that a strategy samples as in an unbroken run.
         """
-        known = {id for id, node in self._nodes.items() if node.is_member or node.line}
+        known = {id for id, node in self._nodes.items() if node.is_member or node.connection}
         present = {id for id in known.union(online) if not self.is_lost(id)}
         is_whole = present.issubset(online)
         order = online if is_whole else dict.fromkeys([*self._order, *online, *sorted(present)])
@@ -375,7 +375,11 @@ class FailureDetector:
     def awaited(self) -> set[int]:
         """Return the nodes whose replies may still come, even if Flower has them offline."""
         nodes = self._nodes.items()
-        return {id for id, node in nodes if node.is_counted or (node.line and not node.has_ended)}
+        return {
+            id
+            for id, node in nodes
+            if node.is_available or (node.connection and not node.has_ended)
+        }
 
     def has_supernode(self, now: float, node_id: int) -> bool:
         """Return whether Flower has heard a node's SuperNode since its client's last word."""

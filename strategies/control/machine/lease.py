@@ -13,7 +13,7 @@ from flwr.app import Error
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.leases import LeaseReply
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .actions import Answer, LeaseSite, PackedMessage
 
@@ -61,7 +61,7 @@ class Lease:
     """True if the run has gone on without the reply to the running message."""
     is_ahead: bool = False
     """True while the node is not a member yet, so that ``site`` may be out of date."""
-    asked_at: float = math.inf
+    requested_at: float = math.inf
     changed_at: float = math.inf
     """The time at which it came into its phase."""
 
@@ -80,7 +80,7 @@ class Lease:
         following = self.successor if self.is_expired else self
         return following is not None and following.site.peer == site.peer
 
-    def next_one(self, now: float) -> Lease | None:
+    def replacement(self, now: float) -> Lease | None:
         """Return the lease that takes the place of this one if it fails; None if none is wanted."""
         return self.successor if self.is_expired else Lease(self.site, now + AGAIN_S)
 
@@ -119,7 +119,7 @@ class Lease:
         if told.taken < self.num_sent:
             self.waiting.appendleft(running)
             return []
-        reason = f"its reply was lost when its ClientApp ended: {brief(told.reason, MAX_TEXT)}"
+        reason = f"its reply was lost when its ClientApp ended: {sanitize(told.reason, MAX_TEXT)}"
         error = Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, reason)
         return [Answer(running.id, told.reply or error)]
 

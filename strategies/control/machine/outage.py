@@ -9,7 +9,7 @@ from logging import INFO, WARNING
 
 from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.server_free.support.logs import listed, time_text
+from flwr_gossip.server_free.support.logs import format_list, time_text
 
 from .actions import Action, Log, RecordOutage
 
@@ -32,12 +32,12 @@ WITHOUT_LINES_S = 600.0
 
 @dataclass(slots=True)
 class Outage:
-    """It ``began`` at ``wall_time``, in seconds since 1970."""
+    """It ``started_at`` at ``wall_time``, in seconds since 1970."""
 
-    began: float
+    started_at: float
     wall_time: float
     cause: str
-    has_lines: bool
+    has_connections: bool
     is_over: bool = False
     _recovery_ends: float | None = None
     _reminded_after_s: float = 0.0
@@ -47,10 +47,10 @@ class Outage:
         name, reason = next(one for one in unheard.items() if one[1])
         text = (
             f"Outage: {self.cause}. Its own network or the relay may be down, so none counts as "
-            f"failed. The run waits for {listed(list(unheard))} until {self._until}. For {name}, "
-            f"{reason}."
+            f"failed. The run waits for {format_list(list(unheard))} until {self._until}. For "
+            f"{name}, {reason}."
         )
-        return [Log(WARNING, text), RecordOutage(self.began, self.cause)]
+        return [Log(WARNING, text), RecordOutage(self.started_at, self.cause)]
 
     def follow(
         self, now: float, unheard: Sequence[str], num_heard: int, has_half: bool, is_stopped: bool
@@ -60,12 +60,12 @@ class Outage:
         If that takes too long, or the run ``is_stopped``, it goes on with the nodes that are heard.
         Raises ``NoNodesLeft`` if there are none.
         """
-        seconds = now - self.began
+        seconds = now - self.started_at
         if not has_half:
             self._recovery_ends = None
         elif self._recovery_ends is None:
             self._recovery_ends = now + min(RECOVERY_S, seconds + START_S)
-        names, duration = listed(unheard), time_text(seconds)
+        names, duration = format_list(unheard), time_text(seconds)
         has_recovered = self._recovery_ends is not None and (
             not unheard or now >= self._recovery_ends
         )
@@ -88,7 +88,7 @@ class Outage:
 
     @property
     def _longest_s(self) -> float:
-        return outages.OUTAGE_S if self.has_lines else min(outages.OUTAGE_S, WITHOUT_LINES_S)
+        return outages.OUTAGE_S if self.has_connections else min(outages.OUTAGE_S, WITHOUT_LINES_S)
 
     @property
     def _until(self) -> str:

@@ -27,7 +27,7 @@ the lease ends. That only costs a new one: Flower saves ``Context.state``, and k
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class LeaseConfig:
     """The options of a run that decide about its leases."""
 
     timeout_s: float

@@ -10,7 +10,7 @@ from math import inf
 
 from flwr_gossip.addons.late_sites.closing import ReadyCount
 from flwr_gossip.addons.late_sites.server.late_orders import has_result
-from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
+from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
 from flwr_gossip.server_free.simulation.network.transfer_clock import TrainingEnd, TrainingOrder
 from flwr_gossip.strategies.nodes.messenger import Answers
 
@@ -50,7 +50,7 @@ class LateAnswers:
     def play(
         self,
         answers: Answers,
-        closing: Closing,
+        closing: EarlyCutoff,
         timeout_s: float,
         order: TrainingOrder,
         is_briefed: bool,

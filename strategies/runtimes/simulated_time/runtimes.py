@@ -10,7 +10,7 @@ from flwr_gossip.addons.secure.server.unmasked_sums import unmasked_sums
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.support.logs import brief, listed, log
+from flwr_gossip.server_free.support.logs import format_list, log, sanitize
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.runtimes.runtime import Runtime, Send
@@ -47,7 +47,7 @@ def _warn_of_order(roster: Roster, network: Network) -> None:
             "file do not count, and a strategy with a server goes by partition-id. Choose "
             "peer-names that sort like both, such as site-02."
         )
-        log(WARNING, text, listed([brief(name) for name in names]))
+        log(WARNING, text, format_list([sanitize(name) for name in names]))
 
 
 class SimulatedNetwork(SharedPeer):
@@ -89,7 +89,9 @@ class PlannedNetwork(SimulatedNetwork):
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Also start the clock."""
         super().begin(spec, plan)
-        self.time = RunClock(self._network, spec, plan, self.places, self._options, self._pin)
+        self.time = RunClock(
+            self._network, spec, plan, self.option_scopes, self._options, self._pin
+        )
         return self.time.totals.take()
 
     def request_fields(

@@ -32,7 +32,7 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.runs.saved_models import list_models
-from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
+from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.results import lateness
@@ -490,7 +490,7 @@ def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch
         monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
         return Sites(3).run(strategy, 200, hosts=hosts).forecast
 
-    monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 1)
+    monkeypatch.setattr(rehearsal, "MAX_ROUNDS", 1)
     with peers(3) as hosts:
         waiting = forecast(serverless(FedAvg(), rehearsal=True))
         closing = forecast(serverless(FedAvg(), wait_for=0.7, rehearsal=True))
@@ -582,7 +582,7 @@ class Slow:
         is_closed = LateOrders.is_closed.fget
 
         def patiently(wait):
-            trains = wait.closing.earlier is not None
+            trains = wait.early_cutoff.earlier is not None
             at_work = {n for n, one in wait.orders.items() if trains or not one.is_training}
             held = {self.node} if self.reached < self.wanted else set()
             return is_closed(wait) and at_work | wait._held.keys() <= held
@@ -601,7 +601,7 @@ class Slow:
 
 @contextmanager
 def small_cells():
-    with patch.object(trees, "MOST_IN_CELL", 3):
+    with patch.object(trees, "MAX_SUBGROUP_SIZE", 3):
         trees.tree.cache_clear()
         yield
     trees.tree.cache_clear()
@@ -728,7 +728,7 @@ def test_a_client_that_dies_in_a_training_which_no_round_collects_has_failed(is_
 @pytest.mark.slow
 def test_the_verdict_names_a_stuck_site_that_lacks_the_final_model(tmp_path, monkeypatch, caplog):
     slow, has_ended = Slow(3, lambda kind, round: 9 if round == 2 else 0), threading.Event()
-    sites, fetch = Sites(slow=slow), ordered_steps.OrderedSteps.serve
+    sites, fetch = Sites(slow=slow), ordered_steps.DirectedSteps.serve
 
     def serve(*arguments):
         has_ended.set()
@@ -737,7 +737,7 @@ def test_the_verdict_names_a_stuck_site_that_lacks_the_final_model(tmp_path, mon
     def release(round, result):
         slow("train", 0, 9 if round == 3 else 0)  # so that the grid can be closed
 
-    monkeypatch.setattr(ordered_steps.OrderedSteps, "serve", serve)
+    monkeypatch.setattr(ordered_steps.DirectedSteps, "serve", serve)
     monkeypatch.setattr(LateOrder, "is_overdue", property(lambda _: has_ended.is_set()))
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost(save_models=f"{tmp_path}/{n}")) for n in range(4)]
@@ -755,7 +755,7 @@ def test_a_training_that_begins_when_its_model_is_gone_gives_no_update(monkeypat
     sites, mix = Sites(slow=slow), Exchange.mix
 
     def mix_late(self, slot, round, **options):
-        slow("begin", self.link.context.node, round + 1)
+        slow("begin", self.peer_client.context.node, round + 1)
         return mix(self, slot, round, **options)
 
     monkeypatch.setattr(Exchange, "mix", mix_late)
@@ -773,7 +773,7 @@ def test_an_evaluation_does_not_call_a_training_overdue_whose_reply_it_has_not_r
     roster = SimpleNamespace(grid=None, members=[SimpleNamespace(node_id=7)], live={0})
     training = LateOrder(Mock(SegmentRequest, node=0), message, Mock(now=lambda: 9.0), 5.0, True)
     late = LateOrders(roster, {0: training})
-    wait = late.wait(Closing(0.5), Mock(), 5.0)
+    wait = late.wait(EarlyCutoff(0.5), Mock(), 5.0)
     wait.begin([])
     assert wait.end(()) == (StillWorking(training=frozenset({0})), set())
     assert late.orders == {0: training}

@@ -267,7 +267,7 @@ def test_a_history_is_written_in_linear_space(form: str, tmp_path: Path, monkeyp
     def write(path: Path, parts: Any, durable: bool) -> None:
         sizes.append(path.write_bytes(b"".join(parts)))
 
-    monkeypatch.setattr(state_files, "write_whole", write)
+    monkeypatch.setattr(state_files, "write_atomic", write)
     history = run(tmp_path, make(), step, 0, 40)
     size = 40 * (24_000 if form == "arrays" else 2_000)
     assert sum(sizes) < 5 * size  # whole states would take 20 times as much

@@ -407,7 +407,7 @@ def test_a_schedule_and_a_model_of_pytorch(tmp_path: Path) -> None:
 
 
 def test_a_round_whose_state_cannot_be_written_is_not_saved(tmp_path: Path, monkeypatch) -> None:
-    write = state_files.write_whole
+    write = state_files.write_atomic
 
     def fill_disk(path: Path, *args: Any, **kwargs: Any) -> None:
         if path.name == f"{DIES - 1}.json":
@@ -417,7 +417,7 @@ def test_a_round_whose_state_cannot_be_written_is_not_saved(tmp_path: Path, monk
     unbroken, resumed = Remembering(), Remembering()
     train(serverless(unbroken))
     with monkeypatch.context() as patch, pytest.raises(Death):
-        patch.setattr(state_files, "write_whole", fill_disk)
+        patch.setattr(state_files, "write_atomic", fill_disk)
         train(serverless(Remembering(), checkpoint=tmp_path), DIES)
     train(serverless(resumed, resume=tmp_path))
     assert resumed.facts() == unbroken.facts()

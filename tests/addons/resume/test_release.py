@@ -262,4 +262,4 @@ def test_a_node_releases_only_its_own_part_of_a_shared_peer(sites):
         mailbox.put("t", id, encode({"w": np.ones(1)}))
     mailbox.trainings.release("t", 0, CLEARED)
     sites.pass_a_week()
-    assert set(sites.hosts[0].mailbox.held("t")) == kept
+    assert set(sites.hosts[0].mailbox.stored_ids("t")) == kept

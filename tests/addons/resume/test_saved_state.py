@@ -14,7 +14,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.resume.client import snapshot
-from flwr_gossip.addons.resume.client.shelf import INDEX, RoundLog, Shelf
+from flwr_gossip.addons.resume.client.shelf import INDEX, RoundLog, StateStore
 from flwr_gossip.addons.resume.client.state_keeper import StateKeeper
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.files import Journal
@@ -86,7 +86,7 @@ def test_a_state_still_counts_when_later_models_have_pushed_its_own_out(peer: An
     train(link, RecordDict(), 1)
     for round in (2, 3):
         link.publish(ModelId(round, 7, 0, Kind.ORDERED), MODEL, ())
-    assert ModelId(1, 0, 0) not in peer.mailbox.held("t")
+    assert ModelId(1, 0, 0) not in peer.mailbox.stored_ids("t")
     assert given_back(link)[0]["counts"]["round"] == 1
 
 
@@ -97,7 +97,7 @@ def test_a_resumed_run_gets_the_adopted_state_or_that_of_its_checkpoint(peer: An
         keeper.confirm(RoundLog())
         state["counts"]["is_evaluated"] = True
         keeper.save(round)
-    assert len([id for id in peer.mailbox.held("t") if id.kind == Kind.STATE]) <= 5
+    assert len([id for id in peer.mailbox.stored_ids("t") if id.kind == Kind.STATE]) <= 5
     adopted, _ = given_back(link_to(peer, 1, checkpoint=2, adopted=6))
     assert dict(adopted["counts"]) == {"round": 6}  # its evaluation is repeated
     earlier, _ = given_back(link_to(peer, 2, checkpoint=2))
@@ -122,14 +122,14 @@ def test_the_privacy_count_never_goes_back(peer: InProcessPeer) -> None:
 
 
 def test_a_large_record_is_written_only_if_it_changes(peer: Any, monkeypatch: Any) -> None:
-    sizes, write = [], Shelf.write
+    sizes, write = [], StateStore.write
 
-    def count(shelf: Shelf, slot: int, pieces: list[bytes], label: str = "") -> None:
+    def count(shelf: StateStore, slot: int, pieces: list[bytes], label: str = "") -> None:
         sizes.append(sum(map(len, pieces)))
         write(shelf, slot, pieces, label)
 
     monkeypatch.setattr(snapshot, "LARGE_BYTES", 4000)
-    monkeypatch.setattr(Shelf, "write", count)
+    monkeypatch.setattr(StateStore, "write", count)
     state = RecordDict({"data": ArrayRecord([np.arange(1000)])})
     for round in range(1, 5):
         train(link_to(peer), state, round)
@@ -141,19 +141,19 @@ def test_a_large_record_is_written_only_if_it_changes(peer: Any, monkeypatch: An
 def test_a_state_without_room_costs_no_model(numbers: int, peer: InProcessPeer) -> None:
     keeper = train(link_to(peer), RecordDict({"data": ArrayRecord([np.zeros(numbers)])}), 1)
     assert ("is not saved" in keeper.warning) == (numbers == 10_000)
-    assert ModelId(1, 0, 0) in peer.mailbox.held("t")
+    assert ModelId(1, 0, 0) in peer.mailbox.stored_ids("t")
     state, warning = given_back(link_to(peer))
     assert not state
     assert warning.startswith("its state after round 1 is lost")
 
 
 def test_a_damaged_index_is_named_and_a_newer_one_refused(peer: Any, monkeypatch: Any) -> None:
-    Shelf(link_to(peer)).write(INDEX, [b"\xc1 no MessagePack"])
+    StateStore(link_to(peer)).write(INDEX, [b"\xc1 no MessagePack"])
     assert "index of its saved states is damaged" in given_back(link_to(peer))[1]
     with monkeypatch.context() as patch:
         newer = Format(SAVED_STATE.name, 99, PeerError)
         patch.setattr("flwr_gossip.addons.resume.client.shelf.SAVED_STATE", newer)
-        Shelf(link_to(peer)).write(INDEX, [b""])
+        StateStore(link_to(peer)).write(INDEX, [b""])
     with pytest.raises(PeerError, match="written by a newer release"):
         given_back(link_to(peer))
 
@@ -266,10 +266,10 @@ def test_a_dropped_state_is_named_and_written_again(peer: Any, monkeypatch: Any)
 def test_the_server_app_hears_of_a_state_without_room(
     culprit: str, tmp_path: Path, monkeypatch: Any, caplog: Any
 ) -> None:
-    write, put = Shelf.write, Mailbox.put
+    write, put = StateStore.write, Mailbox.put
 
-    def refuse(shelf: Shelf, slot: int, *more: Any) -> None:
-        if slot != INDEX and not shelf.link.context.segment:
+    def refuse(shelf: StateStore, slot: int, *more: Any) -> None:
+        if slot != INDEX and not shelf.peer_client.context.segment:
             raise MailboxFull("it is full")
         write(shelf, slot, *more)
 
@@ -282,7 +282,7 @@ def test_the_server_app_hears_of_a_state_without_room(
     if culprit == "a model":
         monkeypatch.setattr(Mailbox, "put", make_room)
     else:
-        monkeypatch.setattr(Shelf, "write", refuse)
+        monkeypatch.setattr(StateStore, "write", refuse)
     Sites(2).start(serverless(Querying(), checkpoint=tmp_path), 1)
     assert re.search(r"node 1: its (peer has dropped|Context.state is not saved)", caplog.text)
 

@@ -276,7 +276,7 @@ def test_a_finished_run_needs_no_site_for_its_model(lab: Lab, tmp_path, peers, c
 @pytest.mark.slow
 def test_the_model_is_written_durably_after_another_write_has_failed(lab: Lab, tmp_path) -> None:
     with (
-        patch.object(writer, "write_whole", side_effect=OSError(28, "No space left on device")),
+        patch.object(writer, "write_atomic", side_effect=OSError(28, "No space left on device")),
         patch.object(writer, "write_model", wraps=writer.write_model) as write_model,
     ):
         model = lab.attempt(lambda grid: lab.start(gossip(folder=tmp_path / "run"), grid))

@@ -360,7 +360,7 @@ def test_a_new_node_waits_for_a_batch_and_no_peers_memory_grows(hosts, caplog):
 
     def note(mailbox, training, id, *args, **options):
         put(mailbox, training, id, *args, **options)
-        held[id.node] = {one.round for one in mailbox.held(training)} - {0}
+        held[id.node] = {one.round for one in mailbox.stored_ids(training)} - {0}
 
     class Joining(InProcessGrid):
         def get_node_ids(self):

@@ -145,7 +145,7 @@ def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case, monk
     strategy, start, nodes = COSTS[case]
     real = run(over_grpc(hosts)).traffic.bytes_between_clients
     assert run(on()).traffic.bytes_between_clients == pytest.approx(real, rel=0.02)
-    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MOST_ROUNDS", 1)
+    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MAX_ROUNDS", 1)
     forecast = run(over_grpc(hosts), rehearsal=True).forecast
     assert sum(site.bytes_received for site in forecast.sites) == pytest.approx(real, rel=0.02)
     assert not [one for one in forecast.savings if "codec" in one and "update:" not in one]

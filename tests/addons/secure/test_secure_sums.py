@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip.addons.secure import masks, notes
 from flwr_gossip.addons.secure.keys import AttemptKeys
 from flwr_gossip.addons.secure.masks import MODULUS, Vector, added_up
-from flwr_gossip.addons.secure.metrics import MOST_NUMBERS, Reply
+from flwr_gossip.addons.secure.metrics import MAX_NUMBERS, Reply
 from flwr_gossip.addons.secure.notes import PASS, Hello, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
 from flwr_gossip.addons.secure.protocol import (
@@ -24,8 +24,8 @@ from flwr_gossip.addons.secure.protocol import (
     Opened,
     Skipped,
     Step,
-    Terms,
-    Turn,
+    StepMessages,
+    SumParams,
     quorum_of,
 )
 from flwr_gossip.addons.secure.updates import ONE, StartModel, ring_bits, swallowed
@@ -104,7 +104,7 @@ def input_of(node):
 
 
 def members_for(size):
-    terms = Terms(bytes(32), frozenset(range(size)), quorum_of(size))
+    terms = SumParams(bytes(32), frozenset(range(size)), quorum_of(size))
     return [
         Member(node, terms, True, b"", lambda _, node=node: input_of(node), bytes([node]) * 32)
         for node in range(size)
@@ -119,7 +119,7 @@ def ends_of(members, deliver):
             now = {
                 node: turn
                 for node, turn in enumerate(turns)
-                if isinstance(turn, Turn) and (turn.attempt, turn.step) == (attempt, step)
+                if isinstance(turn, StepMessages) and (turn.attempt, turn.step) == (attempt, step)
             }
             for reader, turn in now.items():
                 heard = {}
@@ -151,7 +151,7 @@ def test_only_a_majority_of_a_split_network_gets_a_result(cut, num_opened):
 
 def test_a_member_that_has_restarted_is_left_out_of_a_retry():
     members = members_for(4)
-    restarted = Member(3, members[3].terms, True, b"", lambda _: input_of(3))
+    restarted = Member(3, members[3].params, True, b"", lambda _: input_of(3))
 
     def deliver(sender, reader, step, message):
         if (sender, step) == (3, Step.HELLO) and members[reader].attempt:
@@ -203,7 +203,7 @@ def test_a_stream_does_not_repeat_between_blocks_or_arrays():
 
 def random_value(rng, depth=0):
     plain = [None, True, -1, 0, 1, 3, 2**20, 2**64 - 1, math.nan, "Hello", "Pass", "metrics", b""]
-    plain += [bytes(32), rng.randbytes(32), rng.randbytes(96), MOST_NUMBERS]
+    plain += [bytes(32), rng.randbytes(32), rng.randbytes(96), MAX_NUMBERS]
     kind = rng.randrange(5) if depth < 3 else 0
     if kind == 3:
         return [random_value(rng, depth + 1) for _ in range(rng.randrange(5))]
@@ -392,7 +392,7 @@ def test_values_that_cannot_be_summed_stay_at_their_node():
     [
         Reply({"a": 1.0}, {f"{n:0200}\udc80"[: 200 + n % 2]: ("metrics", {}) for n in range(900)}),
         Reply({"a": 1.0} | {f"{'é' * 40}{n}": 0.5 for n in range(2000)}, {}),
-        Reply({"a": 1.0, "b": [0.5] * (MOST_NUMBERS - 1), "c": [0.5] * 10**5}, {}),
+        Reply({"a": 1.0, "b": [0.5] * (MAX_NUMBERS - 1), "c": [0.5] * 10**5}, {}),
     ],
 )
 def test_the_largest_replies_fit_into_the_messages(reply):
@@ -406,7 +406,7 @@ def test_the_largest_replies_fit_into_the_messages(reply):
 
 
 def test_statements_cannot_make_a_member_without_metrics_build_a_huge_head():
-    entries = [[None, str(n), MOST_NUMBERS] for n in range(20)]
+    entries = [[None, str(n), MAX_NUMBERS] for n in range(20)]
     huge = msgspec.msgpack.encode([True, [[], entries, []]])
     heads = heads_of([*inputs_with([1, 1, 1]), NO_MODEL], dict.fromkeys(range(3), huge))
     assert len(heads.head(NO_MODEL)) < notes.MOST_WORDS

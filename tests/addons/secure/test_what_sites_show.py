@@ -331,7 +331,7 @@ def test_an_entry_of_format_1_binds_its_members_and_then_the_next_conditions(tmp
         def ledger():
             return Ledger(lambda: connect(host.local_address, context), range(3), True)
 
-        with ledger().open_link() as link:
+        with ledger().open_peer_client() as link:
             old = with_metadata({"data": data}, format="1")
             link.publish(ModelId(0, 1, 0, Kind.ACCOUNT), old, ())
         assert ledger().bound_to(key, second) == {0, 1, 2}

@@ -12,7 +12,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
-from flwr_gossip.addons.serverless.client.ordered_exchange import OrderedExchange
+from flwr_gossip.addons.serverless.client.ordered_exchange import DirectedExchange
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -450,7 +450,7 @@ def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypat
     class Discarding(FedAvg):
         def aggregate_train(self, server_round, replies):
             if server_round == 4:
-                monkeypatch.setattr(OrderedExchange, "_fetched", lambda *_, **__: None)
+                monkeypatch.setattr(DirectedExchange, "_fetched", lambda *_, **__: None)
             return super().aggregate_train(server_round, replies if server_round == 1 else [])
 
     with pytest.raises(GossipError, match="round 5: no node has delivered the model"):

@@ -201,14 +201,14 @@ def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
 @FRACTIONS
 @pytest.mark.slow
 def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch):
-    fetched, kept_by = [], Fetcher.kept_by
+    fetched, kept_by = [], Fetcher.private_arrays_of
 
     def noting(self, slot, round, mixed):
         if self.plan.active(round)[slot] != self.node:
             fetched.append(self.plan.slot(self.node, round))
         return kept_by(self, slot, round, mixed)
 
-    monkeypatch.setattr(Fetcher, "kept_by", noting)
+    monkeypatch.setattr(Fetcher, "private_arrays_of", noting)
     project.rounds = 4
     result = project.start(serverless(make("FedAvgM", fraction_train=fraction), seed=0))
     assert set(fetched) == (set() if fraction == 1 else {None})
@@ -372,7 +372,7 @@ def test_with_a_checkpoint_a_subclass_that_only_saves_sends_only_updates(tmp_pat
 
 @pytest.mark.slow
 def test_a_state_that_nobody_delivers_is_reported(monkeypatch):
-    monkeypatch.setattr(Fetcher, "kept_by", lambda *_: {})
+    monkeypatch.setattr(Fetcher, "private_arrays_of", lambda *_: {})
     result = Project(rounds=3).start(serverless(make()))
     assert {one.used for one in result.missing_models} == {"no step, and moments of zero"}
 

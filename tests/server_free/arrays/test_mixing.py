@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.arrays.mixing import Mixture, mix, sums_in_turn
+from flwr_gossip.server_free.arrays.mixing import Mixture, mix, rotated_sums
 from flwr_gossip.server_free.arrays.models import Model, signature
 from flwr_gossip.server_free.arrays.roles import Role, Roles
 from flwr_gossip.server_free.errors import ModelError
@@ -183,7 +183,7 @@ def test_models_and_weights_must_be_of_the_same_slots(
 def test_sums_in_turn_have_the_bits_of_mixtures(count: int, shape: tuple, dtype: str) -> None:
     rng = np.random.default_rng(0)
     arrays = [np.asarray(rng.normal(0, 50, shape), dtype) for _ in range(count)]
-    sums = sums_in_turn(arrays)
+    sums = rotated_sums(arrays)
     for own in (0, 1, count - 1):
         mixture = Mixture(own, roles=Roles({"w": Role.WEIGHTS}))
         for slot in np.roll(range(count), -own):
@@ -200,7 +200,7 @@ def test_a_mean_by_number_has_the_same_bits_whole_and_in_slices(dtype):
     weights = [0.1, 0.3, 0.05, 0.2, 0.15]
 
     def mean(terms):
-        mixture = Mixture(0, own_gets_rest=False, by_number=True)
+        mixture = Mixture(0, local_gets_rest=False, by_number=True)
         for slot, term in enumerate(terms):
             mixture.add(slot, {"w": term}, weights[slot])
         return mixture.finish()["w"]

@@ -25,7 +25,7 @@ def gossip(
         for s, coder in enumerate(coders):
             row = {s: 0.0} | topology.weights(s, t)
             seen = {r: coder.decode(r, t, written[r].message) for r in row if r != s}
-            seen[s] = written[s].seen
+            seen[s] = written[s].decoded
             z = coder.corrected(mix(seen, row, own=s), written[s].residual, seen[s], BY_NAME)
             mixed.append(z["w"])
         h = np.stack(mixed)

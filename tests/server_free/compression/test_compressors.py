@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from flwr_gossip.server_free.arrays.models import content_digest, metadata_of
+from flwr_gossip.server_free.arrays.models import content_digest, raw_metadata_of
 from flwr_gossip.server_free.arrays.serialization import decode, encode
 from flwr_gossip.server_free.compression import CODECS, Base, Codec, base_name, compressor_for
 
@@ -19,12 +19,12 @@ def test_a_reader_decodes_what_the_writer_has_seen(codec: str) -> None:
     base = Base("start", START) if writer.needs_base else None
     encoded = writer.encode(0, 1, TRAINED, whole=False, base=base)
     message = decode(encode(encoded.message))
-    assert metadata_of(message) == metadata_of(encoded.message)
+    assert raw_metadata_of(message) == raw_metadata_of(encoded.message)
     assert base_name(message) == ("start" if base else None)
     decoded = reader.decode(0, 1, message, base)
-    assert content_digest(decoded) == content_digest(encoded.seen)
+    assert content_digest(decoded) == content_digest(encoded.decoded)
     np.testing.assert_allclose(decoded["w"], TRAINED["w"], atol=0.1)
-    assert (encoded.seen is TRAINED) == writer.is_exact
+    assert (encoded.decoded is TRAINED) == writer.is_exact
     assert bool(encoded.residual) == writer.feeds_back
 
 
@@ -33,4 +33,4 @@ def test_an_update_can_be_read_after_the_codec_has_changed() -> None:
     base = Base("start", START)
     encoded = writer.encode(0, 1, TRAINED, whole=True, base=base)
     decoded = reader.decode(0, 1, encoded.message, base)
-    assert content_digest(decoded) == content_digest(encoded.seen)
+    assert content_digest(decoded) == content_digest(encoded.decoded)

@@ -203,6 +203,6 @@ def test_many_models_at_once_are_rounded_like_single_ones(name: str, dtype: str)
     together = {key: as_decoded(key, rows, quantizer, streams) for key, rows in tensors.items()}
     for slot in range(3):
         model = {key: rows[slot] for key, rows in tensors.items()}
-        seen = Direct(quantizer, 5).encode(slot, 2, model, whole=True).seen
+        seen = Direct(quantizer, 5).encode(slot, 2, model, whole=True).decoded
         for key, rows in together.items():
             np.testing.assert_array_equal(rows[slot], seen[key])

@@ -89,7 +89,7 @@ def test_only_choco_rounds_arrays_of_up_to_64_numbers(codec, scale):
     model = {"small": numbers[:64].reshape(8, 8), "large": numbers, "one": np.array(scale / 3)}
     zeros = {name: np.zeros_like(one) for name, one in model.items()}
     encoded = compressor_for(Codec(codec), 0, lambda: zeros).encode(0, 1, model, whole=False)
-    exact = {name for name in model if np.array_equal(encoded.seen[name], model[name])}
+    exact = {name for name in model if np.array_equal(encoded.decoded[name], model[name])}
     assert exact == (set() if codec.startswith("choco") else {"small", "one"})
     sent = sum(one.nbytes for one in encoded.message.values())
     assert sent == coded_bytes(model, Codec(codec).quantizer)

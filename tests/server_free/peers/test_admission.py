@@ -204,7 +204,7 @@ async def test_a_sent_model_stays_for_a_retry(peer, monkeypatch, method, silence
     for round, pause_s in ((2, 0), (3, kept_s - 1), (4, 2)):
         await asyncio.sleep(pause_s)
         peer.mailbox.put("t", ModelId(round, 0, 0), MODEL)
-        assert (FIRST in peer.mailbox.held("t")) == (round < 4)
+        assert (FIRST in peer.mailbox.stored_ids("t")) == (round < 4)
 
 
 @skipping_time

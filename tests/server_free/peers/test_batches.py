@@ -2,7 +2,7 @@
 
 from itertools import cycle, islice
 
-from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS, ChunkBatcher
+from flwr_gossip.server_free.peers.server.network_service import MAX_CHUNKS, ChunkBatcher
 
 
 def sizes(times):
@@ -20,13 +20,13 @@ def test_a_slow_line_behind_a_large_buffer_gets_single_chunks():
 
 
 def test_a_fast_line_gets_large_messages_until_one_is_slow():
-    assert sizes([0.001] * 20 + [0.6])[-2:] == [MOST_CHUNKS, 1]
+    assert sizes([0.001] * 20 + [0.6])[-2:] == [MAX_CHUNKS, 1]
 
 
 def test_a_connection_that_was_fast_begins_with_large_messages_but_must_prove_it_again():
     batcher = ChunkBatcher(was_fast=True)
     batcher.took(0.001)  # into the socket's buffer
-    assert (batcher.chunks, batcher.is_fast) == (MOST_CHUNKS, False)
+    assert (batcher.chunks, batcher.is_fast) == (MAX_CHUNKS, False)
     for seconds in (10.0, 0.001, 0.001):
         batcher.took(seconds)
         assert (batcher.chunks, batcher.is_fast) == (1, False)

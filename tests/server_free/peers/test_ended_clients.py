@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from flwr_gossip.server_free.peers.client.fetch import Wanted
+from flwr_gossip.server_free.peers.client.fetch import RequestedModel
 from flwr_gossip.server_free.peers.client.interface import Pausing
 from flwr_gossip.server_free.peers.client.receive import ReceiveWindow
 from flwr_gossip.server_free.peers.pauses import fetches
@@ -25,7 +25,7 @@ def test_it_gets_the_time_of_a_silent_peer_once(is_hung_up, round, waits, monkey
     monkeypatch.setattr(fetches, "asyncio", Mock(sleep=sleep))
 
     fetch = fetches.PausingFetches(pausing, Mock(), peers, shared).fetch
-    wanted = Wanted(id, 0, ReceiveWindow(), 0, {})
+    wanted = RequestedModel(id, 0, ReceiveWindow(), 0, {})
     assert asyncio.run(fetch(wanted, FetchTimeouts(silence_s=7.0))) == gone
     assert [call.args[0] for call in sleep.call_args_list] == waits
     assert peers.fetch.call_count == 1 + len(waits)

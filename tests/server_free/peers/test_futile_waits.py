@@ -13,7 +13,7 @@ from flwr_gossip.server_free.peers.client import link, own_peer, probe, redial
 from flwr_gossip.server_free.peers.orders import inbox, line, service, ways
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Gone
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
-from flwr_gossip.server_free.peers.orders.stream import Content, Parcel, Stream
+from flwr_gossip.server_free.peers.orders.stream import Content, Stream, StreamMessage
 from flwr_gossip.server_free.peers.orders.stripes import encode_stripes
 from flwr_gossip.server_free.peers.own_keys import make_key, sign
 from flwr_gossip.server_free.peers.server.limits import Refusal
@@ -39,7 +39,7 @@ INVITATION = Invitation(b"d" * 16, b"k" * 32, SERVER.decode(), 100)
 async def test_only_a_peer_that_may_be_starting_is_asked_again(monkeypatch, code, error, seconds):
     monkeypatch.setattr(own_peer, "open_channel", lambda _: Channel(Attach=in_turn([status(code)])))
     with pytest.raises(PeerError, match="as scripted") as raised:
-        await asyncio.wait_for(own_peer.OwnPeer(ADDRESS, CONTEXT, 3, 20, Mock()).connect(), 30)
+        await asyncio.wait_for(own_peer.LocalPeer(ADDRESS, CONTEXT, 3, 20, Mock()).connect(), 30)
     assert (raised.type, round(now())) == (error, seconds)
 
 
@@ -99,7 +99,7 @@ def test_stripes_are_joined_in_their_order_once_all_have_arrived(monkeypatch):
     second = Mock(_next_parcel=Mock(side_effect=[Mock(data=b"b")]))
     monkeypatch.setattr(inbox, "OrderInbox", Mock(side_effect=[first, second]))
     monkeypatch.setattr(inbox, "time", SimpleNamespace(monotonic=iter(range(99)).__next__))
-    parcel = Parcel(Content.STRIPED, 5, encode_stripes([INVITATION.encode()] * 2))
+    parcel = StreamMessage(Content.STRIPED, 5, encode_stripes([INVITATION.encode()] * 2))
     order = inbox._StripedOrder(parcel, ADDRESS, 1)
     assert [order.take(0), order.take(0)] == [None, (5, b"ab")]
 
@@ -111,9 +111,9 @@ def test_stripes_are_joined_in_their_order_once_all_have_arrived(monkeypatch):
 @skipping_time
 async def test_a_report_on_an_order_that_was_never_given_ends_the_line(content, number, event):
     client = Stream(INVITATION.key, 100, gives_orders=False)
-    client.put(Parcel(content, number, b"report"))
+    client.put(StreamMessage(content, number, b"report"))
     peer = Channel(Call=in_turn([pb.Envelope(sealed=client.next_frame(is_due=True))]))
-    ours = line.OrderLine(1, 0, None, INVITATION, SECRET, 10, tell := Mock())
+    ours = line.OrderConnection(1, 0, None, INVITATION, SECRET, 10, tell := Mock())
     running = asyncio.create_task(ours.run(Mock(connect=AsyncMock(return_value=peer))))
     await asyncio.wait([running], timeout=1)
     assert isinstance(tell.call_args.args[1], event)
@@ -122,7 +122,7 @@ async def test_a_report_on_an_order_that_was_never_given_ends_the_line(content, 
 
 @skipping_time
 async def test_only_the_inviting_server_app_is_put_through():
-    board = service.Switchboard()
+    board = service.InboxRegistry()
     visit = pb.DeskVisit(desk=INVITATION.desk, client=b"c", number=1, server=INVITATION.server)
     await board._open(visit)
     call = pb.DeskCall(protocol=WIRE_VERSION, desk=INVITATION.desk, attempt=1)
@@ -139,6 +139,8 @@ async def test_only_the_inviting_server_app_is_put_through():
 @skipping_time
 async def test_an_invalid_address_is_reported_and_not_dialled(monkeypatch):
     monkeypatch.setattr(ways, "open_node_channel", dial := Mock())
-    connecting = ways.Ways((SECRET, SERVER)).connect(ways.PeerAddress("no port"), 0, note := Mock())
+    connecting = ways.ChannelFactory((SECRET, SERVER)).connect(
+        ways.PeerAddress("no port"), 0, note := Mock()
+    )
     await asyncio.wait([asyncio.create_task(connecting)], timeout=9)
     assert "its address" in note.call_args.args[0] and not dial.called

@@ -19,7 +19,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import NONCE_BYTES
 from flwr_gossip.server_free.peers.client import node_peers, probe, receive
-from flwr_gossip.server_free.peers.client.fetch import Fetch, FetchState, Wanted
+from flwr_gossip.server_free.peers.client.fetch import Fetch, FetchState, RequestedModel
 from flwr_gossip.server_free.peers.client.interface import Pausing
 from flwr_gossip.server_free.peers.client.missing import MissingNodes
 from flwr_gossip.server_free.peers.client.redial import RedialingChannel
@@ -107,7 +107,7 @@ class Site:
 
     async def fetch(self, round: int = 1, node: int = 1, position: int = 0) -> tuple[str, int]:
         """Return "model" or why it is missing, and the time."""
-        wanted = Wanted(ModelId(round, node, node), 0, self.window, position, {})
+        wanted = RequestedModel(ModelId(round, node, node), 0, self.window, position, {})
         answer = await self.client.fetch(wanted, TIMEOUTS)
         return answer.kind if isinstance(answer, Missing) else "model", elapsed()
 
@@ -253,7 +253,7 @@ async def test_a_state_from_the_own_peer_may_be_larger_than_a_model(site: Site) 
     site.start([])
     site.address = ADDRESSES[0]
     site.channel = RedialingChannel(lambda: Channel(Fetch=in_turn(MODEL)))
-    wanted = Wanted(ModelId(1, 0, 0, Kind.STATE), 0, site.window, 0, {})
+    wanted = RequestedModel(ModelId(1, 0, 0, Kind.STATE), 0, site.window, 0, {})
     assert not isinstance(await site.client.fetch(wanted, TIMEOUTS), Missing)
 
 
@@ -261,7 +261,7 @@ async def test_a_state_from_the_own_peer_may_be_larger_than_a_model(site: Site) 
 async def test_a_mere_look_for_a_small_model_does_not_wait(site: Site) -> None:
     site.start(heartbeats(started=True))
     site.shared.small.add(ADDRESSES[1])
-    wanted = Wanted(ModelId(1, 1, 1), 0, site.window, 0, {})
+    wanted = RequestedModel(ModelId(1, 1, 1), 0, site.window, 0, {})
     answer = await site.client.fetch(wanted, replace(TIMEOUTS, ceiling_s=1e-6))
     assert answer.kind == "late" and elapsed() < 3
 
@@ -293,8 +293,8 @@ async def test_the_own_peer_is_never_thought_to_lack_the_member_list() -> None:
 async def test_of_several_new_connections_only_the_first_to_answer_takes_over() -> None:
     slow, fast = (Channel(Probe=in_turn([seconds, *HERE])) for seconds in (2, 1))
     channel = RedialingChannel(Mock(side_effect=[Channel(), PeerError("no key"), slow, fast]))
-    await asyncio.gather(*(channel._try_to_replace(channel.line, 10) for _ in range(3)))
-    assert channel.line.channel is fast
+    await asyncio.gather(*(channel._try_to_replace(channel.channel, 10) for _ in range(3)))
+    assert channel.channel.channel is fast
 
 
 # ----- what a client remembers of missing nodes
@@ -463,7 +463,9 @@ async def test_a_site_at_the_relay_is_not_awaited_if_its_tunnel_never_opens(site
 async def test_a_silence_in_a_tunnel_names_the_problem_of_the_relay(site: Site) -> None:
     site.start([], relays=relays(1))
     site.relay_problem = "it is down"
-    answer = await site.client.fetch(Wanted(ModelId(1, 1, 1), 0, site.window, 0, {}), TIMEOUTS)
+    answer = await site.client.fetch(
+        RequestedModel(ModelId(1, 1, 1), 0, site.window, 0, {}), TIMEOUTS
+    )
     assert answer.reason.endswith("; it is down")
 
 

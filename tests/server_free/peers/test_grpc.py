@@ -789,7 +789,7 @@ def test_invalid_requests_to_the_local_server_are_refused(host: PeerHost) -> Non
         short_key = pb.AttachRequest(open=pb.OpenRequest(training="t", key=b"short"))
         with pytest.raises(grpc.RpcError, match="a key of 32 bytes"):
             next(local.Attach(iter([short_key]), timeout=WAIT_S))
-    assert host.mailbox.held("t") == ()
+    assert host.mailbox.stored_ids("t") == ()
 
 
 def test_publications_in_progress_share_the_limit(open_link: Callable[..., PeerClient]) -> None:

@@ -47,7 +47,7 @@ class Peer:
         return isinstance(self.box.get("t", KEY, id, reader, self.segment), Ready)
 
     def __contains__(self, id):
-        return id in self.box.held("t")
+        return id in self.box.stored_ids("t")
 
 
 @pytest.mark.parametrize("kind", OF_A_TRAINING + RESULTS + ORDERED)

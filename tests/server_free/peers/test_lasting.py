@@ -61,7 +61,7 @@ def test_a_refused_publication_leaves_the_next_one_its_own_answer():
         with pytest.raises(PeerError, match="more than the 10000 allowed"):
             link.publish(ModelId(2, 0, 0), {"w": np.ones(5_000)}, [1])
         link.publish(ModelId(2, 0, 0), {"w": np.ones(3)}, [1])
-        assert host.mailbox.held("t") == (ModelId(1, 0, 0), ModelId(2, 0, 0))
+        assert host.mailbox.stored_ids("t") == (ModelId(1, 0, 0), ModelId(2, 0, 0))
 
 
 def test_a_stranger_cannot_keep_more_than_the_limit_of_streams(monkeypatch):

@@ -60,14 +60,14 @@ def box() -> Mailbox:
 def test_read_models_are_dropped_when_two_newer_rounds_are_here(box: Mailbox) -> None:
     for round in (1, 2, 3):
         box.put("t", at(round), MODEL, readers=[7])
-    assert box.held("t") == (at(1), at(2), at(3))
+    assert box.stored_ids("t") == (at(1), at(2), at(3))
     box.delivered("t", at(1), 7)
-    assert box.held("t") == (at(2), at(3))
+    assert box.stored_ids("t") == (at(2), at(3))
     box.delivered("t", at(2), 7)
     box.delivered("t", at(3), 7)
-    assert box.held("t") == (at(2), at(3))
+    assert box.stored_ids("t") == (at(2), at(3))
     box.put("t", at(9), MODEL)
-    assert box.held("t") == (at(3), at(9))
+    assert box.stored_ids("t") == (at(3), at(9))
 
 
 def test_a_reader_whose_connection_broke_may_ask_again(box: Mailbox) -> None:
@@ -78,7 +78,7 @@ def test_a_reader_whose_connection_broke_may_ask_again(box: Mailbox) -> None:
     assert isinstance(box.peek("t", at(1), 7), Ready)
     box.peek("t", at(2), 7)  # the reader has gone on
     box.put("t", at(5), MODEL)
-    assert box.held("t") == (at(4), at(5))
+    assert box.stored_ids("t") == (at(4), at(5))
 
 
 def test_a_retry_is_possible_only_for_a_while(
@@ -88,7 +88,7 @@ def test_a_retry_is_possible_only_for_a_while(
     for round in range(1, 13):
         box.put("t", at(round), MODEL, readers=[7])
         box.delivered("t", at(round), 7, retry_s=60.0 if round != 10 else 1e-9)
-    assert box.held("t") == tuple(map(at, (5, 6, 7, 8, 9, 11, 12)))
+    assert box.stored_ids("t") == tuple(map(at, (5, 6, 7, 8, 9, 11, 12)))
 
 
 @pytest.mark.parametrize("ends_by_detach", [False, True])
@@ -102,7 +102,7 @@ def test_a_pause_keeps_the_models_that_went_into_the_silence(
     box.wait(client, True, for_network=True)
     for round in (2, 3):
         box.put("t", at(round), MODEL)
-    assert box.held("t") == (at(1), at(2), at(3))
+    assert box.stored_ids("t") == (at(1), at(2), at(3))
     assert box.peek("t", at(4), 8).paused
     if ends_by_detach:
         box.detach(client)
@@ -110,7 +110,7 @@ def test_a_pause_keeps_the_models_that_went_into_the_silence(
         box.wait(client, False, for_network=True)
     assert not box.peek("t", at(4), 8).paused
     box.put("t", at(4), MODEL)
-    assert box.held("t") == (at(3), at(4))
+    assert box.stored_ids("t") == (at(3), at(4))
 
 
 def test_models_kept_for_retries_make_room_for_new_ones(box: Mailbox) -> None:
@@ -132,7 +132,7 @@ def test_models_kept_for_retries_make_room_for_another_training() -> None:
         box.delivered("t", at(round), 7, retry_s=60.0)
     for round in range(1, 5):
         box.put("u", at(round), MODEL, [7])
-    assert box.held("t") == (at(5), at(6))
+    assert box.stored_ids("t") == (at(5), at(6))
 
 
 def test_a_peer_needs_room_for_four_models() -> None:
@@ -153,7 +153,7 @@ def test_unread_models_stay(box: Mailbox) -> None:
     for round in range(1, 8):
         box.put("t", at(round), MODEL, readers=[7, 8])
         box.delivered("t", at(round), 7)
-    assert len(box.held("t")) == 7
+    assert len(box.stored_ids("t")) == 7
 
 
 def test_missing_readers_are_not_waited_for(box: Mailbox) -> None:
@@ -161,10 +161,10 @@ def test_missing_readers_are_not_waited_for(box: Mailbox) -> None:
     for round in range(1, 5):
         box.put("t", at(round), MODEL, readers=[7])
     box.report_missing("t", "s", {7: "silent"})
-    assert box.held("t") == (at(3), at(4))
+    assert box.stored_ids("t") == (at(3), at(4))
     for round in range(5, 9):
         box.put("t", at(round), MODEL, readers=[7])
-    assert box.held("t") == (at(7), at(8))
+    assert box.stored_ids("t") == (at(7), at(8))
 
 
 def test_readers_found_alive_are_waited_for_again(box: Mailbox) -> None:
@@ -172,7 +172,7 @@ def test_readers_found_alive_are_waited_for_again(box: Mailbox) -> None:
     for round in range(1, 5):
         box.put("t", at(round), MODEL, readers=[7, 8])
     box.report_missing("t", "s", {7: "silent", 8: "silent"})
-    assert box.held("t") == (at(3), at(4))
+    assert box.stored_ids("t") == (at(3), at(4))
     box.mark_alive("t", 7)
     assert box.known_missing("t", "s") == {8: "silent"}
     box.report_missing("t", "s", {}, found=[8])
@@ -180,9 +180,9 @@ def test_readers_found_alive_are_waited_for_again(box: Mailbox) -> None:
     box.delivered("t", at(3), 8)
     for round in range(5, 8):
         box.put("t", at(round), MODEL, readers=[7])
-    assert box.held("t") == tuple(at(round) for round in range(3, 8))
+    assert box.stored_ids("t") == tuple(at(round) for round in range(3, 8))
     box.delivered("t", at(3), 7)
-    assert box.held("t")[0] == at(4)
+    assert box.stored_ids("t")[0] == at(4)
 
 
 def test_readers_are_told_that_a_client_waits_for_others(box: Mailbox) -> None:
@@ -237,7 +237,7 @@ def test_models_are_dropped_when_their_reader_asks_for_a_later_round(box: Mailbo
         box.put("t", at(round), MODEL, readers=[7])
     box.peek("t", at(4), reader=7)
     box.put("t", at(5), MODEL, readers=[7])
-    assert box.held("t") == (at(4), at(5))
+    assert box.stored_ids("t") == (at(4), at(5))
 
 
 def test_a_reader_that_does_not_wait_gets_the_newest_model_of_the_slot(box: Mailbox) -> None:
@@ -257,23 +257,23 @@ def test_readers_of_older_segments_are_not_waited_for(box: Mailbox) -> None:
     for round, segment in enumerate("abcd", start=1):
         box.detach(box.attach("t", 0, segment))
         box.put("t", at(round), MODEL, readers=[7])
-    assert box.held("t") == (at(3), at(4))
+    assert box.stored_ids("t") == (at(3), at(4))
 
 
 def test_rounds_are_counted_over_all_nodes_of_the_host(box: Mailbox) -> None:
     box.put("t", at(1, node=0), MODEL)
     box.put("t", at(2, node=1), MODEL)
     box.put("t", at(3, node=2), MODEL)
-    assert box.held("t") == (at(2, node=1), at(3, node=2))
+    assert box.stored_ids("t") == (at(2, node=1), at(3, node=2))
 
 
 def test_round_zero_stays_until_the_training_is_closed(box: Mailbox) -> None:
     box.put("t", INITIAL, MODEL)
     for round in range(1, 6):
         box.put("t", at(round), MODEL)
-    assert box.held("t")[0] == INITIAL
+    assert box.stored_ids("t")[0] == INITIAL
     box.trainings.close("t")
-    assert box.held("t") == ()
+    assert box.stored_ids("t") == ()
     assert box.trainings.nbytes == 0
 
 
@@ -286,7 +286,7 @@ def test_a_model_that_does_not_fit_is_refused_with_the_numbers(box: Mailbox) -> 
     box.peek("t", at(25), reader=7)
     box.delivered("t", at(1), 7)
     box.put("t", at(26), MODEL, readers=[7])
-    assert box.trainings.nbytes == len(box.held("t")) * 40
+    assert box.trainings.nbytes == len(box.stored_ids("t")) * 40
 
 
 def test_an_idle_training_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -321,9 +321,9 @@ def test_runs_that_died_make_room_before_one_that_has_just_finished(
     attachment = box.attach("at work", 0, "s")
     box.open("new", KEY)
     box.put("new", INITIAL, MODEL)
-    assert (box.held("died"), box.held("finished")) == ((), (INITIAL,))
+    assert (box.stored_ids("died"), box.stored_ids("finished")) == ((), (INITIAL,))
     box.put("new", at(1), MODEL)
-    assert (box.held("finished"), box.held("at work")) == ((), (INITIAL,))
+    assert (box.stored_ids("finished"), box.stored_ids("at work")) == ((), (INITIAL,))
     box.detach(attachment)
     with pytest.raises(MailboxFull, match="Other runs have 40 bytes, freed 900 s after"):
         box.put("new", at(2), MODEL)
@@ -343,7 +343,7 @@ def test_a_run_keeps_its_models_during_the_longest_segment_of_another(
     now += 1.2 * scheduler._LONGEST_S
     with pytest.raises(MailboxFull):
         box.put("at work", at(1), MODEL)
-    assert box.held("waiting") == (INITIAL,)
+    assert box.stored_ids("waiting") == (INITIAL,)
 
 
 def test_privacy_budgets_never_make_room() -> None:
@@ -353,7 +353,7 @@ def test_privacy_budgets_never_make_room() -> None:
         box.put("first", id, MODEL)
     box.open("new", KEY)
     box.put("new", at(1), MODEL, readers=[1])
-    assert box.held("first") == (ModelId.account(0),)
+    assert box.stored_ids("first") == (ModelId.account(0),)
 
 
 def test_final_models_make_room_last() -> None:
@@ -365,9 +365,9 @@ def test_final_models_make_room_last() -> None:
     box.open("new", KEY)
     for round in (1, 2):
         box.put("new", at(round), MODEL, readers=[1])
-    assert (box.held("first"), box.held("second")) == ((final_id(0),), (final_id(0),))
+    assert (box.stored_ids("first"), box.stored_ids("second")) == ((final_id(0),), (final_id(0),))
     box.put("new", at(3), MODEL, readers=[1])
-    assert (box.key("first"), box.held("second")) == (None, (final_id(0),))
+    assert (box.key("first"), box.stored_ids("second")) == (None, (final_id(0),))
 
 
 def test_a_resumed_training_is_not_finished() -> None:
@@ -461,7 +461,7 @@ def test_a_new_key_is_a_resumed_run(box: Mailbox) -> None:
     box.detach(box.attach("t", 0, "s"), "crashed")
     box.open("t", OTHER_KEY, resumed=1, run_no=1)
     assert box.key("t") == OTHER_KEY
-    assert box.held("t") == (at(1),)
+    assert box.stored_ids("t") == (at(1),)
     assert isinstance(box.peek("t", at(1), 7), Ready)
     assert isinstance(box.peek("t", at(2), 7), NotReady)
     box.put("t", at(1), OTHER)
@@ -474,7 +474,7 @@ def test_a_resumed_run_has_no_final_model_yet(box: Mailbox) -> None:
     box.put("t", INITIAL, MODEL)
     box.put("t", final_id(0), MODEL)
     box.open("t", OTHER_KEY, resumed=5, run_no=1)
-    assert box.held("t") == (INITIAL,)
+    assert box.stored_ids("t") == (INITIAL,)
 
 
 def test_kept_models_stay_for_two_more_segments(box: Mailbox) -> None:
@@ -510,7 +510,7 @@ def test_an_older_run_cannot_write_into_a_resumed_training(
     box.detach(attachment, "crashed")
     assert box.peek("t", at(2), 7) == NotReady(started=False, round=0, known_missing={})
     box.put("t", at(2), OTHER, run=newer)
-    assert (box.key("t"), box.held("t")) == (OTHER_KEY, (at(1), at(2)))
+    assert (box.key("t"), box.stored_ids("t")) == (OTHER_KEY, (at(1), at(2)))
 
 
 def test_an_older_run_cannot_take_back_a_training_from_a_peer_that_never_met_it(
@@ -522,10 +522,10 @@ def test_an_older_run_cannot_take_back_a_training_from_a_peer_that_never_met_it(
     for run_no in (0, 1, 2):  # 2: of a copy of the same checkpoint
         with pytest.raises(StaleRun, match="another run has taken up training 'u'"):
             box.open("u", KEY, run_no=run_no)
-    assert (box.key("u"), box.held("u")) == (OTHER_KEY, (at(3),))
+    assert (box.key("u"), box.stored_ids("u")) == (OTHER_KEY, (at(3),))
     box.open("u", OTHER_KEY, resumed=2, run_no=2)
     box.open("u", KEY, resumed=3, run_no=3)
-    assert (box.key("u"), box.held("u")) == (KEY, (at(3),))
+    assert (box.key("u"), box.stored_ids("u")) == (KEY, (at(3),))
 
 
 def test_a_resumed_run_does_not_wait_for_models_missing_before(box: Mailbox) -> None:
@@ -658,11 +658,11 @@ def test_a_saved_state_never_costs_a_checkpoint_its_models(
     box.put("t", first, MODEL)
     if has_store:
         box.put("t", second, MODEL)
-        assert (box.held("idle"), box.trainings.disk.has("idle", at(1))) == ((), True)
+        assert (box.stored_ids("idle"), box.trainings.disk.has("idle", at(1))) == ((), True)
         return
     with pytest.raises(MailboxFull):
         box.put("t", second, MODEL)
     box.put("t", at(1), MODEL, [1])
-    assert box.held("idle") == box.held("t") == (at(1),)
+    assert box.stored_ids("idle") == box.stored_ids("t") == (at(1),)
     box.put("t", at(2), MODEL, [1])  # the training itself must go on
-    assert box.held("idle") == ()
+    assert box.stored_ids("idle") == ()

@@ -132,7 +132,9 @@ def test_a_reader_waits_until_the_holder_has_the_list(
     run, waited, not_started = run_of(holder, reader), threading.Event(), fetch.Fetch._not_started
 
     def watch(self: fetch.Fetch) -> Missing | None:
-        if self.deadline.last_heard > self.deadline.began + 5:  # longer than a dead peer gets
+        if (
+            self.deadline.last_seen_at > self.deadline.started_at + 5
+        ):  # longer than a dead peer gets
             waited.set()
         return not_started(self)
 
@@ -278,7 +280,7 @@ def test_a_key_that_cannot_be_used_or_written_is_not_served(
     path.write_bytes(own_keys.make_key()[0] + before.certificate.encode())
     assert credentials.served() == before and "is damaged" in caplog.text
     path.unlink()
-    monkeypatch.setattr(own_keys, "write_whole", Mock(side_effect=PermissionError))
+    monkeypatch.setattr(own_keys, "write_atomic", Mock(side_effect=PermissionError))
     assert credentials.served() == before and "cannot be written" in caplog.text
     path.mkdir()
     assert credentials.served() == before and "cannot be read" in caplog.text

@@ -26,10 +26,10 @@ from flwr_gossip.server_free.peers.client import (
     subprocess,
 )
 from flwr_gossip.server_free.peers.client.interface import Pausing, Publication
-from flwr_gossip.server_free.peers.client.spares import Spares
+from flwr_gossip.server_free.peers.client.spares import ResourceCache
 from flwr_gossip.server_free.peers.orders import inbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation
-from flwr_gossip.server_free.peers.orders.stream import Content, Parcel
+from flwr_gossip.server_free.peers.orders.stream import Content, StreamMessage
 from flwr_gossip.server_free.peers.orders.stripes import encode_stripes
 from flwr_gossip.server_free.peers.types import (
     FetchTimeouts,
@@ -56,9 +56,9 @@ def peer() -> Channel:
 
 
 @pytest.fixture
-def own(peer: Channel, monkeypatch: pytest.MonkeyPatch) -> own_peer.OwnPeer:
+def own(peer: Channel, monkeypatch: pytest.MonkeyPatch) -> own_peer.LocalPeer:
     monkeypatch.setattr(own_peer, "open_channel", lambda address: peer)
-    return own_peer.OwnPeer("127.0.0.1:1", CONTEXT, 10, 20, lambda registration: None)
+    return own_peer.LocalPeer("127.0.0.1:1", CONTEXT, 10, 20, lambda registration: None)
 
 
 @pytest.mark.parametrize(
@@ -288,7 +288,7 @@ def test_an_order_that_lacks_a_stripe_blocks_nothing_and_leaves_nothing_open(
     stripes = Mock(side_effect=[stripe, stripe if opens else MailboxFull("no room")])
     with inbox.OrderInbox("127.0.0.1:1", INVITATION, timeout_s=120) as opened:
         monkeypatch.setattr(inbox, "OrderInbox", stripes)
-        opened._orders.append(Parcel(Content.STRIPED, 1, encode_stripes([b"a", b"b"])))
+        opened._orders.append(StreamMessage(Content.STRIPED, 1, encode_stripes([b"a", b"b"])))
         with nullcontext() if opens else pytest.raises(MailboxFull):
             assert opened.next(0) is None
     assert stripe.close.called
@@ -333,7 +333,7 @@ def connect(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> 
     inner.publish.side_effect = MailboxFull("no room")
     monkeypatch.setattr(subprocess, "GrpcPeerClient", Mock(return_value=inner))
     monkeypatch.setattr(subprocess, "_ChildProcess", ChildThread)
-    spares = Spares()
+    spares = ResourceCache()
     request.addfinalizer(spares.close)
     return partial(
         subprocess.PeerClientProcess, "", CONTEXT, timeout_s=1, return_s=1, spares=spares

@@ -30,7 +30,7 @@ def link_to(host: PeerHost, node: int = 0, first: int = 1, **more) -> PeerClient
 
 
 def held(host: PeerHost) -> set[tuple[int, Kind]]:
-    return {(id.round, id.kind) for id in host.mailbox.held("t")}
+    return {(id.round, id.kind) for id in host.mailbox.stored_ids("t")}
 
 
 def end_first_segment(host: PeerHost) -> None:
@@ -206,4 +206,4 @@ def test_parts_are_replaced_unless_a_resume_or_the_next_segment_needs_them(host,
     with link_to(host, checkpoint=checkpoint) as link:
         link.publish(part, MODEL, [1], keep=keep)
         link.publish(AVERAGE, MODEL, [], [part])
-    assert (part in host.mailbox.held("t")) == (keep or checkpoint == 1)
+    assert (part in host.mailbox.stored_ids("t")) == (keep or checkpoint == 1)

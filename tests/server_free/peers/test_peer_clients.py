@@ -406,13 +406,13 @@ def test_a_peer_serves_one_training_after_another(make_ring: Callable[..., Any])
         with ring.link(0, training=f"t{run}", final=True, segment="last") as link:
             link.publish(at(11, 0), model(11), readers=[1])
     mailbox = ring.hosts[0].mailbox
-    assert [run for run in range(6) if mailbox.held(f"t{run}")] == [4, 5]
+    assert [run for run in range(6) if mailbox.stored_ids(f"t{run}")] == [4, 5]
     play("open")
     play("open too")
-    assert [run for run in range(6) if mailbox.held(f"t{run}")] == []
+    assert [run for run in range(6) if mailbox.stored_ids(f"t{run}")] == []
     with pytest.raises(MailboxFull, match="holds 1000 bytes of its limit of 1000"):
         play("one too many")
-    assert mailbox.held("open")
+    assert mailbox.stored_ids("open")
 
 
 def test_publishing_is_idempotent_and_never_replaces(make_ring: Callable[..., Any]) -> None:

@@ -70,7 +70,7 @@ def test_an_outdated_copy_of_a_checkpoint_deletes_nothing():
     box.open("t", KEY, checkpoint=1)  # a late client
     with pytest.raises(PeerError, match="newest copy"):
         box.open("t", NEW_KEY, resumed=1, run_no=1)
-    assert (box.key("t"), box.held("t")) == (KEY, (second,))
+    assert (box.key("t"), box.stored_ids("t")) == (KEY, (second,))
 
 
 def test_a_resumed_run_keeps_adopted_models_and_forgets_failures_and_members():
@@ -80,7 +80,7 @@ def test_a_resumed_run_keeps_adopted_models_and_forgets_failures_and_members():
     box.report_missing("t", "s", {2: "silent"})
     box.open("t", NEW_KEY, run_no=1, adopted=4)
     box.delivered("t", FIRST, 1)
-    assert list(box.held("t")) == ids[:4]
+    assert list(box.stored_ids("t")) == ids[:4]
     assert box.peek("t", ids[4], 1, "s") == NotReady(False, 0, {})
     assert not box.trainings.certificates()
     for training in ("t", "unknown"):
@@ -97,7 +97,7 @@ def test_a_release_spares_accounts_and_the_other_nodes_of_the_peer():
         (0, CLEARED, {ACCOUNT}),
     ]:
         attach(service, node, checkpoint=mark)
-        assert set(box.held("t")) == left
+        assert set(box.stored_ids("t")) == left
         assert box.trainings.state("t").checkpointed == (of_other in left)
         assert tunnels.leave.called == (mark == CLEARED)
 
@@ -109,10 +109,10 @@ def test_of_an_abandoned_run_only_the_accounts_stay(store, monkeypatch):
     client = box.attach("t", 0, "")
     box.open("t", KEY, checkpoint=EXPIRING)
     box.trainings.close_outdated()
-    assert FIRST in box.held("t")
+    assert FIRST in box.stored_ids("t")
     box.detach(client)
     box.trainings.close_outdated()
-    assert list(box.held("t")) == [one.id for one in store.models("t")] == [ACCOUNT]
+    assert list(box.stored_ids("t")) == [one.id for one in store.models("t")] == [ACCOUNT]
     assert not box.trainings.certificates()
 
 
@@ -142,8 +142,8 @@ def test_what_a_resume_needs_survives_a_power_failure(store, monkeypatch):
 def test_a_failed_write_leaves_no_model_of_the_earlier_run_but_its_account(store, monkeypatch):
     box = filled(INITIAL, ACCOUNT, FIRST, store=store)
     box.open("t", NEW_KEY, resumed=1, run_no=1)
-    monkeypatch.setattr(f"{Store.__module__}.write_whole", Mock(side_effect=OSError))
-    for id in box.held("t"):
+    monkeypatch.setattr(f"{Store.__module__}.write_atomic", Mock(side_effect=OSError))
+    for id in box.stored_ids("t"):
         box.put("t", id, OTHER)
     assert {one.id for one in store.models("t")} == {INITIAL, ACCOUNT}
 
@@ -166,7 +166,7 @@ def test_a_record_with_a_changed_digit_is_not_believed(store, caplog):
 
 
 def test_a_record_that_cannot_be_written_is_reported(store, monkeypatch, caplog):
-    monkeypatch.setattr(f"{Store.__module__}.write_whole", Mock(side_effect=OSError))
+    monkeypatch.setattr(f"{Store.__module__}.write_atomic", Mock(side_effect=OSError))
     filled(store=store)
     store.flush()
     assert store.failed_writes == 1 and "was not saved" in caplog.text
@@ -175,7 +175,7 @@ def test_a_record_that_cannot_be_written_is_reported(store, monkeypatch, caplog)
 def test_a_saved_state_gives_way_with_a_warning_and_its_index_stays(caplog):
     index, piece = (ModelId(0, slot, 0, Kind.STATE) for slot in range(2))
     box = filled(index, piece, model := ModelId(1, 1, 0), FIRST, max_bytes=3 * MODEL.nbytes)
-    assert set(box.held("t")) == {index, model, FIRST}
+    assert set(box.stored_ids("t")) == {index, model, FIRST}
     assert box.peek("t", piece, 0).kind == "dropped"
     assert "dropped the saved Context.state" in caplog.text
 
@@ -195,7 +195,7 @@ def test_a_full_peer_drops_delivered_sums_but_neither_the_mean_nor_an_unread_sum
     for id in (mean, read, model):
         box.delivered("t", id, 1)
     box.put("t", FIRST, MODEL)
-    assert set(box.held("t")) == {mean, unread, model, FIRST}
+    assert set(box.stored_ids("t")) == {mean, unread, model, FIRST}
 
 
 def test_a_finished_run_gives_way_only_if_that_helps_and_it_has_not_gone_on():
@@ -209,7 +209,7 @@ def test_a_finished_run_gives_way_only_if_that_helps_and_it_has_not_gone_on():
         box.put("u", FIRST, MODEL)
     box.open("t", KEY, final=True)
     box.put("u", ModelId(0, 1, 0, Kind.STATE), MODEL)
-    assert box.held("t") == ()
+    assert box.stored_ids("t") == ()
 
 
 def test_of_two_publications_that_overlap_the_first_counts():

@@ -14,7 +14,7 @@ import grpc
 import numpy as np
 import pytest
 
-from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.arrays.models import raw_metadata_of, with_metadata
 from flwr_gossip.server_free.arrays.serialization import Chunk, encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
@@ -166,7 +166,7 @@ def test_models_that_are_published_together_share_calls_and_arrive_unchanged(
         assert host.mailbox.trainings.nbytes == sum(sizes) == link.traffic.bytes_published / 2
         for one, model in zip(sent, reader.fetch([one.id for one in sent], PATIENT), strict=True):
             np.testing.assert_array_equal(model["w"], one.message["w"])
-            assert metadata_of(model) == metadata_of(one.message)
+            assert raw_metadata_of(model) == raw_metadata_of(one.message)
 
 
 def test_models_that_do_not_fit_together_leave_nothing_reserved(base: Path) -> None:
@@ -206,7 +206,7 @@ def test_a_client_that_ends_half_way_leaves_nothing(host: PeerHost, base: Path) 
                 list(LocalPeerStub(channel).HandOver(requests(), timeout=60))
             assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert files(base) == []
-    assert host.mailbox.held("t") == ()
+    assert host.mailbox.stored_ids("t") == ()
     with host.mailbox.memory.reserve("t", host.mailbox.memory.max_bytes):
         pass  # nothing counts as on its way
 
@@ -287,9 +287,9 @@ def test_files_of_models_that_were_dropped_are_closed(host: PeerHost, open_files
         for round in range(1, 8):
             link.publish(ModelId(round, 0, 0), BIG, readers=[])
     deadline = time.monotonic() + 60  # the peer ends the attachment after its answer
-    while open_files() > len(host.mailbox.held("t")) and time.monotonic() < deadline:
+    while open_files() > len(host.mailbox.stored_ids("t")) and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert open_files() == len(host.mailbox.held("t")) <= 3
+    assert open_files() == len(host.mailbox.stored_ids("t")) <= 3
     host.mailbox.trainings.close("t")
     assert open_files() == 0
 

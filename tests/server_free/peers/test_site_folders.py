@@ -153,6 +153,6 @@ def test_with_an_unreadable_command_only_the_node_id_counts(
 def test_a_site_keeps_its_folder_on_a_full_disk(
     parent: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(site_folders, "write_whole", Mock(side_effect=OSError))
+    monkeypatch.setattr(site_folders, "write_atomic", Mock(side_effect=OSError))
     assert name_of(parent, SiteClaim(7)) == name_of(parent, SiteClaim(7)) == "7"
     assert "cannot be written" in caplog.text and "ignored" not in caplog.text

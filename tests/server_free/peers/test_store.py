@@ -62,7 +62,7 @@ def test_a_restart_restores_everything(tmp_path: Path) -> None:
         for round in (1, 2, 3):
             box.put("t", at(round), MODEL, readers=[7, 8])
     with opened(tmp_path) as box:
-        assert box.held("t") == (INITIAL, at(1), at(2), at(3))
+        assert box.stored_ids("t") == (INITIAL, at(1), at(2), at(3))
         assert (box.key("t"), box.addresses("t")) == (KEY, ("a:1", "b:1"))
         assert box.trainings.nbytes == 4 * MODEL.nbytes
         answer = box.peek("t", at(2), 7)
@@ -86,20 +86,20 @@ def test_the_rules_for_dropping_models_hold_after_a_restart(tmp_path: Path) -> N
         box.put("t", at(3), MODEL, readers=[7])
     with opened(tmp_path) as box:
         box.attach("t", 0, "b")
-        assert box.held("t") == (at(1), at(2), at(3))
+        assert box.stored_ids("t") == (at(1), at(2), at(3))
         box.put("t", at(4), MODEL, readers=[7])
         box.put("t", at(5), MODEL, readers=[7])
         box.attach("t", 0, "c")
         box.put("t", at(6), MODEL, readers=[7])
-        assert box.held("t") == tuple(at(round) for round in (2, 3, 4, 5, 6))
+        assert box.stored_ids("t") == tuple(at(round) for round in (2, 3, 4, 5, 6))
         box.peek("t", at(6), 7)
         box.delivered("t", at(6), 7)
-        assert box.held("t") == (at(2), at(5), at(6))
+        assert box.stored_ids("t") == (at(2), at(5), at(6))
         assert box.peek("t", at(4), 7) == NotComing(
             "dropped", "it has published round 6 and no longer has it"
         )
     with opened(tmp_path) as box:
-        assert box.held("t") == (at(2), at(5), at(6))
+        assert box.stored_ids("t") == (at(2), at(5), at(6))
 
 
 def test_a_resumed_run_leaves_no_file_of_a_later_round(tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_a_resumed_run_leaves_no_file_of_a_later_round(tmp_path: Path) -> None:
     with opened(tmp_path) as box:
         box.open("t", OTHER_KEY, resumed=2, run_no=1)
     with opened(tmp_path) as box:
-        assert box.held("t") == (at(1), at(2))
+        assert box.stored_ids("t") == (at(1), at(2))
         with pytest.raises(PeerError, match="another run has taken up training 't'"):
             box.open("t", KEY)  # a client of the older run finds the peer again
         assert box.key("t") == OTHER_KEY
@@ -131,7 +131,7 @@ def test_a_write_that_was_overtaken_by_a_resumed_run_leaves_no_file(
         monkeypatch.setattr(Store, "write", write_late)
         with pytest.raises(PeerError, match="another run has taken up training 't'"):
             box.put("t", at(1), MODEL, run=fingerprint(KEY))
-        assert (box.held("t"), box.trainings.nbytes) == ((), 0)
+        assert (box.stored_ids("t"), box.trainings.nbytes) == ((), 0)
     assert not list(tmp_path.glob("*/*.model"))
 
 
@@ -171,7 +171,7 @@ def test_names_cannot_escape_the_folder_and_other_users_cannot_read_it(
     for path in folder.rglob("*"):
         assert path.is_file() or path.stat().st_mode & 0o777 == 0o700
     with opened(folder) as box:
-        assert box.held(training) == (at(1, node=3),)
+        assert box.stored_ids(training) == (at(1, node=3),)
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_a_damaged_file_is_skipped_and_logged(
         }
         victim.write_bytes(changed[damage])
     with caplog.at_level(logging.WARNING, "flwr"), opened(tmp_path) as box:
-        assert box.held("t") == (at(2),)
+        assert box.stored_ids("t") == (at(2),)
     if damage != "rename":
         assert f"{victim} is skipped" in caplog.text
 
@@ -213,7 +213,7 @@ def test_a_damaged_record_affects_only_its_training(tmp_path: Path) -> None:
     record = next(path for path in tmp_path.glob("*/training.json") if '"t"' in path.read_text())
     record.write_text(record.read_text().replace('"t"', '"u"'))
     with opened(tmp_path) as box:
-        assert (box.held("t"), box.held("u")) == ((), (at(1),))
+        assert (box.stored_ids("t"), box.stored_ids("u")) == ((), (at(1),))
         box.open("t", KEY)
         box.put("t", at(1), MODEL)
 
@@ -226,7 +226,7 @@ def test_half_written_files_are_deleted(tmp_path: Path) -> None:
     half = model.with_name(f"{model.name}.01234567.part")
     half.write_bytes(model.read_bytes()[:50])
     with opened(tmp_path) as box:
-        assert box.held("t") == (at(1),)
+        assert box.stored_ids("t") == (at(1),)
         assert not half.exists()
 
 
@@ -245,7 +245,7 @@ def test_closed_and_old_trainings_are_deleted_from_disk(
     week_ago = time.time() - 8 * 24 * 3600
     os.utime(old, (week_ago, week_ago))
     with caplog.at_level(logging.INFO, "flwr"), opened(tmp_path) as box:
-        assert (box.held("old"), box.held("new")) == ((), (at(1),))
+        assert (box.stored_ids("old"), box.stored_ids("new")) == ((), (at(1),))
         assert len(files(tmp_path)) == 2
     assert "loaded 1 models" in caplog.text
     assert f"models from {old}" not in caplog.text
@@ -268,9 +268,9 @@ def test_the_models_of_a_checkpoint_leave_the_memory_but_not_the_disk(tmp_path: 
             box.open(training, KEY, final=True, checkpoint=0)
             for id in (INITIAL, at(1)):
                 box.put(training, id, MODEL)
-        assert (box.held("t"), box.held("u")) == ((), (INITIAL, at(1)))
+        assert (box.stored_ids("t"), box.stored_ids("u")) == ((), (INITIAL, at(1)))
         box.open("t", OTHER_KEY, resumed=1, run_no=1, checkpoint=1)
-        assert (box.held("t"), box.held("u")) == ((INITIAL, at(1)), ())
+        assert (box.stored_ids("t"), box.stored_ids("u")) == ((INITIAL, at(1)), ())
     before = {path: path.read_bytes() for path in files(tmp_path)}
     assert len(before) == 6
     with (
@@ -293,7 +293,7 @@ def test_evicting_the_only_copy_of_a_checkpoint_s_model_is_warned_of(
             box.put("t", at(1), MODEL)
         box.open("u", KEY)
         box.put("u", at(1), MODEL)
-        assert box.held("t") == ()
+        assert box.stored_ids("t") == ()
     assert ("run t to free memory, although they are not" in caplog.text) != is_written
 
 
@@ -304,7 +304,7 @@ def test_without_a_store_the_models_of_a_checkpoint_go_last_and_with_a_warning(
     for training, checkpoint in (("t", 0), ("u", -1), ("v", -1)):
         box.open(training, KEY, final=True, checkpoint=checkpoint)
         box.put(training, at(1), MODEL)
-    assert (box.held("t"), box.held("u"), caplog.text) == ((at(1),), (), "")
+    assert (box.stored_ids("t"), box.stored_ids("u"), caplog.text) == ((at(1),), (), "")
     box.put("v", at(2), MODEL)
     assert "dropped the models of run t to free memory" in caplog.text
 
@@ -318,10 +318,10 @@ def test_models_that_do_not_fit_into_memory_stay_on_disk(
             box.put("t", at(1, node), MODEL)
     limit = 2 * MODEL.nbytes
     with caplog.at_level(logging.WARNING, "flwr"), opened(tmp_path, max_bytes=limit) as box:
-        assert box.held("t") == (at(1, 0), at(1, 1))
+        assert box.stored_ids("t") == (at(1, 0), at(1, 1))
         assert "limit is reached. Raise the limit" in caplog.text
     with opened(tmp_path) as box:
-        assert len(box.held("t")) == 3
+        assert len(box.stored_ids("t")) == 3
 
 
 def test_the_initial_and_the_newest_models_are_loaded_first(tmp_path: Path) -> None:
@@ -331,7 +331,7 @@ def test_the_initial_and_the_newest_models_are_loaded_first(tmp_path: Path) -> N
         for id in ids:
             box.put("t", id, MODEL, readers=[1])
     with opened(tmp_path, max_bytes=3 * MODEL.nbytes) as box:
-        assert box.held("t") == (INITIAL, at(3), at(4))
+        assert box.stored_ids("t") == (INITIAL, at(3), at(4))
 
 
 @pytest.mark.parametrize("host", [PeerHost, InProcessPeer])
@@ -345,7 +345,7 @@ def test_two_hosts_on_one_store(tmp_path: Path, host: type[PeerHost] | type[InPr
         with pytest.raises(PeerError, match=re.escape(says)):
             host(store=Store(tmp_path)).start()
     with host(store=Store(tmp_path)) as second:
-        assert second.mailbox.held("t") == (INITIAL,)
+        assert second.mailbox.stored_ids("t") == (INITIAL,)
 
 
 @pytest.mark.parametrize("method", ["models", "_folders"])
@@ -369,9 +369,9 @@ def test_a_host_that_cannot_read_its_store_unlocks_it(
         with pytest.raises(OSError, match="Input/output error"):
             failing.start()
     with host(store=Store(tmp_path)) as other:
-        assert other.mailbox.held("t") == (at(1),)
+        assert other.mailbox.stored_ids("t") == (at(1),)
     with failing:  # the disk works again
-        assert failing.mailbox.held("t") == (at(1),)
+        assert failing.mailbox.stored_ids("t") == (at(1),)
 
 
 def test_folders_that_cannot_be_used(tmp_path: Path) -> None:
@@ -395,7 +395,7 @@ def test_a_model_that_cannot_be_written_is_served_from_memory(
         folder.rename(tmp_path / "away")
         folder.touch()  # a file in place of the training's folder
         box.put("t", at(2), MODEL)
-        assert box.held("t") == (at(1), at(2))
+        assert box.stored_ids("t") == (at(1), at(2))
         assert isinstance(box.peek("t", at(2), 7), Ready)
     assert re.search(r"a model of \d+ bytes was not saved, since .* cannot be written", caplog.text)
 
@@ -404,13 +404,13 @@ def test_a_slow_disk_does_not_delay_the_registration_of_a_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer calls this in its event loop, which also sends the heartbeats."""
-    written, real = threading.Event(), store_module.write_whole
+    written, real = threading.Event(), store_module.write_atomic
 
     def slow(*arguments: Any, **options: Any) -> None:
         assert written.wait(60.0)
         real(*arguments, **options)
 
-    monkeypatch.setattr(store_module, "write_whole", slow)
+    monkeypatch.setattr(store_module, "write_atomic", slow)
     with opened(tmp_path) as box:
         box.open("t", KEY)
         box.detach(box.attach("t", 0, "s"))

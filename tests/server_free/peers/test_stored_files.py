@@ -31,7 +31,7 @@ def link_to(host):
 def after_restart(folder, model=MODEL):
     """Return the ids that a new peer finds, once it has served them unchanged."""
     with PeerHost(store=Store(folder)) as host, link_to(host) as link:
-        ids = list(host.mailbox.held("t"))
+        ids = list(host.mailbox.stored_ids("t"))
         np.testing.assert_equal(link.fetch(ids, PATIENT), [model] * len(ids))
     assert not list(folder.rglob("*.part"))
     return ids

@@ -39,7 +39,7 @@ def publish(host, models):
 
 def served(host):
     """Return all models, read by a new client, which has no copy of its own."""
-    ids = list(host.mailbox.held("t"))
+    ids = list(host.mailbox.stored_ids("t"))
     with link_to(host) as link:
         return dict(zip(ids, map(dict, link.fetch(ids, PATIENT)), strict=True))
 

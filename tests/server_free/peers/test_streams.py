@@ -49,7 +49,7 @@ def failure(code):
 @skipping_time
 async def test_a_stream_that_the_peer_has_ended_is_replaced(error):
     old = Stream()
-    call = lasting.LastingCalls(iter([old, Stream()]).__next__)
+    call = lasting.PersistentCalls(iter([old, Stream()]).__next__)
     assert await call(1) == 1
     old.write, old.read = AsyncMock(side_effect=error), AsyncMock(return_value=grpc.aio.EOF)
     assert await call(2) == 2
@@ -58,7 +58,7 @@ async def test_a_stream_that_the_peer_has_ended_is_replaced(error):
 @skipping_time
 async def test_few_streams_are_kept_and_none_after_a_timeout_or_the_end():
     streams = [Stream() for _ in range(lasting.MAX_KEPT + 3)]
-    call = lasting.LastingCalls(iter(streams).__next__)
+    call = lasting.PersistentCalls(iter(streams).__next__)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(call(0), 0.5)
     await asyncio.gather(*map(call, range(lasting.MAX_KEPT + 1)))
@@ -174,7 +174,7 @@ async def test_an_incomplete_publication_is_not_stored():
             await service.PublishWhole(wire.pack(about, data), None)
     with pytest.raises(WireError):
         await service.HandOver(stream(pb.Publications(headers=[header])), Stream())
-    assert box.held("t") == ()
+    assert box.stored_ids("t") == ()
 
 
 def test_a_call_that_takes_too_long_does_not_go_on_in_the_background():

@@ -52,7 +52,7 @@ class Scripted(Connection):
     """A connection whose other end sends these messages or bytes, and then nothing."""
 
     own_address = other_address = ("127.0.0.1", 1)
-    is_connected, has_hung_up, closed_at, heard_at = True, False, None, 0.0
+    is_connected, has_hung_up, closed_at, last_seen_at = True, False, None, 0.0
 
     def __init__(self, *messages):
         self.sent, self._incoming = [], asyncio.StreamReader()

@@ -10,7 +10,7 @@ import pytest
 
 from flwr_gossip.server_free.support import logs
 from flwr_gossip.server_free.support.escapes import escaped_logs
-from flwr_gossip.server_free.support.logs import RateLimitedLog, brief, node_list, time_text
+from flwr_gossip.server_free.support.logs import RateLimitedLog, node_list, sanitize, time_text
 
 
 def test_lines_above_the_rate_limit_are_dropped_and_counted(
@@ -46,7 +46,7 @@ def test_lines_above_the_rate_limit_are_dropped_and_counted(
     ],
 )
 def test_text_from_others_becomes_one_short_line(text: str, expected: str) -> None:
-    assert brief(text) == expected
+    assert sanitize(text) == expected
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from flwr.server.strategy import FedAvg
 from flwr_gossip import Gossip, InProcessGrid, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free.errors import PlanError, RosterError
 from flwr_gossip.strategies.bridge import old_api
-from flwr_gossip.strategies.bridge.driven_run import DrivenRun
+from flwr_gossip.strategies.bridge.driven_run import FlowerLoopRun
 from flwr_gossip.strategies.bridge.rounds import Reply
 from flwr_gossip.strategies.loop.start_arguments import StartArguments
 
@@ -111,7 +111,7 @@ def test_a_server_cannot_train_a_round_twice(monkeypatch):
         train(*arguments)
         return train(*arguments)
 
-    train = DrivenRun.train
-    monkeypatch.setattr(DrivenRun, "train", twice)
+    train = FlowerLoopRun.train
+    monkeypatch.setattr(FlowerLoopRun, "train", twice)
     with pytest.raises(PlanError, match="train a second time in round 1"):
         start(serverless(FedAvg(), folder=""), num_rounds=1)

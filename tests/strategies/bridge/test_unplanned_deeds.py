@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from flwr_gossip import Gossip, serverless
 from flwr_gossip.server_free.errors import PeerError, PlanError
-from flwr_gossip.strategies.bridge.driven_run import DrivenRun
+from flwr_gossip.strategies.bridge.driven_run import FlowerLoopRun
 from flwr_gossip.strategies.bridge.planned_rounds import PlannedMeans
 from support.apps import initial, play, quadratic_app
 from support.scripted_nodes import play_with_changed
@@ -220,7 +220,7 @@ def test_the_nodes_that_a_seed_has_drawn_cannot_be_replaced(monkeypatch):
         members, active = self.run.roster.members, self.run.state.plan.active(round)
         return [one.node_id for node, one in enumerate(members) if node not in active]
 
-    monkeypatch.setattr(DrivenRun, "drawn", idle)
+    monkeypatch.setattr(FlowerLoopRun, "drawn", idle)
     with pytest.raises(PlanError, match="has sampled by others"):
         play(serverless(FedAvg(0.5), weighting="equal", seed=1), quadratic_app(), 4, 1)
 
@@ -233,7 +233,7 @@ def test_a_plan_gives_no_mean_that_the_strategy_rules_out():
 
 def test_another_model_of_the_loop_is_not_replaced_by_the_mean_in_silence(monkeypatch):
     monkeypatch.setattr(
-        DrivenRun, "end_round", lambda self, _: self.rounds.for_project(dict(OTHER))
+        FlowerLoopRun, "end_round", lambda self, _: self.rounds.for_project(dict(OTHER))
     )
     with pytest.raises(PlanError, match="changes or replaces"):
         play(serverless(FedAvg(fraction_evaluate=0), topology="ring"), quadratic_app(), 2, 1)

@@ -36,14 +36,14 @@ class Order:
             nodes={node: node for node in NODES},
             live=frozenset(self.live),
             voters=frozenset(NODES),
-            asked=frozenset(asked),
+            recipients=frozenset(asked),
             awaited=set(awaited),
             pauses=pauses,
             silence_s=10.0,
             is_standing=False,
             has_turns=True,
         )
-        self.ruling = self.arbiter.look(self.now, order, self.detector)
+        self.ruling = self.arbiter.poll(self.now, order, self.detector)
         self.dismissed |= self.ruling.dismissed
         return sorted(self.dismissed)
 

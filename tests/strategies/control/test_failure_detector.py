@@ -10,9 +10,9 @@ import pytest
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies.control.machine.actions import Log, RecordOutage
 from flwr_gossip.strategies.control.machine.failure_detector import (
+    ConnectionState,
     FailureDetector,
     HealthCheck,
-    LineState,
 )
 
 SILENCE_S = 10.0
@@ -42,7 +42,7 @@ class Run:
             online = [node for node in NODES if self.now < self.offline.get(node, 1e9)]
             lines = {node: self._line(node) for node in self.leased}
             look = HealthCheck(online, lines, self.lacks_relay, self.is_stopped)
-            lost, news = self.detector.look(self.now, look, ())
+            lost, news = self.detector.poll(self.now, look, ())
             self.actions += news
             self.lost_at = dict.fromkeys(lost, self.now) | self.lost_at
             assert self.detector.offered(online) == [node for node in NODES if node not in lost]
@@ -52,12 +52,12 @@ class Run:
         return self.detector.outage is not None
 
     def without_outages(self) -> float:
-        return self.detector.heard_at(self.now) - self.detector.stood_s(self.now)
+        return self.detector.last_seen_at(self.now) - self.detector.stood_s(self.now)
 
-    def _line(self, node: int) -> LineState:
+    def _line(self, node: int) -> ConnectionState:
         heard_at = min(self.now, self.cut.get(node, 1e9))
         is_silent = self.now - heard_at >= SILENCE_S
-        return LineState(heard_at, node in self.refusing, "no answer", is_silent)
+        return ConnectionState(heard_at, node in self.refusing, "no answer", is_silent)
 
 
 @pytest.fixture

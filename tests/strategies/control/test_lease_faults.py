@@ -28,21 +28,25 @@ from flwr_gossip.strategies.control.machine.actions import (
     Send,
 )
 from flwr_gossip.strategies.control.machine.control import REFUSED, REPEAT_S, Control
-from flwr_gossip.strategies.control.machine.failure_detector import HealthCheck, LineState, Presence
+from flwr_gossip.strategies.control.machine.failure_detector import (
+    ConnectionState,
+    HealthCheck,
+    Presence,
+)
 from flwr_gossip.strategies.control.machine.lease import AHEAD_S
-from flwr_gossip.strategies.control.machine.terms import LEASE_S, Terms
+from flwr_gossip.strategies.control.machine.terms import LEASE_S, LeaseConfig
 from flwr_gossip.strategies.control.superlink import SuperLinkChannel
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
 from support.scripted_nodes import report, request_to, site
 
-TERMS = Terms(900.0, 10.0, None)
+TERMS = LeaseConfig(900.0, 10.0, None)
 SITES = {0: LeaseSite("north", site(0))}
 ORDER = PackedMessage("order", 0, math.inf, False, [b""])
 
 
 def tick(control, now):
     control.set_time(now)
-    control.tick(HealthCheck({0}, {0: LineState(now, False, "")}))
+    control.tick(HealthCheck({0}, {0: ConnectionState(now, False, "")}))
 
 
 def taken(control, kind):
@@ -141,16 +145,16 @@ def test_no_lease_is_asked_for_after_the_end():
 @pytest.mark.parametrize(("heard_at", "has_ended"), [(0, True), (60, False)])
 def test_a_client_that_outlives_its_supernodes_connection_has_not_left(heard_at, has_ended):
     presence = Presence("north")
-    presence.see(0, False, LineState(0, False, ""))
+    presence.see(0, False, ConnectionState(0, False, ""))
     assert not presence.has_ended
-    presence.see(90, False, LineState(heard_at, False, "", is_silent=True))
+    presence.see(90, False, ConnectionState(heard_at, False, "", is_silent=True))
     assert presence.has_ended == has_ended
 
 
 def test_a_lost_node_is_back_when_it_is_heard_and_idle():
     presence = Presence("north")
     for is_silent, is_busy in [(True, False), (False, True), (False, False)]:
-        presence.see(0, True, LineState(0, False, "", is_silent))
+        presence.see(0, True, ConnectionState(0, False, "", is_silent))
         presence.review(is_busy)
         assert presence.is_lost == (is_silent or is_busy)
 
@@ -278,7 +282,9 @@ def test_no_lease_is_given_up_or_released_during_an_outage():
         control.add_event(Connected(node))
         control.add_event(Unanswered(node, "no answer"))
     control.set_time(150)
-    control.tick(HealthCheck({0, 1, 2}, dict.fromkeys(range(3), LineState(140, False, "cut"))))
+    control.tick(
+        HealthCheck({0, 1, 2}, dict.fromkeys(range(3), ConnectionState(140, False, "cut")))
+    )
     assert control.detector.outage
     assert list(control.missing()) == [2]
 
@@ -323,7 +329,7 @@ def test_a_run_is_calm_if_all_are_heard_and_none_pauses(nodes, waiting, caplog, 
     control.detector.unheard.return_value = unheard
     control.arbitrate.return_value = Mock(pauses=pauses, absent={})
     watch = PauseWatch(nodes.roster, leases, has_turns=False)
-    watch.look(Mock(requests=[request_to(0)]))
+    watch.poll(Mock(requests=[request_to(0)]))
     assert watch.is_calm == (not unheard and not pausing)
     assert ("Pausing until" in caplog.text) == bool(pausing)
 

@@ -111,13 +111,13 @@ def empty_reply(msg: Message, ctxt: Context) -> Message:
 
 def order_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Return a list that gets the size of each order that goes through a peer."""
-    sizes, send = [], lines.Lines.send
+    sizes, send = [], lines.OrderConnections.send
 
-    def measured(self: lines.Lines, node: int, *pieces: bytes) -> int:
+    def measured(self: lines.OrderConnections, node: int, *pieces: bytes) -> int:
         sizes.append(sum(map(len, pieces)))
         return send(self, node, *pieces)
 
-    monkeypatch.setattr(lines.Lines, "send", measured)
+    monkeypatch.setattr(lines.OrderConnections, "send", measured)
     return sizes
 
 
@@ -429,9 +429,11 @@ def test_a_client_ends_its_lease_when_the_server_falls_silent(monkeypatch) -> No
     monkeypatch.setattr(
         OrderInbox, "wait_for_call", lambda *a: inboxes.append(a[0]) or wait_for_call(*a)
     )
-    opened: list[lines.Lines] = []
-    invite = lines.Lines.invite
-    monkeypatch.setattr(lines.Lines, "invite", lambda *a: opened.append(a[0]) or invite(*a))
+    opened: list[lines.OrderConnections] = []
+    invite = lines.OrderConnections.invite
+    monkeypatch.setattr(
+        lines.OrderConnections, "invite", lambda *a: opened.append(a[0]) or invite(*a)
+    )
 
     @app.query()
     def cut(msg: Message, ctxt: Context) -> Message:
@@ -585,8 +587,8 @@ def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("patient_fetches")
 def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkeypatch) -> None:
-    longest_wait_s, start_s = terms.Terms.longest_wait_s, runtime.START_S
-    monkeypatch.setattr(terms.Terms, "longest_wait_s", 0.1)
+    longest_wait_s, start_s = terms.LeaseConfig.longest_wait_s, runtime.START_S
+    monkeypatch.setattr(terms.LeaseConfig, "longest_wait_s", 0.1)
     monkeypatch.setattr(runtime, "START_S", 0.1)
     monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
 
@@ -606,7 +608,7 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
 
     def is_back(round: int, result: GossipResult) -> bool:
         if result.failures:  # the short limits were for the lost message, not for the return
-            monkeypatch.setattr(terms.Terms, "longest_wait_s", longest_wait_s)
+            monkeypatch.setattr(terms.LeaseConfig, "longest_wait_s", longest_wait_s)
             monkeypatch.setattr(runtime, "START_S", start_s)
         return grid.carried[1][LEASE] > 0
 

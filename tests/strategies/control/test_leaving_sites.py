@@ -366,5 +366,5 @@ def test_a_site_is_not_absent_in_the_rounds_whose_models_have_arrived(
     )
     with peers(3) as hosts:
         assert deployed(strategy, hosts, None, 5).missing_models == []
-    (episode,) = story_of(read_all([tmp_path])[0]).told
+    (episode,) = story_of(read_all([tmp_path])[0]).listed_episodes
     assert (episode.kind, episode.rounds) == ("absence", "rounds 4 to 5")

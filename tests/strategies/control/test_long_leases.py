@@ -8,7 +8,7 @@ import pytest
 
 import simulated_nodes
 from flwr_gossip import Gossip
-from flwr_gossip.addons.resume.client.shelf import Shelf
+from flwr_gossip.addons.resume.client.shelf import StateStore
 from flwr_gossip.server_free.errors import MailboxFull
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
@@ -62,7 +62,7 @@ def test_only_a_lone_run_with_saved_states_extends_its_leases(case, count, monke
     monkeypatch.setattr(Control, "extend", lambda _, is_allowed: extensions.append(is_allowed))
     monkeypatch.setattr(training_run, "is_only_run", lambda: case != "second run")
     if case == "unsaved":
-        monkeypatch.setattr(Shelf, "write", refuse)
+        monkeypatch.setattr(StateStore, "write", refuse)
     strategy = Gossip(evaluate_every=1, checkpoint=case != "no checkpoint" and tmp_path / "c")
     x0 = initial("float64")
     store = None if case == "no store" else Store(tmp_path / "b")

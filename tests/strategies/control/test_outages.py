@@ -143,7 +143,7 @@ def test_an_outage_in_a_training_costs_nothing(
     run: Any, ends_leases: bool, monkeypatch: Any, caplog: Any, tmp_path: Path
 ) -> None:
     calls, meanwhile = Calls(), []
-    monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if ends_leases else TIMEOUT_S)
+    monkeypatch.setattr(terms.LeaseConfig, "silence_s", 1.5 if ends_leases else TIMEOUT_S)
 
     def has_trained_on() -> bool:
         meanwhile.append(list(grid.get_node_ids()))
@@ -187,7 +187,7 @@ def test_an_order_waits_for_the_end_of_an_outage(
     def is_overdue() -> bool:
         return time.monotonic() > grid.nodes[0].cut_at + 12.5
 
-    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    monkeypatch.setattr(terms.LeaseConfig, "silence_s", 1.5)
     with superlink(app_for(calls), 3) as grid, outage(grid, is_overdue) as cut:
         grid.makes_errors = False
         cut_at_order(monkeypatch, cut, is_it)
@@ -227,7 +227,7 @@ def test_sites_that_are_lost_between_two_orders_are_not_waited_for(monkeypatch: 
         return False
 
     calls = Calls()
-    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    monkeypatch.setattr(terms.LeaseConfig, "silence_s", 1.5)
     with superlink(quadratic_app(calls), 4) as grid:
         strategy = Gossip("complete", evaluate_every=1)
         result = strategy.start(grid, X0, ROUNDS, TIMEOUT_S, should_stop=cut)
@@ -356,12 +356,12 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
     if not is_rebooted:
         monkeypatch.setattr("support.superlink.OFFLINE_S", TIMEOUT_S)
     monkeypatch.setattr("flwr_gossip.strategies.control.machine.control.REPEAT_S", TIMEOUT_S)
-    monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if is_rebooted else TIMEOUT_S)
+    monkeypatch.setattr(terms.LeaseConfig, "silence_s", 1.5 if is_rebooted else TIMEOUT_S)
     monkeypatch.setattr(service, "LINGER_S", 0.0)
     calls, back_in, switchboards = Calls(), [], []
-    end = service.Switchboard._end
+    end = service.InboxRegistry._end
     monkeypatch.setattr(
-        service.Switchboard, "_end", lambda *a: switchboards.append(a[0]) or end(*a)
+        service.InboxRegistry, "_end", lambda *a: switchboards.append(a[0]) or end(*a)
     )
 
     def before_train(node: int, round: int) -> None:

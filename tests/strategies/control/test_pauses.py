@@ -31,7 +31,7 @@ from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control.machine.terms import Terms
+from flwr_gossip.strategies.control.machine.terms import LeaseConfig
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
 from support.apps import (
@@ -263,7 +263,7 @@ def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pau
         return 1e4
 
     monkeypatch.setattr(OrderInbox, "silent_s", property(for_hours))
-    monkeypatch.setattr(Terms, "hung_up_s", PATIENCE_S)
+    monkeypatch.setattr(LeaseConfig, "hung_up_s", PATIENCE_S)
     with falling_apart(Gossip("complete", **QUICK), 4, {0, 1, 2, SERVER}, holds=[7]) as trial:
         wait_until(lambda: trial.held >= {(0, 7), (1, 7), (2, 7)})
         wait_until(lambda: "pausing and dialling again" in caplog.text)
@@ -498,7 +498,7 @@ def test_without_any_majority_one_side_goes_on_in_the_end(monkeypatch: Any) -> N
 def test_a_pause_ends_with_the_remedy(monkeypatch: Any) -> None:
     monkeypatch.setattr(outages, "OUTAGE_S", 1.0)
     # Else a node that gives up a moment after the others is told to go on without them.
-    monkeypatch.setattr(PauseWatch, "look", lambda *_: [])
+    monkeypatch.setattr(PauseWatch, "poll", lambda *_: [])
     with (
         falling_apart(Gossip("complete", **QUICK), 3, *alone_with_server(3)) as trial,
         pytest.raises(NoNodesLeft, match=r"no majority of the nodes for .* resume="),

@@ -50,8 +50,8 @@ def test_a_node_further_away_keeps_its_model_while_it_runs_ahead(monkeypatch: An
         return poll(self, plan, first)
 
     def when_node_1_is_ahead(self: Fallback, *arguments: Any) -> Any:
-        deadline, training = time.monotonic() + PATIENCE_S, self.link.context.training
-        while ModelId(CRASH + 2, 1, 1) not in hosts[1].mailbox.held(training):
+        deadline, training = time.monotonic() + PATIENCE_S, self.peer_client.context.training
+        while ModelId(CRASH + 2, 1, 1) not in hosts[1].mailbox.stored_ids(training):
             assert time.monotonic() < deadline
             time.sleep(0.05)
         has_waited.set()

@@ -356,7 +356,7 @@ def test_a_segment_ends_when_the_leases_are_due(
     def expire(node: int, round: int) -> None:
         if round == 3:
             lease_s = property(lambda _: 600.0 if shortened.is_set() else 0.0)
-            monkeypatch.setattr(terms.Terms, "lease_s", lease_s)
+            monkeypatch.setattr(terms.LeaseConfig, "lease_s", lease_s)
             assert shortened.wait(PATIENCE_S)
 
     assert_exact(train(Teleportation(2, folder=tmp_path, **ONE_SEGMENT), expire))
@@ -403,7 +403,7 @@ def test_a_node_that_was_late_once_is_waited_for_again(shortened: Event, monkeyp
         elif round == 4:  # else their peers may drop models that node 2 has yet to read
             assert has_caught_up.wait(PATIENCE_S)
 
-    monkeypatch.setattr(terms.Terms, "lease_s", 600.0)
+    monkeypatch.setattr(terms.LeaseConfig, "lease_s", 600.0)
     result = train(Gossip("complete", **ONE_SEGMENT), hang, timeout=8.0)
     assert {one.holder for one in result.missing_models} == {2}
     assert max(one.round for one in result.missing_models) <= 5

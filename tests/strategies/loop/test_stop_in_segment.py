@@ -161,7 +161,7 @@ def test_idle_nodes_that_wait_for_parts_end_too(
         id.kind == Kind.PART
         for host in hosts
         for name in host.mailbox.trainings.states
-        for id in host.mailbox.held(name)
+        for id in host.mailbox.stored_ids(name)
     )
 
 

@@ -29,7 +29,7 @@ def arrive(nodes, reply, admits=True, **options):
     poll(arrivals)
     nodes.says[NEW_ID] = content_of(reply)
     nodes.sleep(2)
-    arrivals.look()
+    arrivals.invite_if_due()
     return poll(arrivals)
 
 
@@ -43,7 +43,7 @@ def refuse_all(members):
 
 
 def test_a_new_site_gets_the_next_number(nodes):
-    assert arrive(nodes, site(7)).moved == {NODES}
+    assert arrive(nodes, site(7)).relocated == {NODES}
     assert nodes.roster.node_of(NEW_ID) == NODES
 
 
@@ -90,7 +90,7 @@ def test_a_removed_site_stays_out_under_any_identity(nodes, tmp_path, caplog, pa
 def test_the_peers_must_learn_of_a_site_that_returns_at_another_address(nodes, new, moved):
     lose(nodes, 3)
     change = arrive(nodes, site(3, **new))
-    assert (change.returned, change.moved) == ([3], moved)
+    assert (change.returned, change.relocated) == ([3], moved)
     assert (nodes.roster.node_of(NEW_ID), nodes.roster.node_of(3)) == (3, -1)
 
 

@@ -10,7 +10,7 @@ from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.messages.reports import Measured, Report, TrafficFacts
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.strategies.nodes.joining import Member
-from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
 from flwr_gossip.strategies.nodes.relays import Relays
 
 
@@ -43,7 +43,7 @@ def test_only_its_own_machine_dials_a_local_address(host, is_local, caplog):
 @pytest.mark.parametrize("reads_directly", [False, True], ids=["hard NAT", "no --direct"])
 @pytest.mark.parametrize(("count", "hard"), [(8, {2, 5}), (8, {0, 1, 2}), (5, {1, 3})])
 def test_a_site_that_needs_the_relay_owns_no_part_of_later_means(count, hard, reads_directly):
-    lines, owners = LineSpeeds(), set(range(count))
+    lines, owners = LinkSpeeds(), set(range(count))
     for _ in range(4):
         for reader in range(count):
             holders = set(range(count)) if reader in owners else owners

@@ -121,7 +121,9 @@ def test_the_server_uploads_one_model(strategy) -> None:
     asked = []
     with peers(4) as hosts:
         real, exact = run(strategy(), 4, over_grpc(hosts), asked.append)
-        held = [id for node in exact for id in hosts[node].mailbox.held(asked[0].run.training)]
+        held = [
+            id for node in exact for id in hosts[node].mailbox.stored_ids(asked[0].run.training)
+        ]
     assert exact == set(real.plan.active(1))
     assert held
     assert all(id.kind != Kind.INITIAL_PART for id in held)

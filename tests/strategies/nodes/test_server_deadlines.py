@@ -28,10 +28,10 @@ from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.control.channel import Channel, Heard
+from flwr_gossip.strategies.control.channel import Channel, ContactTimes
 from flwr_gossip.strategies.control.machine.gate import Gate, GateStep
 from flwr_gossip.strategies.control.machine.outage import Outage
-from flwr_gossip.strategies.control.machine.terms import Terms
+from flwr_gossip.strategies.control.machine.terms import LeaseConfig
 from flwr_gossip.strategies.loop import minimum
 from flwr_gossip.strategies.nodes import interims, joining, messenger, pending_messages
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -78,10 +78,10 @@ class Nodes(Channel):
     def wait(self, message_ids, timeout_s):
         self.sleep(timeout_s)
 
-    def heard(self):
+    def contact_times(self):
         stood_s = sum(max(0, min(self.now, end) - start) for start, end in self.outages)
         is_out = any(start <= self.now < end for start, end in self.outages)
-        return Heard(-math.inf if is_out else self.now, stood_s)
+        return ContactTimes(-math.inf if is_out else self.now, stood_s)
 
     def get_node_ids(self):
         return [FIRST_ID + n for n in NODES if self.now < self.offline_at.get(n, math.inf)]
@@ -352,7 +352,7 @@ def test_the_join_timeout_of_a_resumed_run_begins_when_it_could_go_on(nodes):
 
 def lacking_a_node(nodes, back_at=math.inf):
     """Return the ``Minimum`` of a run that needs all its nodes, and has just lost one."""
-    spec = SimpleNamespace(least_nodes=4, resumed=0, settings=SimpleNamespace(join_timeout=20))
+    spec = SimpleNamespace(min_nodes=4, resumed=0, settings=SimpleNamespace(join_timeout=20))
     run = Mock(roster=nodes.roster, state=SimpleNamespace(last=10))
     run.spec, run.planner.arrivals.admits, run.runtime.unreached = spec, False, set
     watch = minimum.Minimum(run)
@@ -394,7 +394,7 @@ def test_the_minimum_is_awaited_once_for_each_shortage_that_can_end(nodes):
 def test_the_times_of_leases_grow_with_the_options(
     timeout_s, peer_timeout_s, for_leases, of_clients
 ):
-    terms = Terms(timeout_s, peer_timeout_s, None)
+    terms = LeaseConfig(timeout_s, peer_timeout_s, None)
     assert (terms.longest_wait_s, terms.turn_s) == for_leases
     assert (terms.call_s, terms.hung_up_s, terms.silence_s) == of_clients
 

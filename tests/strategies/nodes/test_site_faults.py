@@ -369,7 +369,7 @@ def test_a_full_disk_shows_while_the_sites_are_training(tmp_path, monkeypatch, c
 
     def before_train(node, round):
         if (node, round) == (1, 3):
-            monkeypatch.setattr(store, "write_whole", full)
+            monkeypatch.setattr(store, "write_atomic", full)
         if (node, round) == (1, 4):
             wait_until(lambda: "cannot write to its store" in caplog.text)
             errors.update(noted)

@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.peers.client.fetch import TrafficMeter
 from flwr_gossip.strategies import TeleportationSearch
-from flwr_gossip.strategies.bridge.traits import Setting, Traits
+from flwr_gossip.strategies.bridge.traits import Setting, StrategyInfo
 
 from .test_average_every import (
     AVERAGE,
@@ -210,7 +210,7 @@ def test_a_project_without_evaluations_hears_nothing_of_them(caplog):
 def test_the_callbacks_of_the_older_api_count_if_they_would_run(share):
     callbacks = ["evaluate_fn", "on_evaluate_config_fn", "evaluate_metrics_aggregation_fn"]
     strategy = old.FedAvg(fraction_evaluate=share, **dict.fromkeys(callbacks, lambda *_: None))
-    assert Traits.of(strategy, Setting()).evaluation_code == callbacks[: 3 if share else 1]
+    assert StrategyInfo.of(strategy, Setting()).evaluation_code == callbacks[: 3 if share else 1]
 
 
 class OwnRounds(Gossip):

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
-from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
 from flwr_gossip.strategies.planning.cutting import GrowthWatch, next_cutting
 from flwr_gossip.strategies.runtimes import deployment
 from support.apps import over_grpc, peers, play
@@ -171,7 +171,7 @@ def test_a_node_whose_parts_arrive_slowly_gets_no_work(grid, sent, monkeypatch) 
 
 
 def test_the_line_of_a_closed_site_counts_although_its_address_is_on_loopback() -> None:
-    lines = LineSpeeds()
+    lines = LinkSpeeds()
     lines.add({0: Report(measured=Measured(peak_rates={1: 1e4, 2: 1e9}))})
     assert lines.slowest(range(3), on_loopback={1, 2}) is None
     lines.add(

@@ -72,7 +72,7 @@ def received(monkeypatch: pytest.MonkeyPatch) -> Received:
 @pytest.fixture
 def small_cells(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Give eight nodes two levels."""
-    monkeypatch.setattr(trees, "MOST_IN_CELL", 3)
+    monkeypatch.setattr(trees, "MAX_SUBGROUP_SIZE", 3)
     trees.tree.cache_clear()
     yield
     trees.tree.cache_clear()
@@ -164,7 +164,7 @@ def test_all_parts_have_the_same_models_if_one_is_missing(
 
     def without_node_2(self: Offers, wanted: Any, *rest: Any) -> Any:
         for answer in fetch(self, wanted, *rest):
-            is_cut = (self.link.context.node, answer.id.node) == (reader, 2)
+            is_cut = (self.peer_client.context.node, answer.id.node) == (reader, 2)
             yield Missing(answer.id, "silent", "cut") if is_cut else answer
 
     monkeypatch.setattr(Offers, "fetch", without_node_2)
@@ -183,7 +183,7 @@ def test_an_invalid_sum_is_computed_again(hosts, monkeypatch) -> None:
                 one, model={name: np.nan * part for name, part in one.model.items()}
             )
         if one.id.node == 4:
-            one = structs.replace(one, notes=structs.replace(one.notes, missing_slots=None))
+            one = structs.replace(one, metadata=structs.replace(one.metadata, missing_slots=None))
         store(self, place, one)
 
     monkeypatch.setattr(Offers, "store", spoil)

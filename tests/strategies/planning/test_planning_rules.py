@@ -171,7 +171,7 @@ def test_a_run_waits_once_for_its_minimum_unless_it_is_stopped(monkeypatch, is_s
     with scripted_nodes() as nodes:
         monkeypatch.setattr(minimum, "time", nodes)
         run = Mock(roster=nodes.roster, state=Mock(last=1), runtime=Mock(unreached=set))
-        run.spec = Mock(least_nodes=4, resumed=0, settings=Gossip(join_timeout=2).settings)
+        run.spec = Mock(min_nodes=4, resumed=0, settings=Gossip(join_timeout=2).settings)
         least = minimum.Minimum(run)
         nodes.roster.mark_absent(3, "no power")
         for _ in range(2):

@@ -12,7 +12,7 @@ from flwr_gossip.server_free.runs.events import Event, settled, still_absent
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.story import story_of
-from flwr_gossip.tools.report.verdicts import odd_nodes
+from flwr_gossip.tools.report.verdicts import outlier_nodes
 from support.apps import Crash, CrashingApp, play, quadratic_app
 
 
@@ -64,7 +64,7 @@ def test_a_node_that_flower_cannot_reach_has_not_failed(tmp_path, monkeypatch):
 
     monkeypatch.setattr(CrashingApp, "__call__", without_an_answer)
     play(Gossip(folder=tmp_path), crash_in((1, 2)), 3, 6)
-    assert odd_nodes(read_all([tmp_path])[0], "loss") == {1: "unreachable"}
+    assert outlier_nodes(read_all([tmp_path])[0], "loss") == {1: "unreachable"}
 
 
 def test_a_crash_is_an_absence_until_the_node_returns(tmp_path):
@@ -98,5 +98,5 @@ def test_the_report_of_a_resumed_run_tells_the_whole_training(tmp_path):
     assert [(one.round, one.updates) for one in reading.evaluations] == [
         (round, 3 * round) for round in (2, 4, 6, 8, 10)
     ]
-    assert [one.kind for one in story_of(reading).told] == ["absence", "resume"]
-    assert odd_nodes(reading, "first") == {1: "failed"}
+    assert [one.kind for one in story_of(reading).listed_episodes] == ["absence", "resume"]
+    assert outlier_nodes(reading, "first") == {1: "failed"}

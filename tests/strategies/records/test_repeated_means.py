@@ -81,7 +81,7 @@ def test_real_nodes_report_it_and_a_single_one_is_not_believed(
     repeating, num_lines, monkeypatch, caplog
 ):
     def agreed(walk, on_repeat, agreed=average.agreed):
-        if walk.sums.link.context.node in repeating:
+        if walk.reducer.peer_client.context.node in repeating:
             on_repeat()
         return agreed(walk, on_repeat)
 

@@ -35,7 +35,7 @@ from flwr_gossip.strategies.records.provenance import Provenance
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.values.outcome import NodeChange
 from flwr_gossip.tools.report import page, read_all
-from flwr_gossip.tools.report.verdicts import headline, odd_nodes_text, problems
+from flwr_gossip.tools.report.verdicts import headline, outlier_nodes_text, problems
 from support.apps import Crash, over_grpc, play, quadratic_app
 from support.proxies import free_port
 
@@ -84,7 +84,7 @@ def cut_links(monkeypatch: pytest.MonkeyPatch, is_cut: Callable[[int, ModelId], 
     accept, fetch = Fetcher.accept, Offers.fetch
 
     def fetch_some(self: Offers, wanted: Any, waits: bool = True) -> Iterator[Any]:
-        reader = self.link.context.node
+        reader = self.peer_client.context.node
         for (id, _), answer in zip(wanted, fetch(self, wanted, waits), strict=True):
             is_lost = id.node != reader and is_cut(reader, id)
             yield Missing(id, "damaged", "the link is cut") if is_lost else answer
@@ -285,7 +285,7 @@ def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
         "The links of nodes 1 and 2 with nodes 0 and 3 lost models in rounds 4 to 15: "
         "the link is cut"
     ]
-    assert odd_nodes_text(reading, "loss") == "none"
+    assert outlier_nodes_text(reading, "loss") == "none"
     assert ">Yes<" not in page([reading])
     # The same from the rows alone, as for a run of an earlier release or one that was killed.
     assert reading.run.end is not None
@@ -321,7 +321,7 @@ def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: 
     result = run(Gossip("ring", folder=tmp_path / "run"), rounds=30, nodes=4, failing=[2])
     assert len({one.round for one in result.missing_models}) < 20
     assert str(result.verdict).startswith("30 of 30 rounds lacked the models of node 2.")
-    assert odd_nodes_text(read_all([tmp_path / "run"])[0], "loss") == "node 2 failed"
+    assert outlier_nodes_text(read_all([tmp_path / "run"])[0], "loss") == "node 2 failed"
 
 
 @pytest.mark.parametrize("topology", ["complete", "ring"])

@@ -273,7 +273,7 @@ def test_a_full_disk_is_a_warning(
     def full(*arguments: object, **options: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(saved_models, "write_whole", full)
+    monkeypatch.setattr(saved_models, "write_atomic", full)
     result = train_and_save(Gossip("ring"), tmp_path)
     assert not result.failures
     assert result.evaluate_metrics_clientapp[ROUNDS]
@@ -308,7 +308,7 @@ def test_a_full_store_is_in_the_serverapps_log_once_and_only_while_it_is_full(
         if is_full and path.is_relative_to(tmp_path / "1"):
             raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(store, "write_whole", write)
+    monkeypatch.setattr(store, "write_atomic", write)
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost(store=store.Store(tmp_path / n))) for n in "01"]
         for is_full in (True, False):

@@ -20,8 +20,8 @@ from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
-from flwr_gossip.server_free.peers.orders.lines import Lines
-from flwr_gossip.server_free.peers.orders.stream import Content, Parcel, Stream
+from flwr_gossip.server_free.peers.orders.lines import OrderConnections
+from flwr_gossip.server_free.peers.orders.stream import Content, Stream, StreamMessage
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -60,7 +60,7 @@ def forges(tap: Tap) -> Sequence[bytes]:
     """Send a well-formed message first, with the key of the attacker's own invitation."""
     own = Stream(tap.rng.randbytes(32), 1000, gives_orders=tap.carries_orders)
     for number in range(1, 9):
-        own.put(Parcel(Content.FINAL, number, b"forged"))
+        own.put(StreamMessage(Content.FINAL, number, b"forged"))
     return [*iter(own.next_frame, None), tap.seen[-1]]
 
 
@@ -184,7 +184,7 @@ def problems_with(behaviour: str, seed: int) -> list[str]:
         host = stack.enter_context(PeerHost())
         attacker = Middleman(host.address, *MIDDLEMEN[behaviour], seed)
         address = stack.enter_context(attacker.listening())
-        lines = stack.enter_context(Lines(make_key(), silence_s=WAIT_S))
+        lines = stack.enter_context(OrderConnections(make_key(), silence_s=WAIT_S))
         desk = stack.enter_context(OrderInbox(host.local_address, lines.invite(NODE, address)))
         taken = []
         events = [lines.receive(WAIT_S)]

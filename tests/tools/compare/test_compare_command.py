@@ -25,7 +25,7 @@ from flwr_gossip.tools.compare.output import ProgressLine
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
 from flwr_gossip.tools.compare.trials import Trials
-from flwr_gossip.tools.compare.values import CONVERTED, OWN, Entrant, Goal, Mixing, Trial
+from flwr_gossip.tools.compare.values import CONVERTED, OWN, Candidate, Goal, Mixing, Trial
 from flwr_gossip.tools.compare.wording import code_of
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.simulated_apps import run_app_in_process
@@ -221,11 +221,11 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_
 @pytest.mark.parametrize(
     ("name", "entrant"),
     [
-        ("serverless", Entrant(mixing=Mixing(codec="update:int8", keeps_evaluations=True))),
-        ("Gossip", Entrant(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
-        ("Gossip", Entrant(mixing=AVERAGED)),
-        ("FedAvgM", Entrant(server_momentum=0.3)),
-        ("Teleportation.for_devices", Entrant(mixing=Mixing(for_devices=True), active=3)),
+        ("serverless", Candidate(mixing=Mixing(codec="update:int8", keeps_evaluations=True))),
+        ("Gossip", Candidate(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
+        ("Gossip", Candidate(mixing=AVERAGED)),
+        ("FedAvgM", Candidate(server_momentum=0.3)),
+        ("Teleportation.for_devices", Candidate(mixing=Mixing(for_devices=True), active=3)),
     ],
 )
 def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
@@ -274,8 +274,8 @@ def test_the_old_api_and_scripts_run_with_and_without_a_server(trials_of, tmp_pa
     project = Path(__file__).parent / "apps" / name
     server = f"calibrate.py --num-clients {NODES}" if name == "sensors" else None
     with trials_of(project, tmp_path, server, NetworkFlags("home", server_mbits=inf)) as run:
-        late = run(Entrant(deadline_s=5.0, active=NODES), num_rounds=2)
-        exact = run(Entrant(mixing=Mixing(), active=NODES), num_rounds=2)
+        late = run(Candidate(deadline_s=5.0, active=NODES), num_rounds=2)
+        exact = run(Candidate(mixing=Mixing(), active=NODES), num_rounds=2)
 
     assert late.error == exact.error == ""
     assert late.between_clients == 0 < exact.between_clients
@@ -303,7 +303,7 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
         plan_conversion(folder).apply()
         return folder
 
-    entrant = Entrant(mixing=Mixing(momentum=0.5), active=4)
+    entrant = Candidate(mixing=Mixing(momentum=0.5), active=4)
     project = with_lines("mine", "from flwr_gossip import Teleportation", f"strategy = {written}")
     with trials_of(project, tmp_path) as run:
         own, converted, tried = run(OWN), run(CONVERTED), run(entrant)
@@ -323,7 +323,7 @@ def test_a_converted_project_keeps_its_period_like_the_third_step(trials_of, tmp
     ]
     limits = {"goal": Goal("loss", 0.15, is_loss=True), "num_rounds": 96}
     with trials_of(write_app(tmp_path / "pull", code, 12, is_converted=True), tmp_path) as run:
-        converted, tried = run(CONVERTED, **limits), run(Entrant(mixing=AVERAGED), **limits)
+        converted, tried = run(CONVERTED, **limits), run(Candidate(mixing=AVERAGED), **limits)
 
     assert converted.error == tried.error == ""
     assert converted.curve == tried.curve  # the times too, so both pay for the same evaluations

@@ -24,7 +24,7 @@ from flwr_gossip.strategies import serverless
 from flwr_gossip.strategies.bridge.traits import Setting
 from flwr_gossip.tools.compare.advice import KEEP, SWITCH
 from flwr_gossip.tools.compare.answer import answer_of
-from flwr_gossip.tools.compare.entrants import first_entrants
+from flwr_gossip.tools.compare.entrants import first_candidates
 from flwr_gossip.tools.compare.in_app.entrants import Project
 from flwr_gossip.tools.compare.output import ProgressLine, print_answer
 from flwr_gossip.tools.compare.predictor import Predictor
@@ -35,7 +35,7 @@ from flwr_gossip.tools.compare.values import (
     OWN,
     PLAIN,
     RESULT,
-    Entrant,
+    Candidate,
     Mixing,
     Point,
     Setup,
@@ -523,7 +523,7 @@ def test_initial_models_that_differ_too_much_are_named_as_the_cause(tmp_path):
 
 def entrants(network=HOME, work=WORK, **facts):
     strategy = msgspec.structs.replace(FEDAVG, **facts)
-    return first_entrants(Predictor(network, NODES, strategy, work, rounds=10))
+    return first_candidates(Predictor(network, NODES, strategy, work, rounds=10))
 
 
 @pytest.mark.slow
@@ -543,7 +543,7 @@ def test_noisy_updates_make_the_theory_ask_for_more_neighbours():
         work = msgspec.structs.replace(WORK, noise_ratio=noise_ratio)
         forecast = Predictor(HOME, NODES, FEDAVG, work, rounds=10)
         assert forecast.rounds(OWN) == pytest.approx(10)
-        return forecast.rounds(Entrant(active=4)) / 10
+        return forecast.rounds(Candidate(active=4)) / 10
 
     assert penalty(1) == pytest.approx(1)
     assert 1 < penalty(5) < penalty(15)
@@ -596,7 +596,7 @@ def test_the_candidates_are_those_that_the_strategies_accept(make):
             return False
         return True
 
-    found = first_entrants(Predictor(SITES, NODES, project_of(make()).facts, LARGE, 13))
+    found = first_candidates(Predictor(SITES, NODES, project_of(make()).facts, LARGE, 13))
 
     assert all(is_accepted(one) for one in found if one.mixing)
     for step in (
@@ -604,14 +604,14 @@ def test_the_candidates_are_those_that_the_strategies_accept(make):
         Mixing(codec="update:int4", keeps_evaluations=True),
         Mixing(topology="one-peer-exponential", average_every=2, momentum=0.6, codec="bf16"),
     ):
-        assert (Entrant(mixing=step) in found) == is_accepted(Entrant(mixing=step))
+        assert (Candidate(mixing=step) in found) == is_accepted(Candidate(mixing=step))
 
 
 @pytest.mark.slow
 def test_momentum_is_tried_without_overlap_if_the_two_diverge_together():
     def sparse_favourite(**facts):
         strategy = msgspec.structs.replace(FEDAVG, num_active=16, **facts)
-        found = first_entrants(Predictor(SITES, 16, strategy, LARGE, 13))
+        found = first_candidates(Predictor(SITES, 16, strategy, LARGE, 13))
         return next(one.mixing for one in found if one.mixing and one.mixing.topology != "complete")
 
     with_momentum, without = sparse_favourite(), sparse_favourite(can_add_momentum=False)
@@ -622,7 +622,7 @@ def test_momentum_is_tried_without_overlap_if_the_two_diverge_together():
 
 
 def test_a_strategy_that_needs_a_server_gets_one_trial_without_it():
-    found = first_entrants(Predictor(HOME, NODES, project_of(FedMedian()).facts, WORK, 10))
+    found = first_candidates(Predictor(HOME, NODES, project_of(FedMedian()).facts, WORK, 10))
 
     assert [one for one in found if not one.has_server] == [CONVERTED]
 
@@ -680,7 +680,7 @@ def test_the_pasted_fraction_gives_exactly_the_active_nodes():
 def test_a_minimum_that_decided_the_sample_is_replaced_by_a_fraction():
     strategy = msgspec.structs.replace(FEDAVG, num_active=6, minimums={"min_train_nodes": 6})
 
-    changed = sampling(strategy, Entrant(least=3), NODES)
+    changed = sampling(strategy, Candidate(least=3), NODES)
 
     assert changed == {"fraction_train": 0.8, "min_train_nodes": 3}
 
@@ -705,6 +705,6 @@ def test_a_protection_is_never_given_up(tmp_path, kept):
 
 def test_a_serverless_entrant_gets_no_seed_that_its_printed_line_lacks():
     start = SimpleNamespace(strategy=FedAvg(fraction_train=0.5), is_old=False, num_rounds=5)
-    strategy = Project(start, NODES).strategy_for(Entrant(mixing=Mixing()), 5)
+    strategy = Project(start, NODES).strategy_for(Candidate(mixing=Mixing()), 5)
 
     assert strategy._choices == ["evaluate_every"]

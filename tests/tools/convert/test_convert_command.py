@@ -448,14 +448,14 @@ def test_the_project_depends_on_this_package(tmp_path: Path) -> None:
 
 def test_all_files_change_or_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = files_of(make_app(tmp_path))
-    write_whole = conversion.write_whole
+    write_atomic = conversion.write_atomic
 
     def write(path: Path, parts: list[bytes], mode: int) -> None:
         if path.name == "setup.py":
             raise OSError(28, "No space left on device")
-        write_whole(path, parts, mode=mode)
+        write_atomic(path, parts, mode=mode)
 
-    monkeypatch.setattr(conversion, "write_whole", write)
+    monkeypatch.setattr(conversion, "write_atomic", write)
     done = convert(tmp_path, "--apply")
     assert (done.exit_code, "No space left on device. Nothing was" in done.stderr) == (2, True)
     assert files_of(tmp_path) == before

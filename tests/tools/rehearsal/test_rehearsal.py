@@ -58,7 +58,7 @@ FEWER_ROUNDS = 8
 @pytest.fixture
 def short_rehearsals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rehearse the first round, the two around an evaluation, and one more."""
-    monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 4)
+    monkeypatch.setattr(rehearsal, "MAX_ROUNDS", 4)
 
 
 def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
@@ -195,8 +195,8 @@ def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
     strategy, means = kind("complete", rehearsal=True, evaluate_every=2, **options), []
     start = {"grid": {"max_workers": 4}, "evaluate_fn": lambda round, _: means.append(round)}
     result = play(strategy, quadratic_app(), 4, ROUNDS, **start)
-    assert list(result.evaluate_metrics_clientapp) == [2, rehearsal.MOST_ROUNDS]
-    assert means == [0, rehearsal.MOST_ROUNDS]
+    assert list(result.evaluate_metrics_clientapp) == [2, rehearsal.MAX_ROUNDS]
+    assert means == [0, rehearsal.MAX_ROUNDS]
     assert result.forecast.seconds < 5000
 
 

@@ -16,7 +16,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from flwr_gossip.tools.report import Reading, read_all
+from flwr_gossip.tools.report import RunData, read_all
 from flwr_gossip.tools.report.race import race_of
 
 NETWORK = Network(
@@ -35,7 +35,7 @@ def run(
     rounds: int,
     at_server: bool = False,
     network: Network = NETWORK,
-) -> tuple[float, Reading]:
+) -> tuple[float, RunData]:
     """Return the simulated time of a whole run on six nodes, and that run."""
     client = ClientApp(mods=[gossip_mod])
 

@@ -136,7 +136,7 @@ def test_draws_are_paired_by_their_seed(
     runs = draws(tmp_path, "FedAvg", {2: 60, 0: 20, 1: 40}) + draws(tmp_path, "Gossip", gossip)
     found = race_of(read_all(runs))
     assert found and found.headline == headline
-    assert sorted(one.name for one in found.contestants) == ["FedAvg", "Gossip"]
+    assert sorted(one.name for one in found.competitors) == ["FedAvg", "Gossip"]
     assert ("FedAvg 20 s to 1 min" in found.facts) == (len(gossip) > 1)
     assert any("--network-seed" in one for one in found.remarks) == (len(gossip) == 1)
     assert any("the seed of the network" in one for one in found.warnings) == (3 in gossip)
@@ -230,7 +230,7 @@ def test_losses_fall_to_a_default_target_that_the_server_reaches(tmp_path: Path)
     gossip = {"values": [900.0, 1.0, 0.5, 0.1], "metric": "loss"}
     found = race(tmp_path, gossip, values=[2.0, 0.55, 0.5, 0.7], metric="loss")
     assert found.target == 0.6
-    costs = [(one.name, one.seconds, one.typical.reached.bytes) for one in found.contestants]
+    costs = [(one.name, one.seconds, one.typical.reached.bytes) for one in found.competitors]
     assert costs == [("FedAvg", 20, 2000), ("Gossip", 30, 3000)]
 
 
@@ -249,7 +249,7 @@ def test_other_networks_and_real_times_are_named(tmp_path: Path) -> None:
     other = write_on_network(tmp_path / "other", "Teleportation", server_bytes_per_s=125e6)
     readings = read_all([one, other, real])
     found = race_of(readings)
-    assert found and len(found.contestants) == 2
+    assert found and len(found.competitors) == 2
     networks, clocks = found.warnings
     assert networks.endswith("differ in the server's link.") and clocks.endswith(": FedAvg.")
     assert ["the server's link", "8,000 Mbit/s", "1,000 Mbit/s"] in assumptions(readings[:2])

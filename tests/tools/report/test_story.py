@@ -13,7 +13,7 @@ from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.charts import draw
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.story import MAX_LANES, story_of
-from flwr_gossip.tools.report.verdicts import odd_nodes, problems
+from flwr_gossip.tools.report.verdicts import outlier_nodes, problems
 from support.report_pages import (
     HOSTILE,
     parsed,
@@ -81,7 +81,7 @@ def test_the_curve_has_the_rounds_before_the_resume_and_marks_the_events(eventfu
     seconds = {one.round: one.seconds for one in eventful.evaluations}
     assert [seconds[number] for number in (20, 40, 45)] == [200, 700, 850]
     assert eventful.seconds == 1465
-    told = story_of(eventful).told
+    told = story_of(eventful).listed_episodes
     (axes,) = draw([eventful], "accuracy", "round", 12.0, episodes=[told]).axes
     marks = [round(100 * line.get_xdata()[0]) for line in axes.lines if line.get_linestyle() == ":"]
     assert marks == [one.first - 1 for one in told]
@@ -94,7 +94,7 @@ def test_a_site_that_gets_nothing_does_not_accuse_the_others(eventful):
         "The links between Bern and Oslo, Graz and Lyon lost models in rounds 84 to 86: "
         "no connection"
     ]
-    assert odd_nodes(eventful, "accuracy") == {}
+    assert outlier_nodes(eventful, "accuracy") == {}
 
 
 def test_a_node_that_fails_later_is_not_blamed_for_an_earlier_lost_link(tmp_path):
@@ -113,7 +113,7 @@ def test_a_node_that_fails_later_is_not_blamed_for_an_earlier_lost_link(tmp_path
         "Node 2 failed once, in round 5: no data",
         "Node 3 could not be reached in round 5: no route",
     ]
-    assert odd_nodes(reading, "accuracy") == {2: "failed", 3: "unreachable"}
+    assert outlier_nodes(reading, "accuracy") == {2: "failed", 3: "unreachable"}
 
 
 def absent_for_a_while(folder, kinds, **event):
@@ -147,7 +147,7 @@ def test_a_crash_is_one_failure_whatever_its_words(tmp_path):
     cause = "the database does not answer"
     reading = absent_for_a_while(tmp_path / "run", [("known", cause)] * 2, cause=cause)
     assert problems([reading]) == [f"Node 3 was absent in rounds 2 to 4: {cause}"]
-    assert odd_nodes(reading, "accuracy") == {3: "failed"}
+    assert outlier_nodes(reading, "accuracy") == {3: "failed"}
 
 
 def test_the_death_of_a_site_is_one_statement_without_the_words_of_grpc(tmp_path):

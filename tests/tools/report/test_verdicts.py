@@ -21,8 +21,8 @@ from flwr_gossip.server_free.runs.rows import (
 )
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.topologies import from_matrix, from_spec
-from flwr_gossip.tools.report import Reading, page, read_all
-from flwr_gossip.tools.report.verdicts import nodes_below, odd_nodes, problems, remarks, verdict
+from flwr_gossip.tools.report import RunData, page, read_all
+from flwr_gossip.tools.report.verdicts import nodes_below, outlier_nodes, problems, remarks, verdict
 from support.report_pages import parsed, rows_of, write_fedavg
 from support.run_samples import sample_config, write_sample
 
@@ -50,7 +50,7 @@ def write_run(
     return write_sample(folder, about, [segment, EvaluationRow(6, 2.0, metrics, nodes), *more])
 
 
-def read(path: Path) -> Reading:
+def read(path: Path) -> RunData:
     return read_all([path])[0]
 
 
@@ -88,7 +88,7 @@ def test_a_run_is_judged_by_its_result(
 ) -> None:
     reading = read(write_run(tmp_path / "run", **run))  # type: ignore[arg-type]
     assert verdict([reading], "accuracy") == said
-    assert odd_nodes(reading, "accuracy") == odd
+    assert outlier_nodes(reading, "accuracy") == odd
     assert problems([reading]) == []
 
 
@@ -131,7 +131,7 @@ def test_a_failing_node_is_one_sentence(tmp_path: Path) -> None:
         "Node 2 failed 3 times, in rounds 2 to 6: CUDA out of memory. Tried to allocate 2 GiB "
         "(client_app.py, line 23)"
     ]
-    assert odd_nodes(reading, "accuracy") == {2: "failed"}
+    assert outlier_nodes(reading, "accuracy") == {2: "failed"}
 
 
 def test_a_failed_run_and_a_lost_loss_are_problems(tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ def test_slow_nodes_are_named_in_deployments_only(tmp_path: Path) -> None:
     segment = SegmentRow(7, 12, 4.0, 4, node_bytes=sizes, node_seconds=seconds)
     for runtime, odd in (("in-process", {}), ("deployment", {2: "slow"})):
         path = write_run(tmp_path / runtime, more=[segment], runtime=runtime)
-        assert odd_nodes(read(path), "accuracy") == odd
+        assert outlier_nodes(read(path), "accuracy") == odd
         assert not problems([read(path)])  # the node's link may be what is slow
 
 

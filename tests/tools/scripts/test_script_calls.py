@@ -8,7 +8,7 @@ from flwr.app import Context, RecordDict
 from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.support.tracebacks import with_location
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.scripts import apps
 from support.script_projects import write
@@ -259,7 +259,7 @@ def test_an_argument_that_cannot_be_applied_is_refused(tmp_path, start, text):
 def test_a_script_that_exits_after_an_error_keeps_its_place(tmp_path):
     with pytest.raises(ValueError, match="half") as caught:
         run(tmp_path, "try:\n    float('half')\nexcept Exception:\n    sys.exit(1)")
-    assert with_place(caught.value).endswith(f"(server.py, line {HEAD.count(chr(10)) + 2})")
+    assert with_location(caught.value).endswith(f"(server.py, line {HEAD.count(chr(10)) + 2})")
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 STANDARD_COUNT = "num-examples"
 """The only metric by which such a site lets its update be weighted."""
@@ -19,7 +19,7 @@ def site_objection(is_secure: bool, site_metrics: bool, weighted_by: str) -> str
         return "this run asks each site for its own metrics: leave site_metrics out."
     if weighted_by not in ("", STANDARD_COUNT):
         return (
-            f"this run weights the sites by {brief(weighted_by)!r}, which might single one out: "
+            f"this run weights the sites by {sanitize(weighted_by)!r}, which might single one out: "
             f"report the number of examples as {STANDARD_COUNT!r}."
         )
     return ""

@@ -27,7 +27,7 @@ from .masks import MODULUS, signed
 from .notes import MOST_ABOUT_BYTES, MOST_WORDS
 from .updates import LARGEST, ONE
 
-MOST_NUMBERS = MOST_WORDS // 2 - 8
+MAX_NUMBERS = MOST_WORDS // 2 - 8
 """Each takes two words of a head. Further metrics stay at their node."""
 
 _SCALAR = -1
@@ -59,7 +59,7 @@ class Entry(NamedTuple):
 
     record: str | None
     name: str
-    length: Annotated[int, msgspec.Meta(ge=_SCALAR, le=MOST_NUMBERS)]
+    length: Annotated[int, msgspec.Meta(ge=_SCALAR, le=MAX_NUMBERS)]
 
     @property
     def size(self) -> int:
@@ -76,8 +76,8 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
     """The entries that are not integers."""
 
     def __post_init__(self) -> None:
-        if (size := sum(entry.size for entry in self.entries)) > MOST_NUMBERS:
-            raise ValueError(f"a layout has {size} numbers, allowed are {MOST_NUMBERS}")
+        if (size := sum(entry.size for entry in self.entries)) > MAX_NUMBERS:
+            raise ValueError(f"a layout has {size} numbers, allowed are {MAX_NUMBERS}")
 
     @staticmethod
     def of(reply: Reply) -> MetricLayout:
@@ -91,7 +91,7 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
             entry = Entry(record, name, len(value) if isinstance(value, list) else _SCALAR)
             written = f"{record}{name}"
             length = 2 * len(written.encode(errors="ignore")) + 32
-            fits = num_numbers + entry.size <= MOST_NUMBERS and text + length <= 2 * _MOST_TEXT
+            fits = num_numbers + entry.size <= MAX_NUMBERS and text + length <= 2 * _MOST_TEXT
             if fits and written.isprintable():
                 num_numbers += entry.size
                 text += length

@@ -10,7 +10,7 @@ import numpy as np
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.sections.secure_sums import MOST_MEMBERS, Node
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 
@@ -97,7 +97,7 @@ def from_model(model: Model) -> SumMessage:
     """Return the message that another member has published; raises ``WireError`` if invalid."""
     names = [str(place) for place in range(len(model) - 1)]
     if list(model) != [_NOTE, *names] or len(names) > len(_RINGS):
-        raise WireError(f"it has the arrays {brief(repr(list(model)[:5]))}, and no valid note")
+        raise WireError(f"it has the arrays {sanitize(repr(list(model)[:5]))}, and no valid note")
     for name, array in model.items():
         if array.ndim != 1 or array.dtype not in _RINGS:
             raise WireError(f"its array {name!r} is not a vector of unsigned integers")
@@ -106,5 +106,5 @@ def from_model(model: Model) -> SumMessage:
     try:
         note = _DECODER.decode(model[_NOTE].tobytes())
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise WireError(f"its note is invalid: {brief(str(error), 200)}") from None
+        raise WireError(f"its note is invalid: {sanitize(str(error), 200)}") from None
     return SumMessage(note, tuple(model[name] for name in names))

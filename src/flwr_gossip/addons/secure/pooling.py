@@ -19,12 +19,12 @@ from flwr_gossip.server_free.arrays.weighting import MAX_EXAMPLES, is_examples
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, Secure, SumReport
-from flwr_gossip.server_free.support.logs import brief, counted, node_list
+from flwr_gossip.server_free.support.logs import format_count, node_list, sanitize
 
 from .masks import Body
 from .metrics import MetricLayout, MetricSum, Reply
 from .noise import multipliers
-from .protocol import Group, Terms
+from .protocol import Group, SumParams
 from .updates import Scale, StartModel
 
 _SIZE_CLASS = 2**0.25
@@ -118,7 +118,7 @@ class Heads:
         """The members whose models are in the mean."""
         return frozenset(node for node in self.group.members if self._about(node).has_model)
 
-    def shortage(self, terms: Terms) -> str:
+    def shortage(self, terms: SumParams) -> str:
         """Return why the group has too few real inputs for a member with these terms, or ""."""
         hiding = self.group.hiding
         changed = [node for node in hiding if not self._about(node).is_unchanged]
@@ -131,8 +131,8 @@ class Heads:
             )
         if 0 < len(changed) < terms.minimum:  # a sum of zeros shows nothing
             return (
-                f"only {counted(len(changed), 'node')} changed the model, and {terms.rule}. Let "
-                f"{node_list(hiding.difference(changed))} take a step, as with smaller batches"
+                f"only {format_count(len(changed), 'node')} changed the model, and {terms.rule}. "
+                f"Let {node_list(hiding.difference(changed))} take a step, as with smaller batches"
             )
         return ""
 
@@ -165,7 +165,7 @@ class Heads:
         size = _metric_weight(reply, self.secure, by_examples=True) - 1  # it may be rounded up
         mean_class = total[-1] / len(replying)
         is_uneven = 0 < mean_class < math.log(max(size, 1) / _UNEVEN, _SIZE_CLASS)
-        names = tuple(map(brief, withheld))
+        names = tuple(map(sanitize, withheld))
         return reply, msgspec.structs.replace(report, withheld=names, is_uneven=is_uneven)
 
     @cached_property

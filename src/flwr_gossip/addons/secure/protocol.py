@@ -51,7 +51,7 @@ import numpy as np
 
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY
-from flwr_gossip.server_free.support.logs import counted, node_list
+from flwr_gossip.server_free.support.logs import format_count, node_list
 
 from . import masks
 from .keys import AttemptKeys, public_key_of
@@ -68,7 +68,7 @@ OTHER_CONDITIONS = -2
 
 N = TypeVar("N", Part, Sum, Ack, Release)
 
-Heard = Mapping[int, SumMessage]
+ReceivedMessages = Mapping[int, SumMessage]
 """Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
 
 
@@ -84,7 +84,7 @@ class Step(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class SumParams:
     """The conditions on which a member takes part."""
 
     label: bytes
@@ -98,14 +98,14 @@ class Terms:
     """The members with a real input in an earlier, possibly readable sum from the same model."""
 
     @staticmethod
-    def of_training(planned: frozenset[int]) -> Terms:
+    def of_training(planned: frozenset[int]) -> SumParams:
         """Return the terms of a training, without a label and a site's own conditions."""
-        return Terms(b"", planned, quorum_of(len(planned)))
+        return SumParams(b"", planned, quorum_of(len(planned)))
 
     @staticmethod
-    def of_evaluation(planned: frozenset[int]) -> Terms:
+    def of_evaluation(planned: frozenset[int]) -> SumParams:
         """Return those of an evaluation. It needs no majority, since two results do no harm."""
-        return Terms(b"", planned, SMALLEST_GROUP)
+        return SumParams(b"", planned, SMALLEST_GROUP)
 
     @property
     def rule(self) -> str:
@@ -123,7 +123,7 @@ class Terms:
                 f"model and config, and {self.quorum} are needed"
             )
         if len(hiding) < minimum:
-            return f"only {counted(len(hiding), 'node')} had a result to add, and {self.rule}"
+            return f"only {format_count(len(hiding), 'node')} had a result to add, and {self.rule}"
         return ""
 
     def refusal(self) -> Skipped:
@@ -152,7 +152,7 @@ class Group(NamedTuple):
     """Each member -> its ``Member.about``."""
 
 
-class Turn(NamedTuple):
+class StepMessages(NamedTuple):
     """The messages of one step, and the members whose messages :meth:`Member.hear` then needs.
 
     A step that a member skips has a :class:`.Pass`, as has one without a message.
@@ -180,12 +180,12 @@ class Skipped(NamedTuple):
     """True if an earlier sum from the same model binds it to other members."""
 
 
-Next = Turn | Opened | Skipped
+Next = StepMessages | Opened | Skipped
 
 
 @dataclass(slots=True)
 class Member:
-    """One member of one sum. Call :meth:`begin`, and :meth:`hear` after each :class:`Turn`.
+    """One member of one sum. Call :meth:`begin`, and :meth:`hear` after each :class:`StepMessages`.
 
     Parameters
     ----------
@@ -207,7 +207,7 @@ class Member:
     """
 
     node: int
-    terms: Terms
+    params: SumParams
     hides: bool
     about: bytes
     input_for: Callable[[Group], Vector]
@@ -225,11 +225,11 @@ class Member:
 
     def begin(self) -> Next:
         """Return the first turn."""
-        planned, bound_to = self.terms.planned, self.terms.bound_to
+        planned, bound_to = self.params.planned, self.params.bound_to
         self._candidates = planned if bound_to is None else planned & bound_to
         return self._hello()
 
-    def hear(self, heard: Heard) -> Next:
+    def hear(self, heard: ReceivedMessages) -> Next:
         """Take the answers to the latest turn, and return the next turn or the end."""
         return {
             Step.HELLO: self._after_hellos,
@@ -247,7 +247,7 @@ class Member:
             return skipped
         return self._turn(Step.HELLO, self._candidates, self._own_hello())
 
-    def _after_hellos(self, heard: Heard) -> Next:
+    def _after_hellos(self, heard: ReceivedMessages) -> Next:
         hellos = {self.node: self._own_hello()}
         for node in self._candidates.intersection(heard) - {self.node}:
             if isinstance(note := heard[node].note, Hello) and self._accepts(node, note):
@@ -258,18 +258,18 @@ class Member:
         group = self._group()
         if skipped := self._objection(self._candidates, group.hiding):
             return skipped
-        if self.terms.bound_to not in (None, group.hiding):
-            return self.terms.refusal()
+        if self.params.bound_to not in (None, group.hiding):
+            return self.params.refusal()
         if self.shortage_in and (reason := self.shortage_in(group)):
             return Skipped(reason)
         self.exposed_with = None  # enough members have given up the attempt before
-        agreed = msgspec.msgpack.encode([self.terms.label, self.attempt, self._hellos])
+        agreed = msgspec.msgpack.encode([self.params.label, self.attempt, self._hellos])
         context = hashlib.sha256(agreed).digest()
         others = {node: hello.key for node, hello in self._hellos.items() if node != self.node}
         self._keys = AttemptKeys.agree(self.node, self.secret, context, others)
         return self._send_parts(group)
 
-    def _send_parts(self, group: Group) -> Turn:
+    def _send_parts(self, group: Group) -> StepMessages:
         own = self.input_for(group)
         # The sum of the leading ones shows whether the masks have come off.
         vector = self._keys.masked(Vector((1, *own.head), own.body))
@@ -280,7 +280,7 @@ class Member:
         to_each = {node: SumMessage(note, part) for node, part in parts.items()}
         return self._turn(Step.PARTS, group.members)._replace(to_each=to_each)
 
-    def _after_parts(self, heard: Heard) -> Next:
+    def _after_parts(self, heard: ReceivedMessages) -> Next:
         head_bytes = masks.WORD_BYTES * len(self._held.head)
         parts = [
             Vector(masks.head_from(note.head), heard[node].body)
@@ -294,7 +294,7 @@ class Member:
             return self._ack()
         return self._turn(Step.SUMS, self._hellos, Sum(self._keys.context), self._held.body)
 
-    def _after_sums(self, heard: Heard) -> Next:
+    def _after_sums(self, heard: ReceivedMessages) -> Next:
         bodies = {node: heard[node].body for node in self._notes(Sum, heard)}
         sums = {node: one for node, one in bodies.items() if self._partition.is_part(one, node)}
         if len(sums) < len(self._keys.pairs):
@@ -304,17 +304,17 @@ class Member:
         self._held = Vector(self._held.head, tuple(map(np.concatenate, columns)))
         return self._ack()
 
-    def _ack(self) -> Turn:
+    def _ack(self) -> StepMessages:
         self.exposed_with = self._group().hiding
         return self._turn(Step.ACK, self._hellos, Ack(self._keys.context, self._keys.token))
 
-    def _after_acks(self, heard: Heard) -> Next:
+    def _after_acks(self, heard: ReceivedMessages) -> Next:
         tokens = {node: note.token for node, note in self._notes(Ack, heard).items()}
         if len(tokens) < len(self._keys.pairs):
             return self._turn(Step.RELEASE, self._hellos)
         return self._release(Step.RELEASE, {**tokens, self.node: self._keys.token}, self._hellos)
 
-    def _after_releases(self, heard: Heard) -> Next:
+    def _after_releases(self, heard: ReceivedMessages) -> Next:
         has_released = self.node in self._releases
         self._add_releases(heard)
         if not self._releases:
@@ -326,12 +326,14 @@ class Member:
         tokens = next(iter(self._releases.values())).tokens
         return self._release(Step.LATE_RELEASE, tokens, undecided)
 
-    def _release(self, step: Step, tokens: dict[int, bytes], senders: Iterable[int]) -> Turn:
+    def _release(
+        self, step: Step, tokens: dict[int, bytes], senders: Iterable[int]
+    ) -> StepMessages:
         note = Release(self._keys.context, tokens, self._keys.openers())
         self._releases = {**self._releases, self.node: note}
         return self._turn(step, senders, note)
 
-    def _after_late_releases(self, heard: Heard) -> Next:
+    def _after_late_releases(self, heard: ReceivedMessages) -> Next:
         self._add_releases(heard)
         if self._lacks_two():  # no retry: another member may have got more, and can read the sum
             lacking = node_list(self._hellos.keys() - self._releases.keys())
@@ -352,7 +354,7 @@ class Member:
             return Skipped("the masks did not cancel, so a member has sent a false message")
         return Opened(self._group(), Vector(total.head[1:], total.body))
 
-    def _retry(self, heard: Heard) -> Next:
+    def _retry(self, heard: ReceivedMessages) -> Next:
         """Give up an attempt that this member has not released, and never will."""
         self._candidates &= {self.node, *heard}
         self._held = Vector(())  # it may be as large as a model
@@ -364,20 +366,20 @@ class Member:
     # ----- the roster
 
     def _own_hello(self) -> Hello:
-        excluded = tuple(sorted(self.terms.planned - self._candidates))
+        excluded = tuple(sorted(self.params.planned - self._candidates))
         key = public_key_of(self.secret)
-        return Hello(self.terms.label, key, self.hides, excluded, self.about)
+        return Hello(self.params.label, key, self.hides, excluded, self.about)
 
     def _accepts(self, node: int, hello: Hello) -> bool:
         if self.attempt:
             # A restarted member has another key, and has forgotten whether it has released.
             before = self._hellos[node]
             return hello == msgspec.structs.replace(before, excluded=hello.excluded)
-        return hello.label == self.terms.label and masks.is_public_key(hello.key)
+        return hello.label == self.params.label and masks.is_public_key(hello.key)
 
     def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> Skipped | None:
         """Return why this member joins no sum of at most these members, if it does not."""
-        terms = self.terms
+        terms = self.params
         if terms.bound_to is not None and not terms.bound_to <= hiding:
             return terms.refusal()
         if self.node not in members:
@@ -397,12 +399,12 @@ class Member:
         senders: Iterable[int],
         note: Hello | Sum | Ack | Release | None = None,
         body: Body = (),
-    ) -> Turn:
+    ) -> StepMessages:
         self._step = step
         to_all = None if note is None else SumMessage(note, body)
-        return Turn(self.attempt, step, frozenset(senders) - {self.node}, to_all)
+        return StepMessages(self.attempt, step, frozenset(senders) - {self.node}, to_all)
 
-    def _notes(self, kind: type[N], heard: Heard) -> dict[int, N]:
+    def _notes(self, kind: type[N], heard: ReceivedMessages) -> dict[int, N]:
         """Return the notes of this kind that other members have sent for this very roster."""
         notes = {node: heard[node].note for node in self._keys.pairs if node in heard}
         return {
@@ -411,7 +413,7 @@ class Member:
             if isinstance(note, kind) and note.context == self._keys.context
         }
 
-    def _add_releases(self, heard: Heard) -> None:
+    def _add_releases(self, heard: ReceivedMessages) -> None:
         members = self._hellos.keys()
         valid = {
             node: note

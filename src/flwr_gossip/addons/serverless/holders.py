@@ -8,7 +8,7 @@ from typing import NamedTuple
 from flwr_gossip.server_free.arrays.speeds import fastest_first
 from flwr_gossip.server_free.sections.ordered_models import MOST_HOLDERS
 
-KEEPERS = 3
+NUM_REPLICAS = 3
 """Nodes that keep the start of a training, for the case that the strategy discards the round."""
 
 
@@ -22,7 +22,7 @@ def passing_tree(sources: list[int], others: list[int], has_it: bool) -> dict[in
 class Holders(NamedTuple):
     """The nodes that have a model: those that share the sending, and those on slow lines."""
 
-    usual: list[int]
+    preferred: list[int]
     slow: list[int]
 
     @staticmethod
@@ -34,6 +34,6 @@ class Holders(NamedTuple):
 
     def asked_by(self, turn: int) -> list[int]:
         """Return those that a reader asks one after another. Readers take turns by their slots."""
-        usual = self.usual
+        usual = self.preferred
         asked = [usual[(turn + n) % len(usual)] for n in range(min(len(usual), MOST_HOLDERS))]
         return (asked + self.slow[:MOST_HOLDERS])[:MOST_HOLDERS]

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from flwr_gossip.server_free.plans.contact_runs import ids_text
-from flwr_gossip.server_free.support.logs import brief, listed, time_text
+from flwr_gossip.server_free.support.logs import format_list, sanitize, time_text
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.contacts import contacts_of
 
@@ -35,11 +35,11 @@ def contact_facts(topology: Topology) -> dict[str, Any]:
 def print_contacts(facts: dict[str, Any]) -> None:
     """Print the result of :func:`contact_facts`."""
     counts, ids = facts["contacts_per_window"], facts["ids"]
-    lonely = [brief(ids[node] or f"node {node}") for node in facts["never_meet"]]
+    lonely = [sanitize(ids[node] or f"node {node}") for node in facts["never_meet"]]
     print(f"devices: {facts['num_nodes']:,}. {ids_text(ids)}")
     print(
         f"windows: {len(counts):,} of {time_text(facts['window_s'])} from time "
         f"{facts['start_s']:.15g} on, {counts.count(0):,} without contacts"
     )
     print(f"contacts per window: {np.mean(counts):,.1f} on average, at most {max(counts):,}")
-    print(f"devices that never meet anyone: {listed(lonely, 20) or 'none'}")
+    print(f"devices that never meet anyone: {format_list(lonely, 20) or 'none'}")

@@ -34,7 +34,7 @@ from flwr_gossip.server_free.runs.reader import (
 from flwr_gossip.server_free.runs.rows import EndRow
 from flwr_gossip.server_free.runs.saved_models import list_models, sites_folder
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE, is_held
-from flwr_gossip.server_free.support.logs import brief, listed, printable, time_text
+from flwr_gossip.server_free.support.logs import format_list, printable, sanitize, time_text
 from flwr_gossip.server_free.support.names import identity_of, name_in
 from flwr_gossip.server_free.support.platforms import is_windows
 from flwr_gossip.server_free.support.shells import shell_line
@@ -252,7 +252,7 @@ def remove_node(
         raise RunError(f"the run in {folder} has no peers, so no site can be removed from it.")
     named = {identity_of(site), f"partition-id {site}"}.intersection(config.nodes)
     if not named:
-        sites = listed([name_in(identity) or identity for identity in config.nodes])
+        sites = format_list([name_in(identity) or identity for identity in config.nodes])
         raise RunError(f"SITE is {site!r}, but the run in {folder} has {sites}.")
     with (folder / REMOVED).open("a", encoding="utf-8") as file:
         file.write(f"{min(named)}\n")
@@ -277,7 +277,11 @@ def _only_active_run() -> Path:
     found = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
     active = sorted(str(p.parent.relative_to(parent)) for p in found if is_held(p.parent))
     if len(active) != 1:
-        which = f"{len(active)} runs are active, {listed(active)}" if active else "no run is active"
+        which = (
+            f"{len(active)} runs are active, {format_list(active)}"
+            if active
+            else "no run is active"
+        )
         raise RunError(f"in {parent}, {which}. Give the folder of the run.")
     return parent / active[0]
 
@@ -325,7 +329,7 @@ def make_report(
     page = (out or (runs[0] if beside else Path()) / "report.html").expanduser()
     early = [run for run in runs if _ended_early(run)]
     if 0 < len(early) < len(runs):
-        names = listed([printable(run.name) for run in early])
+        names = format_list([printable(run.name) for run in early])
         print(f"skipped, since no round was finished there: {names}", file=sys.stderr)
         runs = [run for run in runs if run not in early]
     readings = read_all(runs)
@@ -367,7 +371,7 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
         )
         when = f"{info.saved.astimezone():%Y-%m-%d %H:%M}"
         run = f"{info.strategy}, run {info.run}" if info.run else info.strategy
-        _say(f"{when}  digest {short(info.digest)}  {brief(run)}, round {info.round}")
+        _say(f"{when}  digest {short(info.digest)}  {sanitize(run)}, round {info.round}")
         _say(f"    {path}{metrics and f': {metrics}'}")
 
 

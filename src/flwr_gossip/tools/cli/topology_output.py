@@ -22,7 +22,7 @@ from flwr_gossip.server_free.algorithms import ALGORITHMS
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_saved_text
 from flwr_gossip.server_free.support import tables
-from flwr_gossip.server_free.support.logs import counted, size_text, time_text
+from flwr_gossip.server_free.support.logs import format_count, size_text, time_text
 from flwr_gossip.server_free.theory.advice import Recommendation
 from flwr_gossip.server_free.theory.candidates import Candidate
 from flwr_gossip.server_free.theory.neighbors import effective_neighbors
@@ -177,7 +177,9 @@ def print_topology(
     elif matrix:
         console.print(_pictures(console, topology, len(known["rows"])))
         console.print()
-    console.print(Text(f"{topology.spec}, {counted(topology.num_nodes, 'node')}", style="bold"))
+    console.print(
+        Text(f"{topology.spec}, {format_count(topology.num_nodes, 'node')}", style="bold")
+    )
     rounds = "a fresh W each round"
     if topology.period is not None:
         rounds = f"{topology.period} rounds" if topology.period > 1 else "the same W each round"

@@ -16,10 +16,10 @@ from msgspec import structs
 from flwr_gossip.server_free.support.logs import size_text, time_text
 from flwr_gossip.tools.report.judge import MARGIN, faster
 
-from .standings import Standings
+from .standings import Leaderboard
 from .trials import FinishedTrial
 from .turning import switching_mbits
-from .values import Entrant, Goal, StrategyFacts
+from .values import Candidate, Goal, StrategyFacts
 from .wording import code_of
 
 SWITCH, KEEP = "Switch.", "Keep your strategy."
@@ -31,7 +31,7 @@ class StrategyAdvice:
 
     headline: str
     reason: str
-    winner: Entrant | None = None
+    winner: Candidate | None = None
     num_rounds: int | None = None
     turning: str = ""
     price: list[str] = field(default_factory=list)
@@ -48,7 +48,7 @@ class _Cost(NamedTuple):
     traffic: float
 
 
-def advice_of(standings: Standings) -> StrategyAdvice:
+def advice_of(standings: Leaderboard) -> StrategyAdvice:
     """Return the answer."""
     baseline, goal = standings.baseline, standings.goal
     if not standings.is_complete:
@@ -73,7 +73,7 @@ def advice_of(standings: Standings) -> StrategyAdvice:
     return StrategyAdvice(KEEP, _reason_to_keep(standings), baseline, rounds, turning)
 
 
-def _reason_to_keep(standings: Standings) -> str:
+def _reason_to_keep(standings: Leaderboard) -> str:
     baseline = standings.baseline
     if standings.failure(baseline):
         return "It has failed here, as the note above the table says, so no gain can be measured."
@@ -94,7 +94,7 @@ def _reason_to_keep(standings: Standings) -> str:
 
 
 def _switch(
-    standings: Standings, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
+    standings: Leaderboard, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
 ) -> StrategyAdvice:
     goal, strategy, winner = standings.goal, standings.forecast.strategy, runs[0].trial.entrant
     new, old = _cost(runs, goal), _cost(baseline_runs, goal)
@@ -139,7 +139,7 @@ def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
     return _Cost(*map(median, zip(*costs, strict=True)))
 
 
-def _evaluations(standings: Standings, entrant: Entrant) -> str:
+def _evaluations(standings: Leaderboard, entrant: Candidate) -> str:
     """Return when the app's own evaluations run with an entrant."""
     mixing = standings.mixing(entrant)
     if mixing.keeps_evaluations or mixing.average_every == 1:
@@ -148,7 +148,7 @@ def _evaluations(standings: Standings, entrant: Entrant) -> str:
     return f"only {when}, not in every round"
 
 
-def _where(winner: Entrant, strategy: StrategyFacts) -> str:
+def _where(winner: Candidate, strategy: StrategyFacts) -> str:
     """Return where the code goes, and what else to do, as the end of a sentence."""
     place = "after the line that creates your strategy"
     if not strategy.written:

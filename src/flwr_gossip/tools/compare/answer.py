@@ -8,15 +8,15 @@ from typing import Literal
 
 import msgspec
 
-from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.tools.report.judge import judge
 
 from .advice import advice_of
 from .entrants import PEER_TIMEOUT_S
-from .standings import NUM_DRAWS, Standings
+from .standings import NUM_DRAWS, Leaderboard
 from .trials import FinishedTrial
 from .turning import turning_mbits
-from .values import OWN, Entrant, Goal, TrialResult
+from .values import OWN, Candidate, Goal, TrialResult
 
 Verdict = Literal["drop-server", "keep-server", "no-clear-difference", "incomplete"]
 Status = Literal["finished", "dropped", "skipped", "failed"]
@@ -25,7 +25,7 @@ Status = Literal["finished", "dropped", "skipped", "failed"]
 _TOO_FEW_ROUNDS = 2
 
 
-class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
+class CandidateRow(msgspec.Struct, frozen=True, kw_only=True):
     """An entrant in the table. In JSON, a time that was not reached is null.
 
     Attributes
@@ -45,7 +45,7 @@ class EntrantRow(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     has_server: bool
-    settings: Entrant
+    settings: Candidate
     status: Status
     seconds: list[float] = []
     median_seconds: float = inf
@@ -90,7 +90,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
     target: Goal
     least_nodes: int | None = None
-    rows: list[EntrantRow]
+    rows: list[CandidateRow]
     winner: str = ""
     code: list[str] = []
     where: str = ""
@@ -106,7 +106,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     cpu_seconds: float = 0.0
 
 
-def answer_of(standings: Standings) -> Answer:
+def answer_of(standings: Leaderboard) -> Answer:
     """Return the result, without the flags' assumptions."""
     finalists = standings.ranked(NUM_DRAWS)
     others = [one for one in standings.results if one not in finalists]
@@ -134,26 +134,26 @@ def answer_of(standings: Standings) -> Answer:
     )
 
 
-def _verdict(standings: Standings) -> Verdict:
+def _verdict(standings: Leaderboard) -> Verdict:
     """Return which side is faster at its best, by the same rules as in a report."""
-    first, *rivals = map(standings.contestant, standings.leaders())
-    field = map(standings.contestant, standings.ranked(NUM_DRAWS))
+    first, *rivals = map(standings.competitor, standings.leaders())
+    field = map(standings.competitor, standings.ranked(NUM_DRAWS))
     if rivals and not judge(first, rivals[0], field, "").is_clear:
         return "no-clear-difference"
     return "keep-server" if first.has_server else "drop-server"
 
 
-def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
+def _row(standings: Leaderboard, entrant: Candidate) -> CandidateRow:
     runs, failure = standings.results[entrant], standings.failure(entrant)
     arrivals = [one.result.arrival(standings.goal) for one in runs]
     through = [_through_server(one.result, standings.goal, entrant) for one in runs]
     status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
-    return EntrantRow(
+    return CandidateRow(
         name=standings.name(entrant),
         has_server=entrant.has_server,
         settings=entrant,
         status="failed" if standings.cannot_run(entrant) else status,
-        seconds=standings.contestant(entrant).times,
+        seconds=standings.competitor(entrant).times,
         median_seconds=standings.score(entrant),
         rounds=[point.round if point else None for point in arrivals],
         limit_seconds=_limit_s(runs[-1], standings.horizon_s),
@@ -164,7 +164,7 @@ def _row(standings: Standings, entrant: Entrant) -> EntrantRow:
     )
 
 
-def _through_server(result: TrialResult, goal: Goal, entrant: Entrant) -> float:
+def _through_server(result: TrialResult, goal: Goal, entrant: Candidate) -> float:
     """Return a run's bytes up to the goal. The project's own strategy has trained on after it."""
     arrival = result.arrival(goal)
     if entrant.has_server and arrival and arrival.round:  # its rounds all cost about the same
@@ -180,8 +180,8 @@ def _limit_s(run: FinishedTrial, horizon_s: float) -> float:
     return run.trial.max_seconds or horizon_s
 
 
-def _skipped_row(standings: Standings, entrant: Entrant) -> EntrantRow:
-    return EntrantRow(
+def _skipped_row(standings: Leaderboard, entrant: Candidate) -> CandidateRow:
+    return CandidateRow(
         name=standings.name(entrant),
         has_server=entrant.has_server,
         settings=entrant,
@@ -190,15 +190,17 @@ def _skipped_row(standings: Standings, entrant: Entrant) -> EntrantRow:
     )
 
 
-def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
+def _warnings(standings: Leaderboard, winner: Candidate | None) -> list[str]:
     strategy = standings.forecast.strategy
     failed: dict[str, list[str]] = {}  # error -> names
     for entrant in standings.results:
         if failure := standings.failure(entrant):
-            failed.setdefault(brief(failure.result.error, 400), []).append(standings.name(entrant))
-    found = [f"{listed(names)} failed: {error}" for error, names in failed.items()]
+            failed.setdefault(sanitize(failure.result.error, 400), []).append(
+                standings.name(entrant)
+            )
+    found = [f"{format_list(names)} failed: {error}" for error, names in failed.items()]
     if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
-        error = brief(broken.result.client_error, 200)
+        error = sanitize(broken.result.client_error, 200)
         found.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
     if least := standings.setup.least:
         found.append(
@@ -229,7 +231,7 @@ def _warnings(standings: Standings, winner: Entrant | None) -> list[str]:
     return found
 
 
-def _assumptions(standings: Standings) -> list[str]:
+def _assumptions(standings: Leaderboard) -> list[str]:
     strategy = standings.forecast.strategy
     evaluation = standings.results[OWN][0].result.judge
     found = [

@@ -27,7 +27,7 @@ from flwr_gossip.server_free.plans import auto_period
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 
 from .predictor import Predictor
-from .values import COMPLETE, CONVERTED, OWN, Entrant, Mixing
+from .values import COMPLETE, CONVERTED, OWN, Candidate, Mixing
 from .wrappers import is_refused
 
 _SPARSE = ("groups:8", "groups:4", "base-graph:3", "base-graph:1")
@@ -44,7 +44,7 @@ _WORTHWHILE = 0.95
 """An option that loses accuracy has to bring the predicted time below this share."""
 
 
-def first_entrants(forecast: Predictor) -> list[Entrant]:
+def first_candidates(forecast: Predictor) -> list[Candidate]:
     """Return the project's strategy in both forms, two more with a server, and several without.
 
     On each side, the favourite comes first.
@@ -62,8 +62,8 @@ def first_entrants(forecast: Predictor) -> list[Entrant]:
     return list(dict.fromkeys(found))
 
 
-def _without_server(forecast: Predictor) -> list[Entrant]:
-    plain = Entrant(mixing=Mixing())
+def _without_server(forecast: Predictor) -> list[Candidate]:
+    plain = Candidate(mixing=Mixing())
     if forecast.has_outages:
         plain = _changed(plain, peer_timeout=PEER_TIMEOUT_S)
     exact = _fastest(forecast, (_sampled(forecast, plain, count) for count in _counts(forecast)))
@@ -77,7 +77,7 @@ def _without_server(forecast: Predictor) -> list[Entrant]:
     return [*allowed, *_for_devices(forecast), *_steps(forecast, plain)]
 
 
-def _steps(forecast: Predictor, plain: Entrant) -> list[Entrant]:
+def _steps(forecast: Predictor, plain: Candidate) -> list[Candidate]:
     """Return the steps that apply, whatever the forecast says of them."""
     strategy = forecast.strategy
     own = _sampled(forecast, plain, strategy.num_active)
@@ -95,18 +95,20 @@ def _steps(forecast: Predictor, plain: Entrant) -> list[Entrant]:
     return [one for one in found if not is_refused(strategy, one, forecast.num_nodes)]
 
 
-def _for_devices(forecast: Predictor) -> list[Entrant]:
+def _for_devices(forecast: Predictor) -> list[Candidate]:
     """Return ``Teleportation.for_devices`` if the network is one that it is made for."""
     if forecast.num_nodes < 2 * _FEWEST_ACTIVE or not forecast.has_uneven_devices:
         return []
     mixing = Mixing(
         topology=TOPOLOGY, momentum=ForDevices.beta, peer_timeout=DEVICE_TIMEOUT_S, for_devices=True
     )
-    entrant = _sampled(forecast, Entrant(mixing=mixing), num_slots(forecast.num_nodes))
+    entrant = _sampled(forecast, Candidate(mixing=mixing), num_slots(forecast.num_nodes))
     return [_tuned(forecast, entrant)] if _is_allowed(forecast, entrant) else []
 
 
-def variation(forecast: Predictor, leader: Entrant, tried: Collection[Entrant]) -> Entrant | None:
+def variation(
+    forecast: Predictor, leader: Candidate, tried: Collection[Candidate]
+) -> Candidate | None:
     """Return the most promising entrant that differs from a leader in one setting."""
     if leader.is_converted:
         return None
@@ -121,7 +123,7 @@ def variation(forecast: Predictor, leader: Entrant, tried: Collection[Entrant]) 
     return next((one for one in found if one not in tried and _is_allowed(forecast, one)), None)
 
 
-def resampled(forecast: Predictor, entrant: Entrant) -> list[Entrant]:
+def resampled(forecast: Predictor, entrant: Candidate) -> list[Candidate]:
     """Return the entrant with other numbers of active nodes, of which as many meet a deadline."""
     counts = [one for one in _counts(forecast) if one != forecast.active(entrant)]
     found = [_sampled(forecast, entrant, one) for one in counts]
@@ -140,7 +142,7 @@ def _counts(forecast: Predictor) -> list[int]:
     return [own, *others]
 
 
-def _sampled(forecast: Predictor, entrant: Entrant, count: int) -> Entrant:
+def _sampled(forecast: Predictor, entrant: Candidate, count: int) -> Candidate:
     """Return the entrant with so many active nodes. If devices leave, it waits for only half."""
     strategy = forecast.strategy
     least = max(SMALLEST_GROUP, count // 2)
@@ -149,19 +151,19 @@ def _sampled(forecast: Predictor, entrant: Entrant, count: int) -> Entrant:
     return replace(entrant, active=None if is_own else count, least=least if waits else None)
 
 
-def _with_deadline(forecast: Predictor, entrant: Entrant, share: float) -> Entrant:
+def _with_deadline(forecast: Predictor, entrant: Candidate, share: float) -> Candidate:
     return replace(entrant, deadline_s=forecast.deadline_s(forecast.active(entrant), share))
 
 
-def _changed(entrant: Entrant, **options: object) -> Entrant:
+def _changed(entrant: Candidate, **options: object) -> Candidate:
     return replace(entrant, mixing=replace(entrant.mixing or Mixing(), **options))
 
 
-def _fastest(forecast: Predictor, entrants: Iterable[Entrant]) -> Entrant:
+def _fastest(forecast: Predictor, entrants: Iterable[Candidate]) -> Candidate:
     return min(entrants, key=forecast.seconds)
 
 
-def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
+def _with_momentum(forecast: Predictor, entrant: Candidate) -> Candidate:
     """Return the entrant with momentum if both sides can have it; they get equally long steps.
 
     After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
@@ -179,7 +181,7 @@ def _with_momentum(forecast: Predictor, entrant: Entrant) -> Entrant:
     return replace(entrant, server_momentum=ceil(10 * (1 - 1 / mean_factor)) / 10)
 
 
-def _tuned(forecast: Predictor, entrant: Entrant) -> Entrant:
+def _tuned(forecast: Predictor, entrant: Candidate) -> Candidate:
     """Return the entrant with a codec and with overlap, if the clock says that they pay."""
     # A node that was idle lacks the model to which a compressed update belongs.
     is_exact = entrant.mixing is not None and entrant.mixing.topology == COMPLETE
@@ -189,13 +191,13 @@ def _tuned(forecast: Predictor, entrant: Entrant) -> Entrant:
     return _if_worthwhile(forecast, entrant, _changed(entrant, overlap=True))
 
 
-def _if_worthwhile(forecast: Predictor, entrant: Entrant, other: Entrant) -> Entrant:
+def _if_worthwhile(forecast: Predictor, entrant: Candidate, other: Candidate) -> Candidate:
     """Return ``other`` if it is allowed and clearly faster, or else the entrant."""
     limit_s = _WORTHWHILE * forecast.seconds(entrant)
     return other if _is_allowed(forecast, other) and forecast.seconds(other) < limit_s else entrant
 
 
-def _is_allowed(forecast: Predictor, entrant: Entrant) -> bool:
+def _is_allowed(forecast: Predictor, entrant: Candidate) -> bool:
     """Return whether an entrant can run, and is not predicted to diverge."""
     if entrant.has_server:
         return True

@@ -12,11 +12,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from flwr_gossip.server_free.support.logs import counted, printable, size_text, time_text
+from flwr_gossip.server_free.support.logs import format_count, printable, size_text, time_text
 from flwr_gossip.tools.report.judge import range_text
 from flwr_gossip.tools.report.targets import target_text
 
-from .answer import Answer, EntrantRow
+from .answer import Answer, CandidateRow
 from .trials import FinishedTrial
 
 _LINE_EVERY_S = 10.0
@@ -47,7 +47,7 @@ class ProgressLine:
             self._status.stop()
         if count := sum(one.is_reused for one in self._finished):
             folder = self._finished[0].folder.parent
-            text = f"Reused {counted(count, 'run')} from {folder}; delete it to start anew."
+            text = f"Reused {format_count(count, 'run')} from {folder}; delete it to start anew."
             print(printable(text), file=sys.stderr)
 
     def begin_stage(self, num_later: int) -> None:
@@ -108,7 +108,7 @@ def explanation(answer: Answer) -> str:
     """Return the paragraph between the headline and the code."""
     sentences = [answer.reason, answer.turning, *answer.cautions]
     if answer.code:
-        rounds = counted(answer.num_rounds or 0, "round")
+        rounds = format_count(answer.num_rounds or 0, "round")
         sentences.append(f"Give it about {rounds}. Paste this {answer.where}:")
     return " ".join(filter(None, sentences))
 
@@ -124,7 +124,7 @@ def _table(answer: Answer) -> Table:
     return table
 
 
-def _cells(row: EntrantRow, answer: Answer) -> list[str]:
+def _cells(row: CandidateRow, answer: Answer) -> list[str]:
     if row.status == "failed":
         return [row.name, "-", "failed", "", ""]
     if row.predicted_seconds is not None:

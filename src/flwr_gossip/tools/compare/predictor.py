@@ -30,7 +30,7 @@ from flwr_gossip.server_free.simulation.network.server_clock import (
 from flwr_gossip.server_free.simulation.network.timeline import Timeline
 from flwr_gossip.server_free.topologies import from_spec
 
-from .values import Entrant, Mixing, StrategyFacts, Work
+from .values import Candidate, Mixing, StrategyFacts, Work
 
 _REMAINING = 0.05
 """The share of the initial error that is left at the default target."""
@@ -64,14 +64,14 @@ class Predictor:
         self._pace_s = cache(self._played_pace_s)
         self.seconds = cache(self._predicted_s)
 
-    def _predicted_s(self, entrant: Entrant) -> float:
+    def _predicted_s(self, entrant: Candidate) -> float:
         """Return the time to the target; infinite if the entrant diverges or cannot be planned."""
         try:
             return self.rounds(entrant) * self.round_s(entrant)
         except PlanError:
             return inf
 
-    def hopeful_seconds(self, entrant: Entrant) -> float:
+    def hopeful_seconds(self, entrant: Candidate) -> float:
         """Return the time if momentum and ``wait_for``, of which the theory knows nothing, pay."""
         mixing, count = entrant.mixing or Mixing(), self.active(entrant)
         seconds = self.seconds(entrant)
@@ -82,7 +82,7 @@ class Predictor:
             seconds = self.rounds(entrant) * max(0.0, pace_s - float(saved_s))
         return seconds * (1 - (mixing.momentum or entrant.server_momentum))
 
-    def rounds(self, entrant: Entrant) -> float:
+    def rounds(self, entrant: Candidate) -> float:
         """Return the rounds to the target, without the gain of momentum."""
         mixing, count = entrant.mixing or Mixing(), self.active(entrant)
         if entrant.deadline_s:
@@ -93,7 +93,7 @@ class Predictor:
             return inf
         return log(_REMAINING) / log(max(1 - rate, 1e-9)) * (MORE_ROUNDS if mixing.overlap else 1)
 
-    def round_s(self, entrant: Entrant) -> float:
+    def round_s(self, entrant: Candidate) -> float:
         """Return the mean time of a round, with the wait for devices that leave during it."""
         mixing, count = entrant.mixing, self.active(entrant)
         if mixing is None:
@@ -105,7 +105,7 @@ class Predictor:
             return seconds
         return seconds + timeout_s * min(1.0, count * seconds * self._leaving_per_s)
 
-    def server_round_s(self, entrant: Entrant, bytes_per_s: float) -> float:
+    def server_round_s(self, entrant: Candidate, bytes_per_s: float) -> float:
         """Return the time of a round with a server of this rate, in which as many nodes reply."""
         times = self._reply_times(self.active(entrant), bytes_per_s)
         if entrant.deadline_s:
@@ -118,11 +118,11 @@ class Predictor:
         digits = 1 - floor(log10(max(seconds, 1e-3)))
         return round(ceil(seconds * 10.0**digits + 1e-6) / 10.0**digits, digits)
 
-    def active(self, entrant: Entrant) -> int:
+    def active(self, entrant: Candidate) -> int:
         """Return the nodes that train in a round."""
         return entrant.active or self.strategy.num_active
 
-    def share_in_time(self, entrant: Entrant) -> float:
+    def share_in_time(self, entrant: Candidate) -> float:
         times = self._reply_times(self.active(entrant), self.server_bytes_per_s)
         return float((times <= (entrant.deadline_s or inf)).mean())
 

@@ -17,7 +17,7 @@ from typing import Any
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import CONFIG, METRICS
 from flwr_gossip.server_free.simulation.app_folder import app_table
-from flwr_gossip.server_free.support.logs import listed, size_text
+from flwr_gossip.server_free.support.logs import format_list, size_text
 from flwr_gossip.tools.cli.network_flags import PRESETS, NetworkFlags
 from flwr_gossip.tools.convert.obstacles import uses
 from flwr_gossip.tools.convert.packaging.dependency import VENDORED
@@ -181,7 +181,7 @@ def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
         return []
     return [
         f"The trials run in a copy of the project, but share its linked folders and its files "
-        f"beyond {size_text(_MOST_COPIED)}, which the app could change: {listed(linked)}."
+        f"beyond {size_text(_MOST_COPIED)}, which the app could change: {format_list(linked)}."
     ]
 
 
@@ -195,8 +195,8 @@ def _link_siblings(source: Path, scratch: Path) -> list[str]:
     if not missing:
         return []
     return [
-        f"The trials run in a copy of the project, which cannot link to {listed(missing)}. If the "
-        "app needs that, move it into the project, or turn on the Developer Mode of Windows."
+        f"The trials run in a copy of the project, which cannot link to {format_list(missing)}. If "
+        "the app needs that, move it into the project, or turn on the Developer Mode of Windows."
     ]
 
 

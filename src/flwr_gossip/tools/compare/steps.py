@@ -28,14 +28,14 @@ from flwr_gossip.server_free.support.versions import flower_version, plugin_vers
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.cli.node_configs import node_configs
 from flwr_gossip.tools.deploy.programs import locked
-from flwr_gossip.tools.report import Reading, read_all, write_report
+from flwr_gossip.tools.report import RunData, read_all, write_report
 from flwr_gossip.tools.report.reading import SERVED, plain
 
 from .answer import Answer, answer_of
 from .output import ProgressLine, explanation, print_answer
 from .project import AppFlags, ProjectCopy, copy_project
 from .runners import LocalRunner, RayRunner, Runner, num_cores
-from .standings import Standings
+from .standings import Leaderboard
 from .tournament import Tournament
 from .trials import Trials
 from .values import Goal
@@ -160,7 +160,7 @@ def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
     return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4))
 
 
-def _write_report(standings: Standings, answer: Answer) -> None:
+def _write_report(standings: Leaderboard, answer: Answer) -> None:
     named = [
         (folder, row.name)
         for row in answer.rows
@@ -179,7 +179,7 @@ def _write_report(standings: Standings, answer: Answer) -> None:
     write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])
 
 
-def _for_report(reading: Reading, name: str, goal: Goal) -> Reading:
+def _for_report(reading: RunData, name: str, goal: Goal) -> RunData:
     """Return a run with its entrant's name, and with the metric of the race only."""
     wanted = plain(goal.metric, 40) + SERVED
     evaluations = tuple(

@@ -32,15 +32,15 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs.metric_names import is_loss, metric_kind
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.report.targets import default_target, parse_target, wrong_direction
 from flwr_gossip.tools.report.verdicts import as_text
 
-from .entrants import first_entrants, variation
+from .entrants import first_candidates, variation
 from .predictor import Predictor
-from .standings import NUM_DRAWS, Standings
+from .standings import NUM_DRAWS, Leaderboard
 from .trials import FinishedTrial, Trials
-from .values import CONVERTED, OWN, Entrant, Goal, Setup, Trial
+from .values import CONVERTED, OWN, Candidate, Goal, Setup, Trial
 
 _NUM_FRESH_DRAWS = 2
 _MORE_TIME = 2.0
@@ -67,10 +67,10 @@ class Tournament:
     on_stage: Callable[[int], None]
     has_added_wrapper: bool = False
 
-    def play(self) -> Standings:
+    def play(self) -> Leaderboard:
         """Return the final standings; raise ``RunError`` if the project's own strategy fails."""
         standings = self._own_runs()
-        others = [one for one in first_entrants(standings.forecast) if one != OWN]
+        others = [one for one in first_candidates(standings.forecast) if one != OWN]
         # The first stage sets the limits of the second, so it has each side's favourite.
         favourites = {one.has_server: one for one in reversed(others) if one != CONVERTED}
         # However far behind these are, their times tell which slower link would favour them.
@@ -97,7 +97,7 @@ class Tournament:
         standings.is_complete = True
         return standings
 
-    def _own_runs(self) -> Standings:
+    def _own_runs(self) -> Leaderboard:
         self.on_stage(sum(_STAGES[1:]))
         runs = self._run_own(self.setup)
         if self.network.availability and any(one.result.cause == "too few nodes" for one in runs):
@@ -123,7 +123,7 @@ class Tournament:
         )
         forecast = Predictor(self.network, self.setup.nodes, strategy, result.work, rounds)
         horizon_s = self.max_seconds or _MORE_TIME * max(point.seconds for point in arrivals)
-        return Standings(goal, forecast, horizon_s, {OWN: runs})
+        return Leaderboard(goal, forecast, horizon_s, {OWN: runs})
 
     def _run_own(self, setup: Setup) -> list[FinishedTrial]:
         """Run the project's strategy on all draws, unless the first shows that to be in vain."""
@@ -146,7 +146,7 @@ class Tournament:
         return runs + self.trials.run(others)
 
     def _trial(
-        self, standings: Standings, entrant: Entrant, draw: int, limit_s: float = inf
+        self, standings: Leaderboard, entrant: Candidate, draw: int, limit_s: float = inf
     ) -> Trial:
         own_rounds = max(one.result.curve[-1].round for one in standings.results[OWN])
         return Trial(
@@ -158,7 +158,7 @@ class Tournament:
             max_seconds=min(limit_s, standings.horizon_s),
         )
 
-    def _challenges(self, standings: Standings, entrants: Iterable[Entrant]) -> list[Trial]:
+    def _challenges(self, standings: Leaderboard, entrants: Iterable[Candidate]) -> list[Trial]:
         """Return first trials for those of the entrants that are steps, or may get close."""
         limit_s = _BEHIND * standings.best_s()
         return [
@@ -168,7 +168,7 @@ class Tournament:
             or standings.forecast.hopeful_seconds(one) < limit_s
         ]
 
-    def _confirmations(self, standings: Standings) -> list[Trial]:
+    def _confirmations(self, standings: Leaderboard) -> list[Trial]:
         """Return the trials on fresh draws, if there is a challenger."""
         challenger = next(filter(standings.beats_baseline, standings.advisable(NUM_DRAWS)), None)
         if challenger is None:
@@ -179,7 +179,7 @@ class Tournament:
             for draw in range(_NUM_FRESH_DRAWS)
         ]
 
-    def _variations(self, standings: Standings) -> list[Trial]:
+    def _variations(self, standings: Leaderboard) -> list[Trial]:
         """Return variations of the leaders that are in the running, if the budget allows them."""
         limit_s = _BEHIND**2 * standings.best_s()
         leaders = [one for one in standings.leaders(1) if standings.score(one, 1) <= limit_s]
@@ -195,7 +195,7 @@ class Tournament:
         return trials
 
 
-def _survivors(standings: Standings, num_draws: int) -> list[Entrant]:
+def _survivors(standings: Leaderboard, num_draws: int) -> list[Candidate]:
     """Return the entrants that run on the next draw; the project's own has done so."""
     survivors, baseline = standings.leaders(num_draws), standings.baseline
     if not standings.cannot_run(baseline):
@@ -252,7 +252,7 @@ def _goal(runs: Sequence[FinishedTrial], target: str | None) -> Goal:
             changing = [name for name in curves if name != metric and len({*one.values(name)}) > 1]
             advice = "Let its evaluation return a loss or an accuracy that training improves."
             if changing:
-                advice = f"Choose another metric with --target: {listed(changing)}."
+                advice = f"Choose another metric with --target: {format_list(changing)}."
             raise RunError(
                 f"with a server, the app does not improve its {metric} of {as_text(metric, best)}, "
                 f"so there is nothing to compare. {advice} The app's output: {one.log}"

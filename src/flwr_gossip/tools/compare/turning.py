@@ -13,19 +13,19 @@ from statistics import median
 from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT
 from flwr_gossip.tools.report.judge import MARGIN
 
-from .standings import NUM_DRAWS, Standings
-from .values import Entrant
+from .standings import NUM_DRAWS, Leaderboard
+from .values import Candidate
 
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
 
 
-def turning_mbits(standings: Standings) -> float | None:
+def turning_mbits(standings: Leaderboard) -> float | None:
     """Return the Mbit/s at which the leaders of both sides take equally long, if there are any."""
     server, *rivals = sorted(standings.leaders(), key=lambda leader: not leader.has_server)
     return _threshold(standings, server, rivals, NUM_DRAWS, 1.0, _FASTEST_MBITS)
 
 
-def switching_mbits(standings: Standings) -> float | None:
+def switching_mbits(standings: Leaderboard) -> float | None:
     """Return the slower link below which an advisable entrant would clearly beat the baseline."""
     now = min(standings.forecast.server_bytes_per_s / BYTES_PER_MBIT, _FASTEST_MBITS)
     # Only the first draw has all entrants.
@@ -33,16 +33,16 @@ def switching_mbits(standings: Standings) -> float | None:
 
 
 def _threshold(
-    standings: Standings,
-    entrant: Entrant,
-    rivals: Sequence[Entrant],
+    standings: Leaderboard,
+    entrant: Candidate,
+    rivals: Sequence[Candidate],
     num_draws: int,
     margin: float,
     high: float,
 ) -> float | None:
     """Return the Mbit/s, below ``high``, under which a rival beats an entrant by a factor."""
 
-    def seconds(candidate: Entrant, mbits: float) -> float:
+    def seconds(candidate: Candidate, mbits: float) -> float:
         measured_s = standings.score(candidate, num_draws)
         return measured_s + _added_s(standings, candidate, mbits) if measured_s < inf else inf
 
@@ -58,7 +58,7 @@ def _threshold(
     return float(f"{sqrt(low * high):.2g}")
 
 
-def _added_s(standings: Standings, entrant: Entrant, mbits: float) -> float:
+def _added_s(standings: Leaderboard, entrant: Candidate, mbits: float) -> float:
     """Return the time that another link of the server adds to an entrant's."""
     forecast = standings.forecast
     now, then = forecast.server_bytes_per_s, mbits * BYTES_PER_MBIT

@@ -49,7 +49,7 @@ PLAIN = Mixing(keeps_evaluations=True)
 """The mixing of ``serverless(strategy)``, which is also that of a server."""
 
 
-class Entrant(msgspec.Struct, frozen=True, kw_only=True):
+class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """A way to train the app. By default it is the project's strategy with a server.
 
     Attributes
@@ -81,8 +81,8 @@ class Entrant(msgspec.Struct, frozen=True, kw_only=True):
         return not self.is_converted and self.mixing is None
 
 
-OWN = Entrant()
-CONVERTED = Entrant(is_converted=True)
+OWN = Candidate()
+CONVERTED = Candidate(is_converted=True)
 
 
 class Goal(msgspec.Struct, frozen=True):
@@ -120,7 +120,7 @@ class Trial(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     setup: Setup
-    entrant: Entrant
+    entrant: Candidate
     seed: int
     goal: Goal | None = None
     num_rounds: int | None = None
@@ -134,7 +134,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     Attributes
     ----------
     name : str
-        Its class; FedAvg if it ``is_stand_in``.
+        Its class; FedAvg if it ``is_placeholder``.
     written : str
         "serverless", "Gossip" or the like if the project is converted, else "".
     is_old : bool
@@ -261,7 +261,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
         return next((point for point in self.curve if goal.is_met(point.metrics)), None)
 
 
-def sampling(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> dict[str, float]:
+def sampling(strategy: StrategyFacts, entrant: Candidate, num_nodes: int) -> dict[str, float]:
     """Return the attributes of a Flower strategy that an entrant changes, with their values."""
     fraction, fewest = "fraction_train", "min_train_nodes"
     if strategy.is_old:
@@ -277,7 +277,7 @@ def sampling(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> dict[
 
 
 def call_of(
-    strategy: StrategyFacts, entrant: Entrant, num_nodes: int
+    strategy: StrategyFacts, entrant: Candidate, num_nodes: int
 ) -> tuple[str, dict[str, Any]]:
     """Return the name of what makes an entrant's strategy, and the arguments for its mixing.
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from flwr_gossip.server_free.plans import auto_period
 
-from .values import PLAIN, Entrant, StrategyFacts, call_of, fraction_for, sampling
+from .values import PLAIN, Candidate, StrategyFacts, call_of, fraction_for, sampling
 
 _WIDTH = 92
 
 
-def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
+def name_of(entrant: Candidate, strategy: StrategyFacts, num_nodes: int) -> str:
     """Return a short name, such as "Gossip (groups:8, momentum)"."""
     if entrant.is_converted:
         if strategy.written not in ("", "serverless"):
@@ -39,13 +39,13 @@ def name_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int) -> str:
     return f"{name} ({shown})" if shown else name
 
 
-def code_of(entrant: Entrant, strategy: StrategyFacts, num_nodes: int, rounds: int) -> list[str]:
+def code_of(entrant: Candidate, strategy: StrategyFacts, num_nodes: int, rounds: int) -> list[str]:
     """Return the lines that turn the project's ``strategy`` into that of an entrant.
 
     They set no deadline, since one that fits the simulated devices may let no real one reply.
     """
     if entrant.is_converted:
-        entrant = Entrant(mixing=PLAIN)
+        entrant = Candidate(mixing=PLAIN)
     lines = []
     if strategy.is_stand_in or entrant.server_momentum:
         fraction, package = ("fit", "server") if strategy.is_old else ("train", "serverapp")

@@ -23,9 +23,9 @@ import msgspec
 
 from flwr_gossip.clients.mod import gossip_mod
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft, NoRoundFits
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.support.platforms import allow_any_output
-from flwr_gossip.server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.support.tracebacks import with_location
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.cli.node_configs import node_configs
 
@@ -93,7 +93,7 @@ def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
         result = _result(run_trial, job.trial, folder)
         costs = {"cpu_s": time.process_time() - began_cpu, "wall_s": time.monotonic() - began}
         encoded = msgspec.json.encode(msgspec.structs.replace(result, **costs))
-        write_whole(folder / RESULT, [encoded], mode=0o666)
+        write_atomic(folder / RESULT, [encoded], mode=0o666)
         code = 0
     finally:
         with suppress(Exception):
@@ -120,7 +120,7 @@ def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
         return TrialResult(error=str(error), cause="too few nodes" if lacks_nodes else "")
     except (Exception, SystemExit) as error:
         traceback.print_exc()
-        return TrialResult(error=f"the app's code failed: {with_place(error)}")
+        return TrialResult(error=f"the app's code failed: {with_location(error)}")
 
 
 def _path(kind: type, value: str) -> Path:

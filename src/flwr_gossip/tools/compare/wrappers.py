@@ -17,7 +17,7 @@ from flwr_gossip.strategies.bridge.traits import Setting
 from flwr_gossip.strategies.gossip import Gossip
 from flwr_gossip.strategies.teleportation import Teleportation
 
-from .values import Entrant, StrategyFacts, call_of, fraction_for
+from .values import Candidate, StrategyFacts, call_of, fraction_for
 
 WRAPPERS: dict[str, Any] = {
     one.__qualname__: one for one in (serverless, Gossip, Teleportation, Teleportation.for_devices)
@@ -25,7 +25,7 @@ WRAPPERS: dict[str, Any] = {
 """By the names that :func:`.call_of` returns."""
 
 
-def is_refused(strategy: StrategyFacts, entrant: Entrant, num_nodes: int) -> bool:
+def is_refused(strategy: StrategyFacts, entrant: Candidate, num_nodes: int) -> bool:
     """Return True if the run of an entrant without a server would not start.
 
     The project's strategy exists only in a trial, so one of Flower's with the same traits is

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_text, write_whole
+from flwr_gossip.server_free.files import read_text, write_atomic
 
 from .old_flower import missing_fields, moved, renamed_keywords
 from .packaging.dependency import (
@@ -152,12 +152,12 @@ def _write(path: Path, text: str, undo: ExitStack) -> None:
             folder.mkdir()
             undo.callback(folder.rmdir)
     if not path.exists():
-        write_whole(path, [text.encode()], mode=0o666)
+        write_atomic(path, [text.encode()], mode=0o666)
         undo.callback(path.unlink)
         return
     old = path.read_bytes()
     mode = path.stat().st_mode
     mark = BOM_UTF8 if old.startswith(BOM_UTF8) and path.suffix == ".py" else b""
     text = text.replace("\n", "\r\n") if b"\r\n" in old else text
-    write_whole(path, [mark, text.encode()], mode=mode)
-    undo.callback(write_whole, path, [old], mode=mode)
+    write_atomic(path, [mark, text.encode()], mode=mode)
+    undo.callback(write_atomic, path, [old], mode=mode)

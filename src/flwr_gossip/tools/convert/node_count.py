@@ -162,7 +162,7 @@ def _named(code: ConfiguredCode) -> Iterator[Count]:
 
 
 def _count(code: ConfiguredCode, node: ast.expr, name: str) -> Count | None:
-    known = None if code.is_skipped(node) else code.known(node)
+    known = None if code.is_skipped(node) else code.constant_value(node)
     if known is None:
         return None
     number = len(known.value) if isinstance(known.value, list | range) else known.value

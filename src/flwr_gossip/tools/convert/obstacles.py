@@ -113,7 +113,7 @@ def judge(
 def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
     """Add advice on what Gossip or Teleportation cannot keep, unlike serverless."""
     has_step = any(
-        getattr(code.known(node.value), "value", None) != _WITHOUT_STEP[node.arg]
+        getattr(code.constant_value(node.value), "value", None) != _WITHOUT_STEP[node.arg]
         for node in code.live
         if isinstance(node, ast.keyword) and node.arg in _WITHOUT_STEP
     )
@@ -168,7 +168,9 @@ def _has_secure_strategy(code: Code) -> bool:
 def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
     """Return True if the settings rule a node out, or leave a condition around it open."""
     tests = [one.test for one in code.around(node) if isinstance(one, ast.If | ast.IfExp)]
-    is_open = any(not code.known(test) and "__name__" not in ast.unparse(test) for test in tests)
+    is_open = any(
+        not code.constant_value(test) and "__name__" not in ast.unparse(test) for test in tests
+    )
     return is_open or code.is_skipped(node)
 
 

@@ -17,7 +17,7 @@ import tomlkit
 from flwr.app import UserConfig
 
 from flwr_gossip.server_free.errors import PlanError, one_line
-from flwr_gossip.server_free.files import to_json, write_whole
+from flwr_gossip.server_free.files import to_json, write_atomic
 from flwr_gossip.server_free.flower_internals import flatten_dict
 from flwr_gossip.server_free.flower_internals.admission import (
     ArrivingRun,
@@ -28,7 +28,7 @@ from flwr_gossip.server_free.flower_internals.admission import (
 )
 from flwr_gossip.server_free.flower_internals.admission_trial import check_guard
 from flwr_gossip.server_free.flower_internals.bundles import files_in, install
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.convert.packaging.dependency import COPY
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
 
@@ -103,8 +103,8 @@ class Approval(msgspec.Struct, frozen=True):
 
     def write(self, home: Path) -> str:
         """Write the files of a SuperNode into a site's folder, and return its further option."""
-        write_whole(home / _FILE, [to_json(self)])
-        write_whole(home / _TRUSTED, [self.bundle.trusted.encode()])
+        write_atomic(home / _FILE, [to_json(self)])
+        write_atomic(home / _TRUSTED, [self.bundle.trusted.encode()])
         return f"--trusted-entities={home / _TRUSTED}"
 
     def describe(self) -> str:
@@ -118,8 +118,8 @@ class Approval(msgspec.Struct, frozen=True):
             return ""
         return (
             "The approval does not cover these files and links, which Flower leaves out of a "
-            f"bundle, so the app cannot import them: {listed(self.uncovered, 20)}. If it needs "
-            "one, move or rename that on all machines."
+            f"bundle, so the app cannot import them: {format_list(self.uncovered, 20)}. If it "
+            "needs one, move or rename that on all machines."
         )
 
     def test_guard(self) -> None:

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.support.versions import flower_version, plugin_version
 
 CA = "ca.pem"
@@ -56,7 +56,7 @@ def create_authority(folder: Path) -> None:
         .sign(key, hashes.SHA256())
     )
     _write(folder / AUTHORITY, key, certificate)
-    write_whole(folder / CA, [certificate.public_bytes(_PEM)], durable=True)
+    write_atomic(folder / CA, [certificate.public_bytes(_PEM)], durable=True)
     (folder / SERVER).unlink(missing_ok=True)
 
 
@@ -110,7 +110,7 @@ def _write(path: Path, key: ec.EllipticCurvePrivateKey, certificate: x509.Certif
     secret = key.private_bytes(
         _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    write_whole(path, [certificate.public_bytes(_PEM), secret], durable=True)
+    write_atomic(path, [certificate.public_bytes(_PEM), secret], durable=True)
 
 
 def _read(path: Path) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:

@@ -22,7 +22,7 @@ import tomlkit
 from packaging.specifiers import SpecifierSet
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import flower_home, private_folder, read_text, write_whole
+from flwr_gossip.server_free.files import flower_home, private_folder, read_text, write_atomic
 from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
 from flwr_gossip.server_free.sites.invited import (
     RECORD_VARIABLE,
@@ -82,7 +82,7 @@ class Coordinator:
     relay: HostPort
     names: Sequence[str]
     out: Path
-    say: Callable[[str], None]
+    echo: Callable[[str], None]
     is_trial: bool = False
 
     def serve(self, stop: threading.Event, on_ready: Callable[[], None]) -> None:
@@ -111,11 +111,11 @@ class Coordinator:
             if not all(_is_ready(one, programs[one.name], stop) for one in servers):
                 return
             if new:
-                self.say("Registering the new sites, which takes a few seconds for each.")
-                self.say(sites.describe(sites.invite(folder, new, self.out)))
+                self.echo("Registering the new sites, which takes a few seconds for each.")
+                self.echo(sites.describe(sites.invite(folder, new, self.out)))
             for name in self.names:
                 if name not in new and record.sites[name].is_revoked:
-                    self.say(f"{name} stays revoked. To invite it: flwr-gossip sites --add {name}")
+                    self.echo(f"{name} stays revoked. To invite it: flwr-gossip sites --add {name}")
             on_ready()
             self._supervise(servers, programs, folder, stop)
 
@@ -176,7 +176,7 @@ class Coordinator:
         # The others stay in the operator's folder, so that the runs are written there.
         cwd = owner if server.name == "nginx" else None
         program = Program(server.command, owner, variables, partial(self._note, log, folder), cwd)
-        Watchdog(server.name, program, partial(server.probe, server.address), self.say)
+        Watchdog(server.name, program, partial(server.probe, server.address), self.echo)
         return program
 
     def _note(self, log: logging.Handler, folder: Path, line: str) -> None:
@@ -187,7 +187,9 @@ class Coordinator:
             with suppress(RunError):  # the program would block if its output were not read
                 for name, site in read_record(folder / sites.RECORD).sites.items():
                     if site.node_id == int(found[2]):
-                        self.say(f"{name} is {'online' if found[1] == 'Activated' else 'offline'}.")
+                        self.echo(
+                            f"{name} is {'online' if found[1] == 'Activated' else 'offline'}."
+                        )
 
     def _supervise(
         self,
@@ -203,7 +205,7 @@ class Coordinator:
             if time.monotonic() - checked_at > _RENEWAL_CHECK_S:
                 checked_at = time.monotonic()
                 if certificates.renew(folder, self.address.host, _LAST_MARGIN):
-                    self.say("The certificate was renewed, so all programs restart.")
+                    self.echo("The certificate was renewed, so all programs restart.")
                     _close(programs)
                     due = dict.fromkeys(programs, 0.0)
             for server in servers:
@@ -215,11 +217,13 @@ class Coordinator:
                         programs[name] = self._start(server, folder)
                 elif program.has_ended:
                     program.close()
-                    pause_s = next_pause(pauses.get(name, 0.0), time.monotonic() - program.began)
+                    pause_s = next_pause(
+                        pauses.get(name, 0.0), time.monotonic() - program.started_at
+                    )
                     pauses[name] = pause_s
                     due[name] = time.monotonic() + pause_s
                     ending = program.ending()
-                    self.say(f"Starting it again in {pause_s:.0f} s: the program {name} {ending}")
+                    self.echo(f"Starting it again in {pause_s:.0f} s: the program {name} {ending}")
 
 
 @cache
@@ -254,7 +258,7 @@ def _nginx(folder: Path, public: HostPort, superlink: HostPort) -> _Server:
     template = (files(__package__) / "nginx.conf.tmpl").read_text("utf-8")
     text = template.replace("%listen", listen).replace("%port", str(superlink.port))
     folder.mkdir(exist_ok=True)
-    write_whole(folder / "nginx.conf", [text.encode()])
+    write_atomic(folder / "nginx.conf", [text.encode()])
     # It starts in that folder, so no path of the user's appears in its configuration.
     return _Server("nginx", [os.path.abspath(program), "-p", ".", "-c", "nginx.conf"], public)
 
@@ -275,4 +279,4 @@ def _add_connection(address: HostPort, ca: Path) -> None:
             raise ValueError("its connections are not tables, as in [superlink.NAME]")
     except (ValueError, TypeError) as error:
         raise RunError(f"a connection cannot be added to {path}: {error}. Correct it.") from None
-    write_whole(path, [text.encode()], durable=True, mode=path.stat().st_mode)
+    write_atomic(path, [text.encode()], durable=True, mode=path.stat().st_mode)

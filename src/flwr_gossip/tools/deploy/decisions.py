@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import one_line
 from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.flower_internals.admission import ArrivingRun
 from flwr_gossip.server_free.runs.writer import now
-from flwr_gossip.server_free.support.logs import brief, listed
+from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.tools.supervisor.app_copy import PROJECT
 
 from .app_content import AppContent, is_code
@@ -70,7 +70,7 @@ class Decision:
             "digest": digest,
             "offered": self.offered,
             "changes": {key: _shown(value) for key, value in self.changes.items()},
-            "unused": [brief(name, 200) for name in self.unused[:_MOST_NAMED]],
+            "unused": [sanitize(name, 200) for name in self.unused[:_MOST_NAMED]],
             "reasons": self.objections,
         }
         with file.open("ab") as record:
@@ -82,7 +82,7 @@ def judge(own: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir:
     try:
         theirs = AppContent.of(run.bundle)
     except Exception as error:  # another machine has made it
-        reason = f"its bundle cannot be read: {brief(one_line(error), 200)}"
+        reason = f"its bundle cannot be read: {sanitize(one_line(error), 200)}"
         return Decision(run.id, objections=(reason,))
     config = {**theirs.config, **run.overrides}
     unused = {name for name in theirs.files.keys() - own.files.keys() if not is_code(name)}
@@ -100,7 +100,7 @@ def judge(own: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir:
         value = config.get(key, approved)
         if repr(value) == repr(approved):  # unlike ==, this tells 1 from 1.0 and from true
             continue
-        change = f"changes {key} from {approved!r} to {brief(repr(value), 200)}"
+        change = f"changes {key} from {approved!r} to {sanitize(repr(value), 200)}"
         if key == PROJECT_DIR and has_project_dir:
             notes.append(f"It {change}, but the node config's counts here.")
             continue
@@ -139,9 +139,9 @@ def _differences(what: str, own: Mapping[str, object], new: Mapping[str, object]
 
 
 def _named(names: Set[str]) -> str:
-    return listed([brief(name, 200) for name in sorted(names)], _MOST_NAMED)
+    return format_list([sanitize(name, 200) for name in sorted(names)], _MOST_NAMED)
 
 
 def _shown(value: object) -> object:
     is_plain = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
-    return value if is_plain else brief(str(value), 200)
+    return value if is_plain else sanitize(str(value), 200)

@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from zlib import crc32
 
-from flwr_gossip.server_free.files import delete_folder, flower_home, to_json, write_whole
+from flwr_gossip.server_free.files import delete_folder, flower_home, to_json, write_atomic
 
 
 def remove_if_partial(bundle: str, files: Mapping[str, bytes], say: Callable[[str], None]) -> None:
@@ -49,7 +49,7 @@ def remove_earlier(bundle: str, files: Mapping[str, bytes]) -> None:
                 delete_folder(folder)
     with suppress(OSError):  # a full disk must not end the SuperNode
         notes.mkdir(exist_ok=True)
-        write_whole(notes / bundle[:8], [to_json({name: crc32(files[name]) for name in files})])
+        write_atomic(notes / bundle[:8], [to_json({name: crc32(files[name]) for name in files})])
 
 
 def set_aside_unapproved(home: Path, approved: str, say: Callable[[str], None]) -> None:
@@ -65,7 +65,7 @@ def set_aside_unapproved(home: Path, approved: str, say: Callable[[str], None]) 
         if any(apps.glob("*")):
             kept = apps.rename(f"{apps}.{time.time_ns()}.kept")
             say(f"The apps of earlier runs, with any files that they wrote, are now in {kept}.")
-        write_whole(mark, [approved.encode()])
+        write_atomic(mark, [approved.encode()])
 
 
 def _files_of(folder: Path) -> dict[str, Path]:

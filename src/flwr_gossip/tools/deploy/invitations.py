@@ -26,7 +26,7 @@ from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import read_saved_text
 from flwr_gossip.server_free.migrations.formats import INVITATION
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 _NAME = re.compile(r"[^\W_][\w.-]{0,39}")
 _HOST_NAME = re.compile(r"(?=.{1,253}$)([A-Za-z0-9][\w-]*\.)*(?!\d+$)[A-Za-z0-9][\w-]*", re.ASCII)
@@ -53,7 +53,7 @@ def check_name(name: str) -> str:
     unmarked = "".join("_" if unicodedata.category(char)[0] == "M" else char for char in name)
     if not _NAME.fullmatch(unmarked):
         raise ValueError(
-            f"a site's name is {brief(name)!r}; allowed are up to 40 letters, digits, dots, "
+            f"a site's name is {sanitize(name)!r}; allowed are up to 40 letters, digits, dots, "
             "hyphens and underscores, with a letter or digit first."
         )
     return name
@@ -71,7 +71,7 @@ def public_address(text: str, field: str, default_port: int = 0) -> HostPort:
         is_valid = bool(_HOST_NAME.fullmatch(address.host))
     if not is_valid or address.is_wildcard or not address.port:
         raise ValueError(
-            f"{field} is {brief(text)!r}; give the name or IP address, and the port, at which "
+            f"{field} is {sanitize(text)!r}; give the name or IP address, and the port, at which "
             "other machines reach this one, such as 10.0.0.1:9400."
         )
     return address

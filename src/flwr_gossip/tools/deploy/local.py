@@ -13,7 +13,7 @@ from pathlib import Path
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import TemporaryFolder, delete_folder
 from flwr_gossip.server_free.peers.addresses import HostPort
-from flwr_gossip.server_free.support.logs import counted
+from flwr_gossip.server_free.support.logs import format_count
 from flwr_gossip.tools.cli.flags import DEFAULT_MAX_MEMORY
 
 from .coordinator import Coordinator
@@ -80,7 +80,7 @@ def local_deployment(
         stack.enter_context(flower_variables(home))
         pool = stack.enter_context(ThreadPoolExecutor(len(names) + 1))
         stack.callback(stop.set)
-        say(f"Starting a coordinator and {counted(len(names), 'site')} on this machine.")
+        say(f"Starting a coordinator and {format_count(len(names), 'site')} on this machine.")
         address, relay = (HostPort(_LOOPBACK, free_port()) for _ in range(2))
         start([Coordinator(address, relay, names, home, show_coordinator, is_trial=True)])
         sites = []

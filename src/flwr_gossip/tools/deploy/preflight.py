@@ -18,7 +18,7 @@ from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.peers.tunnel.connection import Connection, system_reason
 from flwr_gossip.server_free.peers.tunnel.protocol import FAULTS
 from flwr_gossip.server_free.peers.tunnel.proxies import find_proxy
-from flwr_gossip.server_free.support.logs import brief, time_text
+from flwr_gossip.server_free.support.logs import sanitize, time_text
 
 from .certificates import own_versions, versions_in
 from .invitations import Invitation
@@ -69,7 +69,7 @@ def _differences(answer: _Answer) -> list[RunError]:
     found = []
     theirs = versions_in(answer.certificate)
     for package, version in own_versions().items():
-        other = brief(theirs.get(package, version))
+        other = sanitize(theirs.get(package, version))
         if other.split(".")[:2] != version.split(".")[:2]:
             text = f"{package} has the version {version} here, and {other} at the coordinator."
             found.append(RunError(f"{text} Install that version here."))

@@ -70,7 +70,7 @@ class Program:
             errors="replace",
         )
         self.pid = self._process.pid
-        self.began = time.monotonic()
+        self.started_at = time.monotonic()
         self._reader = threading.Thread(target=self._read, args=[on_line], daemon=True)
         self._reader.start()
 

@@ -8,8 +8,8 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path, PurePosixPath
 
-from flwr_gossip.server_free.files import write_whole
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.files import write_atomic
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE
 
 from .app_content import is_code
@@ -37,9 +37,12 @@ def restore(folder: Path, files: Mapping[str, bytes], say: Callable[[str], None]
     for name, content in files.items():
         if not (folder / name).exists():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            write_whole(folder / name, [content])
+            write_atomic(folder / name, [content])
     if moved:
-        say(f"Restored the installed app. Edited or added, and now in {kept}: {listed(moved, 20)}.")
+        say(
+            f"Restored the installed app. Edited or added, and now in {kept}: "
+            f"{format_list(moved, 20)}."
+        )
 
 
 def _is_foreign(path: Path, content: bytes | None, is_parent: bool) -> bool:

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 import tomlkit
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import flower_home, private_folder, write_whole
+from flwr_gossip.server_free.files import flower_home, private_folder, write_atomic
 from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
 from flwr_gossip.server_free.runs.saved_models import sites_folder
 from flwr_gossip.server_free.sites.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
@@ -126,7 +126,7 @@ class _Output:
 class Site:
     """A site whose peer the others reach at ``advertise``, or else through the relay.
 
-    ``say`` gets this command's messages, and ``show`` the lines of the SuperNode and the app.
+    ``echo`` gets this command's messages, and ``show`` the lines of the SuperNode and the app.
     ``direct`` is the peer's flag ``--direct``. With an ``approval``, the site runs only that app.
     """
 
@@ -134,7 +134,7 @@ class Site:
     advertise: HostPort | None
     node_config: Mapping[str, object]
     max_memory: str
-    say: Callable[[str], None]
+    echo: Callable[[str], None]
     show: Callable[[str], None]
     direct: bool = False
     approval: Approval | None = None
@@ -154,7 +154,7 @@ class Site:
         with locked(folder, 3.0, f"{name} is running already on this machine: {{}}."):
             end_leftovers(folder)
             approved = self.approval.bundle.hash if self.approval else ""
-            set_aside_unapproved(folder, approved, self.say)
+            set_aside_unapproved(folder, approved, self.echo)
             if self.advertise:
                 check_can_listen(self.advertise.for_listening(), "--advertise")
             was_online, refused_at = False, None
@@ -168,7 +168,7 @@ class Site:
                 if output.has(_REFUSED):
                     if refused_at is None:
                         refused_at = time.monotonic()
-                        self.say(_STILL_ONLINE.format(name, ONLINE_S))
+                        self.echo(_STILL_ONLINE.format(name, ONLINE_S))
                     if began - refused_at <= ONLINE_S:
                         stop.wait(RESTART_S)
                         continue
@@ -187,7 +187,7 @@ class Site:
                 if not may_pass:
                     raise RunError(failure)
                 pause_s = next_pause(pause_s, time.monotonic() - began)
-                self.say(f"Starting again in {pause_s:.0f} s: {failure}")
+                self.echo(f"Starting again in {pause_s:.0f} s: {failure}")
                 stop.wait(pause_s)
 
     def _passes_checks(self, folder: Path, stop: threading.Event, was_online: bool) -> bool:
@@ -205,7 +205,7 @@ class Site:
                     raise
                 if time.monotonic() >= remind_at:
                     remind_at = time.monotonic() + _REMINDER_S
-                    self.say(f"Trying again, since {str(error).splitlines()[0]}")
+                    self.echo(f"Trying again, since {str(error).splitlines()[0]}")
             stop.wait(_RETRY_S)
         return False
 
@@ -224,7 +224,7 @@ class Site:
 
         def start(name: str, command: list[str], probe: Callable[[], None]) -> Program:
             program = Program(command, folder / name, variables, output.add)
-            Watchdog(name, program, probe, self.say)
+            Watchdog(name, program, probe, self.echo)
             return stack.enter_context(closing(program))
 
         with ExitStack() as stack:
@@ -243,7 +243,7 @@ class Site:
                     on_online()
                 if not output.is_online and time.monotonic() >= remind_at:
                     remind_at += _REMINDER_S
-                    self.say(output.reminder())
+                    self.echo(output.reminder())
             part, ended = ("SuperNode", node) if node and node.has_ended else ("peer", peer)
         return output, part, ended.ending()
 
@@ -272,7 +272,7 @@ class Site:
         }
         texts = {"ca.pem": invitation.ca, "key": invitation.key, "node.toml": tomlkit.dumps(config)}
         for name, text in texts.items():
-            write_whole(folder / name, [text.encode()])
+            write_atomic(folder / name, [text.encode()])
         return [
             *(sys.executable, "-P", "-m", f"{__package__}.supernode_main"),
             find_program("flower-supernode"),

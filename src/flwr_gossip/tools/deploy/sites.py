@@ -19,7 +19,7 @@ from unicodedata import normalize
 from msgspec.structs import replace
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import flower_home, write_whole
+from flwr_gossip.server_free.files import flower_home, write_atomic
 from flwr_gossip.server_free.runs.writer import is_held
 from flwr_gossip.server_free.sites.invited import (
     CoordinatorRecord,
@@ -27,7 +27,7 @@ from flwr_gossip.server_free.sites.invited import (
     read_record,
     read_status,
 )
-from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, listed, printable, time_text
+from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, format_list, printable, time_text
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr
 
 from .certificates import CA
@@ -133,7 +133,7 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
             places.setdefault(name, (len(places), total))
         for name in names:
             key, public = new_key()
-            write_whole(folder / "new-site.pub", [public])
+            write_atomic(folder / "new-site.pub", [public])
             node_id = Flwr(CONNECTION).register(folder / "new-site.pub")
             ca = (folder / CA).read_text("ascii")
             invitation = Invitation(
@@ -143,7 +143,7 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
             sites = record.sites | {name: InvitedSite(*places[name], node_id)}
             record = replace(record, sites=sites)
             record.write(folder / RECORD)
-            write_whole(out / f"{name}.invite", [invitation.text().encode()], durable=True)
+            write_atomic(out / f"{name}.invite", [invitation.text().encode()], durable=True)
             written[out / f"{name}.invite"] = invitation
     return written
 
@@ -165,7 +165,9 @@ def revoke(folder: Path, name: str) -> None:
         record = read_record(folder / RECORD)
         site = record.sites.get(name)
         if site is None:
-            raise RunError(f"SITE is {name!r}, but the sites are {listed([*record.sites], 20)}.")
+            raise RunError(
+                f"SITE is {name!r}, but the sites are {format_list([*record.sites], 20)}."
+            )
         flwr = Flwr(CONNECTION)
         if flwr.node_states().get(site.node_id, "unregistered") != "unregistered":
             flwr.unregister(site.node_id)
@@ -204,7 +206,7 @@ def site_table(folder: Path) -> str:
         rows = [row[:4] for row in rows]  # before the first run, the others would add nothing
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    return f"{table}\n\nSlow to train: {listed(slow)}. {DEADLINE_ADVICE}" if slow else table
+    return f"{table}\n\nSlow to train: {format_list(slow)}. {DEADLINE_ADVICE}" if slow else table
 
 
 def _ago(moment: float) -> str:

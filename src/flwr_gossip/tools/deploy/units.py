@@ -14,7 +14,7 @@ import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
-from flwr_gossip.server_free.files import flower_home, write_whole
+from flwr_gossip.server_free.files import flower_home, write_atomic
 from flwr_gossip.tools.cli.peer import find_program
 
 _UNIT = """\
@@ -98,7 +98,7 @@ def unit(words: Sequence[str], folder: Path, has_low_port: bool) -> str:
     if proxies := urllib.request.getproxies_environment():
         escaped = {kind: re.sub(r'["\\`$]', r"\\\g<0>", url) for kind, url in proxies.items()}
         lines = [f'{kind}_proxy="{url}"\n'.encode() for kind, url in escaped.items()]
-        write_whole(folder / "proxy.env", lines)
+        write_atomic(folder / "proxy.env", lines)
         further += f"EnvironmentFile={_path(folder / 'proxy.env')}\n"
     variables, left_out = [], []
     for name, value in sorted({**os.environ, "FLWR_HOME": str(flower_home().absolute())}.items()):

@@ -9,7 +9,7 @@ from statistics import median
 
 from flwr_gossip.addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.options import ChosenOptions, Place, refuse
+from flwr_gossip.server_free.options import ChosenOptions, OptionScope, refuse
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.run_forecast import STANDS_OUT
 
@@ -41,7 +41,7 @@ def more_rounds(speed: MeasuredSpeed, share: float, examples: Mapping[int, float
 
 
 def advised_share(
-    plan: Plan, speed: MeasuredSpeed, chosen: ChosenOptions, places: Sequence[Place]
+    plan: Plan, speed: MeasuredSpeed, chosen: ChosenOptions, places: Sequence[OptionScope]
 ) -> float | None:
     """Return the value of ``wait_for`` for the slow nodes; None if there are none, or no such run.
 

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.schedules import AllActive, Chosen
 from flwr_gossip.server_free.support.rng import sample
 
 from .faults import failures
-from .reading import Reading
+from .reading import RunData
 
 STATES = ("trained", "idle", "failed", "absent")
 TRAINED, IDLE, FAILED, ABSENT = range(4)
@@ -39,15 +39,15 @@ class Activity:
     """The states of the nodes in rounds 1 to ``last``.
 
     ``rounds`` are those that were counted, in random order. ``cells`` is (state, row, column) ->
-    the number of such pairs of a node and a round. ``lacking`` is round -> node -> its state, if
-    its model was missing.
+    the number of such pairs of a node and a round. ``missing_models`` is round -> node -> its
+    state, if its model was missing.
     """
 
     plan: Plan
     last: int
     rounds: list[int]
     cells: NDArray[np.int64]
-    lacking: dict[int, dict[int, int]]
+    missing_models: dict[int, dict[int, int]]
 
     @property
     def has_slots(self) -> bool:
@@ -60,7 +60,7 @@ class Activity:
     def readers(self, round: int) -> tuple[int, ...]:
         """Return slot -> the node that mixed a round's models; after the last one, its own do."""
         later = min(round + 1, self.last)
-        nodes, lacking = self.plan.active(later), self.lacking.get(later)
+        nodes, lacking = self.plan.active(later), self.missing_models.get(later)
         if not lacking:
             return nodes
         # A node that sits out still passes models on. One that failed may have fetched nothing.
@@ -83,7 +83,7 @@ def blocks(count: int, most: int) -> list[range]:
     return [range(-(-i * count // most), -(-(i + 1) * count // most)) for i in range(most)]
 
 
-def activity_of(reading: Reading) -> Activity | None:
+def activity_of(reading: RunData) -> Activity | None:
     """Return who was active; None if a server averaged, or if no round is known."""
     plan, count = reading.plan, reading.run.config.num_nodes
     if plan is None or plan.num_nodes != count or (last := _last_known(reading, plan)) < 1:
@@ -115,7 +115,7 @@ def activity_of(reading: Reading) -> Activity | None:
     return Activity(plan, last, rounds, cells, lacking)
 
 
-def _last_known(reading: Reading, plan: Plan) -> int:
+def _last_known(reading: RunData, plan: Plan) -> int:
     """Return the last round for which the plan in the folder is the one that the run followed."""
     run = reading.run
     if run.config.status != "running":

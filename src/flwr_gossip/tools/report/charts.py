@@ -23,7 +23,7 @@ from flwr_gossip.server_free.support.pictures import (
 )
 
 from .race import Race
-from .reading import Evaluation, Reading, base_of, plain
+from .reading import Evaluation, RunData, base_of, plain
 from .story import LABELS, Episode
 from .verdicts import axes_of
 
@@ -40,7 +40,7 @@ _MOST_STRETCH = 4  # the fastest run keeps at least about this part of an axis
 _SPARE_COLORS = (6, 4, 7, 5, 3, 2, 0, 1)
 
 
-def points(reading: Reading, metric: str) -> list[Evaluation]:
+def points(reading: RunData, metric: str) -> list[Evaluation]:
     """Return the evaluations that a chart shows: at most 40, with the last one."""
     return _thinned(reading.curve(metric))
 
@@ -49,13 +49,13 @@ def _thinned(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
     return [*evaluations[:: -max(1, math.ceil(len(evaluations) / MAX_POINTS))]][::-1]
 
 
-def has_bands(readings: Sequence[Reading], metric: str) -> bool:
+def has_bands(readings: Sequence[RunData], metric: str) -> bool:
     """Return whether a chart shows nodes that differ."""
     spreads = (e.metrics[metric] for reading in readings for e in points(reading, metric))
     return any(abs(one.best - one.worst) > 0 for one in spreads)
 
 
-def colors(readings: Sequence[Reading]) -> list[int]:
+def colors(readings: Sequence[RunData]) -> list[int]:
     """Return the index of each run's colour.
 
     Each kind of strategy has its own. Of several runs of a kind, the first one gets it.
@@ -70,7 +70,7 @@ def colors(readings: Sequence[Reading]) -> list[int]:
     return [found[place] for place in range(len(readings))]
 
 
-def _own_color(reading: Reading) -> int:
+def _own_color(reading: RunData) -> int:
     if reading.has_server:
         return 1
     if reading.is_alone:
@@ -95,13 +95,13 @@ def time_ticks(end: float, most: int) -> list[float]:
     return [step * count for count in range(int(end / step + 1e-9) + 1)]
 
 
-def _end(readings: Sequence[Reading], metric: str, axis: str, race: Race | None) -> float:
+def _end(readings: Sequence[RunData], metric: str, axis: str, race: Race | None) -> float:
     """Return the cost at which a chart ends: that of the longest run, or soon after the race."""
     lasts = [getattr(last, axis) for one in readings if (last := one.last(metric))]
     lasts = [cost for cost in lasts if 0 < cost < math.inf] or [1.0]
     if not race or len(readings) == 1:
         return float(max(lasts))
-    arrivals = [getattr(one.typical.reached, axis, 0) for one in race.contestants]
+    arrivals = [getattr(one.typical.reached, axis, 0) for one in race.competitors]
     costs = [cost for cost in arrivals if 0 < cost < math.inf] or lasts
     # The fastest run comes first, although another may need far less of this cost.
     first = costs[0] if costs is not lasts else median(lasts)
@@ -109,7 +109,7 @@ def _end(readings: Sequence[Reading], metric: str, axis: str, race: Race | None)
 
 
 def draw(
-    readings: Sequence[Reading],
+    readings: Sequence[RunData],
     metric: str,
     axis: str,
     width: float,
@@ -151,7 +151,7 @@ def draw(
         ends.append(means[-1])
     if race and race.metric == metric:
         axes.axhline(race.target, color=GREY, linestyle="--", linewidth=1.2)
-        reached = {id(one.typical.reading): one.typical.reached for one in race.contestants}
+        reached = {id(one.typical.run_data): one.typical.reached for one in race.competitors}
         for reading, color, _ in curves:
             if (point := reached.get(id(reading))) and getattr(point, axis) <= end:
                 place = getattr(point, axis) / unit, point.metrics[metric].mean
@@ -181,7 +181,7 @@ def draw(
     return figure
 
 
-def _visible(reading: Reading, metric: str, axis: str, end: float) -> list[Evaluation]:
+def _visible(reading: RunData, metric: str, axis: str, end: float) -> list[Evaluation]:
     """Return the points of a run up to the ``end`` of an axis, and one that leads out of it."""
     known = [e for e in reading.curve(metric) if math.isfinite(getattr(e, axis))]
     inside = sum(getattr(e, axis) <= end for e in known)
@@ -204,7 +204,7 @@ def _legend(runs: Sequence[tuple[str, str]], width: float) -> list[tuple[float, 
     return keys
 
 
-def _costs_before(reading: Reading, episodes: Sequence[Episode], axis: str) -> list[float]:
+def _costs_before(reading: RunData, episodes: Sequence[Episode], axis: str) -> list[float]:
     """Return where on an axis the curve of a run was when each episode began."""
     known = [(e.round, getattr(e, axis)) for e in reading.evaluations]
     rounds, costs = zip((0, 0.0), *(one for one in known if math.isfinite(one[1])), strict=True)

@@ -16,8 +16,8 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.server_free.support.logs import size_text
 
-from .judge import Contestant, Finish
-from .reading import Evaluation, Reading, sign
+from .judge import Competitor, Finish
+from .reading import Evaluation, RunData, sign
 from .simulated_network import differences, is_random
 
 Draw = tuple[object, int]
@@ -28,18 +28,18 @@ Draw = tuple[object, int]
 class Arrival(Finish):
     """The finish of a run, with its first evaluation that ``reached`` the target, if any."""
 
-    reading: Reading
+    run_data: RunData
     reached: Evaluation | None
 
     @property
     def round(self) -> int:
         """The round of the arrival, or else that of the last evaluation."""
-        return (self.reached or self.reading.evaluations[-1]).round
+        return (self.reached or self.run_data.evaluations[-1]).round
 
 
-def draws_of(readings: Iterable[Reading]) -> list[dict[Draw, Reading]]:
+def draws_of(readings: Iterable[RunData]) -> list[dict[Draw, RunData]]:
     """Return the runs of each contestant by their draw."""
-    found: dict[tuple[str, bool], dict[Draw, Reading]] = {}
+    found: dict[tuple[str, bool], dict[Draw, RunData]] = {}
     for reading in readings:
         own = found.setdefault((reading.name, reading.has_server), {})
         seed = reading.network_seed if is_random(reading) else None
@@ -47,13 +47,13 @@ def draws_of(readings: Iterable[Reading]) -> list[dict[Draw, Reading]]:
     return list(found.values())
 
 
-def best_gain(reading: Reading, metric: str, end: float = math.inf) -> float:
+def best_gain(reading: RunData, metric: str, end: float = math.inf) -> float:
     """Return the best value up to a time, negated if it is a loss, so that more is better."""
     found = (e.metrics[metric].mean for e in reading.curve(metric) if not e.seconds > end)
     return max((sign(metric) * value for value in found), default=-math.inf)
 
 
-def arrival(reading: Reading, metric: str, target: float) -> Arrival:
+def arrival(reading: RunData, metric: str, target: float) -> Arrival:
     """Return when a run that has the metric reached the target."""
     best = best_gain(reading, metric)
     ends = {row.round: row.simulated_seconds for row in reading.run.rounds}
@@ -70,7 +70,7 @@ def arrival(reading: Reading, metric: str, target: float) -> Arrival:
     return Arrival(math.inf, seconds, best, reading, None)
 
 
-def mismatches(a: dict[Draw, Reading], b: dict[Draw, Reading]) -> list[str]:
+def mismatches(a: dict[Draw, RunData], b: dict[Draw, RunData]) -> list[str]:
     """Return what differs between two contestants, although it must not."""
     one, other = next(iter(a.values())), next(iter(b.values()))
     found = differences([one, other])
@@ -79,7 +79,7 @@ def mismatches(a: dict[Draw, Reading], b: dict[Draw, Reading]) -> list[str]:
     return _model_mismatches(one, other) + found
 
 
-def _model_mismatches(one: Reading, other: Reading) -> list[str]:
+def _model_mismatches(one: RunData, other: RunData) -> list[str]:
     configs = one.run.config, other.run.config
     sizes = [config.model_bytes for config in configs]
     if all(sizes) and sizes[0] != sizes[1]:
@@ -108,15 +108,15 @@ def _shapes(model: Path | None) -> list[list[int]]:
         return []
 
 
-def isolation(contestant: Contestant[Arrival]) -> str:
+def isolation(contestant: Competitor[Arrival]) -> str:
     """Return how a contestant's devices failed to train together until it arrived, or ""."""
     for one in contestant.draws.values():
-        if reason := how_isolated(one.reading, one.round):
-            return f"In {one.reading.name}, {reason}."
+        if reason := how_isolated(one.run_data, one.round):
+            return f"In {one.run_data.name}, {reason}."
     return ""
 
 
-def how_isolated(reading: Reading, round: int) -> str:
+def how_isolated(reading: RunData, round: int) -> str:
     """Return how the devices of a run failed to train together up to a round, as a clause."""
     run = reading.run
     if reading.has_server or not round:
@@ -139,14 +139,14 @@ def num_devices(one: Arrival) -> tuple[int, int]:
 
     The folder of a run with a server only tells how many trained in a round.
     """
-    config = one.reading.run.config
-    if turns := _turns(one.reading, one.round):
+    config = one.run_data.run.config
+    if turns := _turns(one.run_data, one.round):
         count = len(set[int]().union(*turns))
         return count, count
     return config.num_slots, min(config.num_nodes, config.num_slots * one.round or config.num_nodes)
 
 
-def _turns(reading: Reading, last: int) -> Sequence[frozenset[int]]:
+def _turns(reading: RunData, last: int) -> Sequence[frozenset[int]]:
     """Return the nodes of each round up to ``last``; nothing if they are unknown."""
     plan = reading.plan
     if plan is None:

@@ -16,7 +16,7 @@ from flwr_gossip.server_free.runs.reader import Run
 from flwr_gossip.server_free.support.logs import node_list, rounds_text
 from flwr_gossip.server_free.support.names import capitalized, with_names
 
-from .reading import Reading, plain
+from .reading import RunData, plain
 
 Blame = Literal["failed", "unreachable", "link"]
 """The node has failed; or it was gone, which may have been its network; or it went on working."""
@@ -45,7 +45,7 @@ class Failure(NamedTuple):
     """The nodes that did not get its models."""
 
 
-def failures(reading: Reading) -> list[Failure]:
+def failures(reading: RunData) -> list[Failure]:
     """Return the failures of nodes and of links, the most frequent ones first.
 
     The offline nodes and missing models of a simulated network are assumptions, and no failures.

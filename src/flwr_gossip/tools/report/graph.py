@@ -19,7 +19,7 @@ from flwr_gossip.server_free.theory.plots import Edge, Points, positions
 from flwr_gossip.server_free.topologies import from_spec
 
 from .activity import MAX_ROWS, Activity, blocks
-from .reading import Reading
+from .reading import RunData
 
 MAX_CIRCLES, MAX_EDGES = 200, 4000  # with more, each circle stands for several nodes
 MAX_PICTURES = 8
@@ -73,7 +73,7 @@ class Graph:
     relayed: Counter[Edge]
 
 
-def graph_of(reading: Reading, activity: Activity) -> Graph:
+def graph_of(reading: RunData, activity: Activity) -> Graph:
     """Return the graph of an ``activity``, from round 1 until there would be too many pictures."""
     plan, count = activity.plan, activity.plan.num_slots
     segments = [row for row in reading.run.segments if row.last <= activity.last]
@@ -101,7 +101,7 @@ def graph_of(reading: Reading, activity: Activity) -> Graph:
     return Graph(pictures, total, relayed)
 
 
-def _edges_by_round(reading: Reading, activity: Activity) -> Iterator[frozenset[Edge]]:
+def _edges_by_round(reading: RunData, activity: Activity) -> Iterator[frozenset[Edge]]:
     """Yield the edges between slots from round 1 on, until that would take too long."""
     plan = activity.plan
     missing: defaultdict[int, set[Edge]] = defaultdict(set)

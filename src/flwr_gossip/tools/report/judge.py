@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Generic, NamedTuple, TypeVar
 
-from flwr_gossip.server_free.support.logs import counted, time_text
+from flwr_gossip.server_free.support.logs import format_count, time_text
 
 MARGIN = 1.15
 """The factor by which a winner has to be faster: the clock's own error, at most."""
@@ -42,7 +42,7 @@ F = TypeVar("F", bound=Finish)
 
 
 @dataclass(frozen=True, eq=False)
-class Contestant(Generic[F]):
+class Competitor(Generic[F]):
     """A strategy with its settings, and its finish in each draw of the network."""
 
     name: str
@@ -74,7 +74,7 @@ class Contestant(Generic[F]):
         """The key that sorts contestants with the same draws, the fastest first."""
         return self.seconds, min(self.times), -self.typical.gain
 
-    def against(self, other: Contestant[F]) -> Contestant[F]:
+    def against(self, other: Competitor[F]) -> Competitor[F]:
         """Return this contestant in the draws that the other has too; in all if there is none."""
         shared = sorted(self.draws.keys() & other.draws.keys(), key=repr)
         return replace(self, draws={draw: self.draws[draw] for draw in shared} or self.draws)
@@ -90,14 +90,14 @@ class Judgement(NamedTuple):
     """True if the first finalist has won."""
 
 
-def finalists(field: Collection[Contestant[F]]) -> list[Contestant[F]]:
+def finalists(field: Collection[Competitor[F]]) -> list[Competitor[F]]:
     """Return the fastest contestant of each side that has one, the faster of them first."""
     sides = ([one for one in field if one.has_server == side] for side in (True, False))
     found = [_fastest(side) for side in sides if side]
     return found if _fastest(found) is found[0] else found[::-1]
 
 
-def _fastest(field: Sequence[Contestant[F]]) -> Contestant[F]:
+def _fastest(field: Sequence[Competitor[F]]) -> Competitor[F]:
     """Compare by shared draws, or one that was tried only in an easy draw would win."""
     ordered = sorted(field, key=lambda one: -len(one.draws))
     best = ordered[0]
@@ -120,7 +120,7 @@ def faster(a: Sequence[float], b: Sequence[float]) -> bool:
 
 
 def judge(
-    first: Contestant[F], rival: Contestant[F], field: Iterable[Contestant[F]], goal: str
+    first: Competitor[F], rival: Competitor[F], field: Iterable[Competitor[F]], goal: str
 ) -> Judgement:
     """Judge the two :func:`finalists` of a ``field``; ``goal`` is the target in words."""
     first, rival = first.against(rival), rival.against(first)
@@ -147,7 +147,7 @@ def judge(
     return Judgement("Too close to call", facts, advice)
 
 
-def facts_of(first: Contestant[F], rival: Contestant[F], goal: str) -> str:
+def facts_of(first: Competitor[F], rival: Competitor[F], goal: str) -> str:
     """Return the times of two contestants that have the same draws."""
     text = arrival_text(first, goal)
     if math.isfinite(rival.seconds):
@@ -159,14 +159,14 @@ def facts_of(first: Contestant[F], rival: Contestant[F], goal: str) -> str:
     return f"{text} {spread_text(first, rival)}".strip()
 
 
-def arrival_text(one: Contestant[F], goal: str) -> str:
+def arrival_text(one: Competitor[F], goal: str) -> str:
     """Return a clause on the time of a contestant that reaches the target in some draw."""
     if math.isfinite(one.seconds):
         return f"{one.name} reaches {goal} in {time_text(one.seconds)} of simulated time"
     return f"{one.name} reaches {goal} in only {_reached_text(one)}"
 
 
-def spread_text(*contestants: Contestant[F]) -> str:
+def spread_text(*contestants: Competitor[F]) -> str:
     """Return a sentence with the ranges of those that have several draws, or ""."""
     several = [one for one in contestants if len(one.draws) > 1]
     ranges = ", ".join(f"{one.name} {range_text(one.times)}" for one in several)
@@ -182,5 +182,5 @@ def range_text(seconds: Sequence[float]) -> str:
     return " to ".join(dict.fromkeys(texts))
 
 
-def _reached_text(one: Contestant[F]) -> str:
-    return f"{one.num_reached} of {counted(len(one.draws), 'draw')}"
+def _reached_text(one: Competitor[F]) -> str:
+    return f"{one.num_reached} of {format_count(len(one.draws), 'draw')}"

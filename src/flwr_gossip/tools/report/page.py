@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import FOR_ALL, write_whole
+from flwr_gossip.server_free.files import FOR_ALL, write_atomic
 from flwr_gossip.server_free.runs.display import epsilon_text
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.runs.rows import DevicesRow
 from flwr_gossip.server_free.runs.verdict import share_text
-from flwr_gossip.server_free.support.logs import counted, size_text, time_text
+from flwr_gossip.server_free.support.logs import format_count, size_text, time_text
 from flwr_gossip.server_free.support.names import naming
 from flwr_gossip.server_free.support.pictures import save_picture
 
@@ -37,7 +37,7 @@ from .faults import link_text
 from .graph import graph_of
 from .judge import range_text
 from .race import Race, race_of
-from .reading import Reading, common_metrics, is_finite, plain, sign
+from .reading import RunData, common_metrics, is_finite, plain, sign
 from .sites import baseline, overall, sites
 from .story import MAX_LISTED, Episode, Story, story_of
 
@@ -48,7 +48,7 @@ MAX_NODES = 50  # in the table of a run
 
 
 def write_report(
-    readings: Sequence[Reading],
+    readings: Sequence[RunData],
     path: Path,
     target: str | None = None,
     *,
@@ -56,12 +56,12 @@ def write_report(
 ) -> None:
     """Write the :func:`page` atomically; raises ``RunError`` if it cannot be written."""
     try:
-        write_whole(path, [page(readings, target, answer=answer).encode()], mode=FOR_ALL)
+        write_atomic(path, [page(readings, target, answer=answer).encode()], mode=FOR_ALL)
     except OSError as error:
         raise RunError(f"{path} cannot be written: {error.strerror}.") from error
 
 
-def write_pngs(readings: Sequence[Reading], folder: Path, target: str | None = None) -> list[Path]:
+def write_pngs(readings: Sequence[RunData], folder: Path, target: str | None = None) -> list[Path]:
     """Write each chart into a folder, which is created if needed, and return the files."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -80,7 +80,7 @@ def write_pngs(readings: Sequence[Reading], folder: Path, target: str | None = N
 
 
 def page(
-    readings: Sequence[Reading], target: str | None = None, *, answer: Sequence[str] = ()
+    readings: Sequence[RunData], target: str | None = None, *, answer: Sequence[str] = ()
 ) -> str:
     """Return the report as an HTML page without scripts and references to other files.
 
@@ -163,46 +163,46 @@ def _template() -> Template:
     return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
 
 
-def _typical(readings: Sequence[Reading], race: Race | None) -> list[Reading]:
+def _typical(readings: Sequence[RunData], race: Race | None) -> list[RunData]:
     """Return the runs, but of each contestant only the median draw."""
-    contestants = race.contestants if race else []
+    contestants = race.competitors if race else []
     others = {
-        id(one.reading) for c in contestants for one in c.draws.values() if one is not c.typical
+        id(one.run_data) for c in contestants for one in c.draws.values() if one is not c.typical
     }
     return [reading for reading in readings if id(reading) not in others]
 
 
 def _charted(
-    readings: Sequence[Reading], race: Race | None
-) -> tuple[list[str], dict[str, str], list[Reading]]:
+    readings: Sequence[RunData], race: Race | None
+) -> tuple[list[str], dict[str, str], list[RunData]]:
     """Return the metrics, the axes and the runs of the charts; the best run comes first."""
     metrics = common_metrics(readings)
     order = []
     if race:
         metrics = [*dict.fromkeys([race.metric, *metrics])][: len(metrics)]
-        order = [one.typical.reading for one in (*race.finalists, *race.contestants)]
+        order = [one.typical.run_data for one in (*race.finalists, *race.competitors)]
     order += verdicts.ranked(readings, metrics[0] if metrics else "")
     charted = [*{id(reading): reading for reading in order}.values()][:MAX_RUNS]
     return metrics, verdicts.axes_of(charted), charted
 
 
-def _device_runs(charted: Sequence[Reading]) -> list[tuple[Reading, DevicesRow]]:
+def _device_runs(charted: Sequence[RunData]) -> list[tuple[RunData, DevicesRow]]:
     """Return the runs that have the states of their devices, with these."""
     rows = ((reading, reading.run.devices) for reading in charted)
     return [(one, row) for one, row in rows if row and row.shares and row.simulated_seconds > 0]
 
 
-def _span(runs: Sequence[tuple[Reading, DevicesRow]]) -> float:
+def _span(runs: Sequence[tuple[RunData, DevicesRow]]) -> float:
     """Return the seconds that all timelines of devices show; a far longer run is cut."""
     durations = [row.simulated_seconds for _, row in runs] or [1.0]
     return min(max(durations), max(window(durations[0], durations), 2 * durations[0]))
 
 
 def _marked(timelines: Sequence[Story | None]) -> list[list[Episode]]:
-    return [one.told if one else [] for one in timelines]
+    return [one.listed_episodes if one else [] for one in timelines]
 
 
-def _about(readings: Sequence[Reading], name: str = "", num_runs: int = 1) -> str:
+def _about(readings: Sequence[RunData], name: str = "", num_runs: int = 1) -> str:
     """Return in a line what the runs have in common, without what their name says already."""
     texts = [f"{num_runs} runs"] if num_runs > 1 else []
     for key in ("strategy", "topology", "nodes", "active nodes", "rounds"):
@@ -212,16 +212,16 @@ def _about(readings: Sequence[Reading], name: str = "", num_runs: int = 1) -> st
             continue
         if len(values) == 1 and (value := values.pop()):
             is_name = key in ("strategy", "topology")
-            texts.append(value if is_name else counted(value, key.removesuffix("s")))
+            texts.append(value if is_name else format_count(value, key.removesuffix("s")))
     return ", ".join(text for text in texts if text not in name)
 
 
-def _nodes(reading: Reading, metric: str) -> tuple[list[int], int]:
+def _nodes(reading: RunData, metric: str) -> tuple[list[int], int]:
     """Return the odd, the worst and the best nodes, and the number of all nodes."""
     last = reading.last(metric)
     if not last or not last.nodes:
         return [], 0
-    odd = verdicts.odd_nodes(reading, metric)
+    odd = verdicts.outlier_nodes(reading, metric)
 
     def order(node: int) -> tuple[bool, float]:
         value = last.nodes.get(node, {}).get(metric)
@@ -232,7 +232,7 @@ def _nodes(reading: Reading, metric: str) -> tuple[list[int], int]:
     return shown, len(nodes)
 
 
-def _shares(reading: Reading) -> list[tuple[int, float, float]]:
+def _shares(reading: RunData) -> list[tuple[int, float, float]]:
     """Return nodes with their real and intended shares; of many, those that differ most."""
     verdict = reading.verdict
     pairs = enumerate(zip(verdict.shares, verdict.intended_shares, strict=False))
@@ -242,7 +242,7 @@ def _shares(reading: Reading) -> list[tuple[int, float, float]]:
     return sorted(rows, key=lambda row: -abs(row[1] - row[2]))[:MAX_NODES]
 
 
-def _mixer_metrics(reading: Reading) -> list[tuple[str, list[float]]]:
+def _mixer_metrics(reading: RunData) -> list[tuple[str, list[float]]]:
     """Return each metric of the user's mixer with its first, lowest, highest and last value."""
     values: dict[str, list[float]] = {}
     for row in reading.run.segments:
@@ -253,18 +253,18 @@ def _mixer_metrics(reading: Reading) -> list[tuple[str, list[float]]]:
     return [(name, [one[0], min(one), max(one), one[-1]]) for name, one in values.items()]
 
 
-def _named(reading: Reading, caller: Callable[[], str]) -> str:
+def _named(reading: RunData, caller: Callable[[], str]) -> str:
     """Render a block of the template with the names of a run's sites."""
     with naming(reading.names):
         return caller()
 
 
-def _late_nodes(reading: Reading) -> list[tuple[int, Lateness]]:
+def _late_nodes(reading: RunData) -> list[tuple[int, Lateness]]:
     """Return the nodes that were late most often."""
     return sorted(reading.run.late.items(), key=lambda one: -one[1].rounds)[:MAX_NODES]
 
 
-def _settings(readings: Sequence[Reading]) -> list[list[str]]:
+def _settings(readings: Sequence[RunData]) -> list[list[str]]:
     """Return each setting with its value in each run; those that differ come first."""
     keys = dict.fromkeys(key for reading in readings for key in reading.settings)
     rows = [[key, *(reading.settings.get(key, "-") for reading in readings)] for key in keys]

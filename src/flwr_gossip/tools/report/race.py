@@ -23,7 +23,7 @@ from statistics import median
 
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs.metric_names import is_loss, metric_kind
-from flwr_gossip.server_free.support.logs import listed, time_text
+from flwr_gossip.server_free.support.logs import format_list, time_text
 
 from . import judge
 from .contestants import (
@@ -37,15 +37,15 @@ from .contestants import (
     num_devices,
 )
 from .judge import Judgement
-from .reading import SERVED, Reading, common_metrics, sign
+from .reading import SERVED, RunData, common_metrics, sign
 from .simulated_network import is_random, late_start
 from .targets import default_target, parse_target, target_text, wrong_direction
 from .verdicts import as_text
 
 _FURTHER = 0.05  # a smaller share of a better value is not worth a word
 
-Contestant = judge.Contestant[Arrival]
-Runs = dict[Draw, Reading]
+Contestant = judge.Competitor[Arrival]
+Runs = dict[Draw, RunData]
 """The runs of one contestant."""
 
 
@@ -59,7 +59,7 @@ class Race:
 
     metric: str
     target: float
-    contestants: list[Contestant]
+    competitors: list[Contestant]
     finalists: list[Contestant]
     headline: str
     facts: str
@@ -73,7 +73,7 @@ class Race:
         return self.headline + separator + self.facts if self.facts else self.headline
 
 
-def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | None:
+def race_of(readings: Sequence[RunData], wanted: str | None = None) -> Race | None:
     """Return the race of the runs on a simulated network; None if none of them has a metric.
 
     Runs of the same name are draws of one contestant. ``wanted`` is the target as "VALUE" or
@@ -106,7 +106,7 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
         contestant = Contestant(reading.name, reading.has_server, arrivals)
         obstacles[contestant] = [*filter(None, [isolation(contestant)])]
         if runs is not reference and (unequal := mismatches(runs, reference)):
-            text = f"{contestant.name} and {reference_name} differ in {listed(unequal)}."
+            text = f"{contestant.name} and {reference_name} differ in {format_list(unequal)}."
             obstacles[contestant].append(text)
     fair = [one for one in obstacles if not obstacles[one]]
     fair_sides = {one.has_server for one in fair}
@@ -127,7 +127,7 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
     return Race(metric, target, contestants, finalists, headline, facts, warnings, remarks)
 
 
-def _metrics(readings: Sequence[Reading]) -> list[str]:
+def _metrics(readings: Sequence[RunData]) -> list[str]:
     """Return the metrics; first those of both sides, so that no further run changes the choice."""
     with_server = [one for one in readings if one.has_server]
     without = [one for one in readings if not one.has_server]
@@ -139,7 +139,7 @@ def _metrics(readings: Sequence[Reading]) -> list[str]:
     return [*dict.fromkeys(sorted(of_both, key=metric_kind) + common_metrics(readings, most=100))]
 
 
-def _values(readings: Sequence[Reading], metric: str) -> list[float]:
+def _values(readings: Sequence[RunData], metric: str) -> list[float]:
     return [e.metrics[metric].mean for one in readings for e in one.curve(metric)]
 
 
@@ -187,8 +187,8 @@ def _answer(finalists: Sequence[Contestant], fair: Sequence[Contestant], goal: s
 def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> str:
     """Return a sentence if another contestant got clearly further while the first one ran."""
     own = first.typical
-    end = own.reading.curve(metric)[-1].seconds
-    gains = {one.name: best_gain(one.typical.reading, metric, end) for one in others}
+    end = own.run_data.curve(metric)[-1].seconds
+    gains = {one.name: best_gain(one.typical.run_data, metric, end) for one in others}
     top = max([own.gain, *gains.values()])
     if not own.reached or math.isclose(top, own.gain, rel_tol=_FURTHER):
         return ""
@@ -197,25 +197,25 @@ def _further(first: Contestant, others: Sequence[Contestant], metric: str) -> st
 
 
 def _warnings(
-    readings: Sequence[Reading], finalists: list[Contestant], others: list[Contestant], metric: str
+    readings: Sequence[RunData], finalists: list[Contestant], others: list[Contestant], metric: str
 ) -> Iterator[str]:
     """Yield the reasons to distrust single runs, and name those that were left out."""
     for contestant in finalists:
         verdicts = (
-            str(one.reading.verdict) for one in (contestant.typical, *contestant.draws.values())
+            str(one.run_data.verdict) for one in (contestant.typical, *contestant.draws.values())
         )
         if text := next(filter(None, verdicts), ""):
             yield f"{contestant.name}: {text}"
-    if doubted := [one.name for one in others if str(one.typical.reading.verdict)]:
-        yield f"The report has doubts about the final model of {listed(doubted, 2)}."
+    if doubted := [one.name for one in others if str(one.typical.run_data.verdict)]:
+        yield f"The report has doubts about the final model of {format_list(doubted, 2)}."
     arrivals = [one for contestant in finalists + others for one in contestant.draws.values()]
-    statuses = [(one.reading, one.reading.run.config.status) for one in arrivals]
+    statuses = [(one.run_data, one.run_data.run.config.status) for one in arrivals]
     groups = {
         "Failed early": [one for one, status in statuses if status == "failed"],
         "Still going, or killed": [one for one, status in statuses if status == "running"],
         "Too early, since the time to collect the global model is unknown (it takes a finished run "
         "on a network with server_bytes_per_s)": [
-            one.reading for one in arrivals if one.reached and math.isnan(one.reached.collection_s)
+            one.run_data for one in arrivals if one.reached and math.isnan(one.reached.collection_s)
         ],
         "Left out, since real and simulated times cannot be compared": [
             one for one in readings if not one.is_simulated and not one.is_alone
@@ -226,23 +226,23 @@ def _warnings(
     }
     for text, group in groups.items():
         if group:
-            yield f"{text}: {listed([*dict.fromkeys(one.name for one in group)])}."
+            yield f"{text}: {format_list([*dict.fromkeys(one.name for one in group)])}."
 
 
 def _remarks(finalists: Sequence[Contestant], metric: str) -> Iterator[str]:
     """Yield what else the answer rests on."""
     for one in (contestant.typical for contestant in finalists):
-        if text := late_start(one.reading):
+        if text := late_start(one.run_data):
             yield text
         if one.reached and one.reached.collection_s > 0:
-            name, seconds = one.reading.name, time_text(one.reached.collection_s)
+            name, seconds = one.run_data.name, time_text(one.reached.collection_s)
             yield f"The time of {name} includes {seconds} to collect the global model."
         if one.reached and one.reached.collection_s != 0 and not _is_of_mean(one, metric):
-            yield f"The {metric} of {one.reading.name} is that of the nodes' own models."
-        if one.reading.idle_note and not _is_of_mean(one, metric):
-            yield one.reading.idle_note
+            yield f"The {metric} of {one.run_data.name} is that of the nodes' own models."
+        if one.run_data.idle_note and not _is_of_mean(one, metric):
+            yield one.run_data.idle_note
     first = finalists[0].against(finalists[-1])
-    if len(finalists) > 1 and len(first.draws) == 1 and is_random(first.typical.reading):
+    if len(finalists) > 1 and len(first.draws) == 1 and is_random(first.typical.run_data):
         yield (
             "This is a random network with one seed. To see if the answer holds, repeat the runs "
             "with flwr-gossip simulate --network-seed 1 and 2, and report all together."
@@ -251,5 +251,5 @@ def _remarks(finalists: Sequence[Contestant], metric: str) -> Iterator[str]:
 
 def _is_of_mean(one: Arrival, metric: str) -> bool:
     """Return whether the global model was evaluated, as the nodes do after the last round."""
-    is_last = one.round == one.reading.run.last_round
-    return metric.endswith(SERVED) or (is_last and one.reading.has_one_model)
+    is_last = one.round == one.run_data.run.last_round
+    return metric.endswith(SERVED) or (is_last and one.run_data.has_one_model)

@@ -76,7 +76,7 @@ class Evaluation:
 
 
 @dataclass(frozen=True, slots=True)
-class Reading:
+class RunData:
     """One run in a report.
 
     ``name`` tells it from the others. ``distance`` is the root mean square distance of the nodes'
@@ -282,7 +282,7 @@ def sign(metric: str) -> int:
     return -1 if is_loss(metric) else 1
 
 
-def common_metrics(readings: Sequence[Reading], most: int = 3) -> list[str]:
+def common_metrics(readings: Sequence[RunData], most: int = 3) -> list[str]:
     """Return the metrics that most runs have; accuracies come before losses."""
     known = [dict.fromkeys(name for e in r.evaluations for name in e.metrics) for r in readings]
 
@@ -292,7 +292,7 @@ def common_metrics(readings: Sequence[Reading], most: int = 3) -> list[str]:
     return sorted(dict.fromkeys(name for own in known for name in own), key=order)[:most]
 
 
-def read_all(paths: Sequence[Path]) -> list[Reading]:
+def read_all(paths: Sequence[Path]) -> list[RunData]:
     """Read runs, and name them by the settings that differ between them.
 
     Runs that differ only in the seed of the simulated network get the same name. Adds the runs in
@@ -315,7 +315,7 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
     return [replace(r, name=names[first], method=method) for r, first, method in rows]
 
 
-def _methods(readings: Sequence[Reading]) -> list[str]:
+def _methods(readings: Sequence[RunData]) -> list[str]:
     """Return the ``method`` of each run."""
     setups = [_setup(reading) for reading in readings]
     settings = {
@@ -328,8 +328,8 @@ def _methods(readings: Sequence[Reading]) -> list[str]:
     return [names[setup] for setup in setups]
 
 
-def _setup(reading: Reading) -> str:
-    """Return what the repetitions of a run share; ``Reading.settings`` has only shortened texts."""
+def _setup(reading: RunData) -> str:
+    """Return what the repetitions of a run share; ``RunData.settings`` has only shortened texts."""
     config = reading.run.config
     groups = (reading.settings, config.hyperparameters, config.strategy.get("settings"))
     settings = [_without_seeds(one) for one in (*groups, config.network) if isinstance(one, dict)]
@@ -354,7 +354,7 @@ def logs_weighted_means(run: Run) -> bool:
     )
 
 
-def _first_draws(readings: Sequence[Reading]) -> list[int]:
+def _first_draws(readings: Sequence[RunData]) -> list[int]:
     """Return for each run the place of the first that differs at most in the network's seed."""
     firsts: dict[tuple[str, int], int] = {}
     repeats: Counter[tuple[str, str]] = Counter()
@@ -377,7 +377,7 @@ def _read(path: Path) -> Run:
     return read_single_file(path) if is_file else read_run(path)
 
 
-def base_of(reading: Reading) -> str:
+def base_of(reading: RunData) -> str:
     """Return the built-in strategy from which that of a run is derived."""
     if reading.plan is None:
         return plain(reading.run.config.strategy.get("base") or "with a server", 40)
@@ -408,7 +408,7 @@ def _names(settings: Sequence[dict[str, str]]) -> list[str]:
     return [f"{one} #{n}" if names.count(one) > 1 else one for n, one in enumerate(names, start=1)]
 
 
-def _reading(run: Run, weighted: bool) -> Reading:
+def _reading(run: Run, weighted: bool) -> RunData:
     config = run.config
     try:
         plan = config.plan if config.plan_json else None
@@ -439,7 +439,7 @@ def _reading(run: Run, weighted: bool) -> Reading:
     found = tuple(evaluation for evaluation in evaluations.values() if evaluation.metrics)
     updates, between, through = (float(total[-1]) for total in totals)
     settings, distance = _settings(config, plan), _distance(run)
-    return Reading(run, plan, "", settings, found, updates, between, through, distance, weighted)
+    return RunData(run, plan, "", settings, found, updates, between, through, distance, weighted)
 
 
 def _is_simulated(run: Run) -> bool:
@@ -571,7 +571,7 @@ def _with_missing_rows(verdict: Verdict, run: Run) -> Verdict:
 
 
 def _distance(run: Run) -> float:
-    """Return ``Reading.distance``; NaN unless several of the last models were compared."""
+    """Return ``RunData.distance``; NaN unless several of the last models were compared."""
     verdict = _verdict(run)
     if verdict.num_compared < 2 or verdict.no_exchange:
         return math.nan

@@ -15,7 +15,7 @@ from typing import Any
 from flwr_gossip.server_free.runs.rows import DevicesRow, State
 from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT, time_text
 
-from .reading import Reading, is_finite, plain
+from .reading import RunData, is_finite, plain
 
 _DRAWN: tuple[State, ...] = ("training", "transfer", "absent")  # waiting is the background
 
@@ -56,12 +56,12 @@ _PER = {
 }
 
 
-def _network(reading: Reading) -> dict[str, Any]:
+def _network(reading: RunData) -> dict[str, Any]:
     config = reading.run.config
     return {"nodes": config.num_nodes, **(config.network or {})}
 
 
-def _differing(readings: Sequence[Reading]) -> list[str]:
+def _differing(readings: Sequence[RunData]) -> list[str]:
     recorded = [reading for reading in readings if reading.run.config.network]
     keys = dict.fromkeys(key for reading in recorded for key in _network(reading) if key != "seed")
 
@@ -77,19 +77,19 @@ def _label(key: str) -> str:
     return _FIELDS[key][0] if key in _FIELDS else plain(key.replace("_", " "), 40)
 
 
-def differences(readings: Sequence[Reading]) -> list[str]:
+def differences(readings: Sequence[RunData]) -> list[str]:
     """Return the names of the assumptions in which the networks differ, other than the seed."""
     return [_label(key) for key in _differing(readings)]
 
 
-def is_random(reading: Reading) -> bool:
+def is_random(reading: RunData) -> bool:
     """Return whether anything in the network of a run is drawn with its seed."""
     network = _network(reading)
     kinds = (value.get("kind") for value in network.values() if isinstance(value, dict))
     return bool(network.get("loss_probability")) or any(k not in ("table", "trace") for k in kinds)
 
 
-def assumptions(readings: Sequence[Reading]) -> list[list[str]]:
+def assumptions(readings: Sequence[RunData]) -> list[list[str]]:
     """Return each assumption with its value: one for all runs, or for each if networks differ."""
     differing = _differing(readings)
     is_known = all(reading.run.config.network for reading in readings)
@@ -102,7 +102,7 @@ def assumptions(readings: Sequence[Reading]) -> list[list[str]]:
     return [[_label(key), *(_assumption(reading, key) for reading in shown)] for key in keys]
 
 
-def _assumption(reading: Reading, key: str) -> str:
+def _assumption(reading: RunData, key: str) -> str:
     network = _network(reading)
     _, number, missing = _FIELDS.get(key, ("", "{:,}".format, ""))
     if key not in network:
@@ -125,7 +125,7 @@ def _assumption(reading: Reading, key: str) -> str:
         return plain(", ".join([kind, *(f"{name} {one}" for name, one in texts.items())]), 200)
 
 
-def late_start(reading: Reading) -> str:
+def late_start(reading: RunData) -> str:
     """Return a remark if no device worked in the first tenth of a run, or else ""."""
     row = reading.run.devices
     busy = (

@@ -24,9 +24,9 @@ import numpy as np
 
 from flwr_gossip.server_free.runs.metric_names import is_loss
 from flwr_gossip.server_free.runs.reader import ALONE
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.logs import format_list
 
-from .reading import Reading, is_finite, measured, sign
+from .reading import RunData, is_finite, measured, sign
 
 FEWEST = 10
 """Examples that a site needs for a verdict of its own."""
@@ -71,7 +71,7 @@ class SiteComparison(NamedTuple):
     alone_everywhere: float = math.nan
 
 
-def baseline(readings: Sequence[Reading], together: Reading) -> Reading | None:
+def baseline(readings: Sequence[RunData], together: RunData) -> RunData | None:
     """Return the run in which the nodes of the run ``together`` trained alone, if there is one.
 
     It must have finished: a model that was trained for only a few rounds makes any other look good.
@@ -90,7 +90,7 @@ def baseline(readings: Sequence[Reading], together: Reading) -> Reading | None:
     return min(found, key=lambda reading: reading.run.folder != inside, default=None)
 
 
-def sites(together: Reading, baseline: Reading, metric: str) -> list[SiteComparison]:
+def sites(together: RunData, baseline: RunData, metric: str) -> list[SiteComparison]:
     """Compare the last evaluations of two runs, for each node that took part in both."""
     ends = [reading.last(metric) for reading in (baseline, together)]
     own, common = (end.nodes if end else {} for end in ends)
@@ -155,7 +155,7 @@ def summary(found: Sequence[SiteComparison]) -> str:
     if len(counts) == 1:
         return f"Each of the {len(found):,} sites {_PREDICATES[found[0].verdict]}."
     texts = [f"{counts[key]:,} {text}" for key, text in _PREDICATES.items() if counts[key]]
-    return f"Of the {len(found):,} sites, {listed(texts)}."
+    return f"Of the {len(found):,} sites, {format_list(texts)}."
 
 
 def _examples(metrics: Mapping[str, Any]) -> float:

@@ -24,11 +24,17 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple, get_args
 
 from flwr_gossip.server_free.runs.events import Event, OfSum
-from flwr_gossip.server_free.support.logs import counted, listed, node_list, rounds_text, time_text
+from flwr_gossip.server_free.support.logs import (
+    format_count,
+    format_list,
+    node_list,
+    rounds_text,
+    time_text,
+)
 from flwr_gossip.server_free.support.names import capitalized, naming, with_names
 
 from .faults import Failure, failures, link_ends, link_text
-from .reading import Reading, plain
+from .reading import RunData, plain
 from .wall_clock import WallClock, events_of
 
 MAX_LANES = 24
@@ -57,7 +63,7 @@ class Episode:
 
     kind: str
     nodes: tuple[int, ...]
-    began: float
+    started_at: float
     ended: float
     first: int
     last: int
@@ -97,7 +103,7 @@ class Episode:
     @property
     def duration(self) -> str:
         """Its duration as text, or "" for a moment."""
-        return time_text(self.ended - self.began) if self.ended > self.began else ""
+        return time_text(self.ended - self.started_at) if self.ended > self.started_at else ""
 
 
 class Shape(NamedTuple):
@@ -111,10 +117,10 @@ class Shape(NamedTuple):
 class Story:
     """The episodes of a run, in the order of their beginnings."""
 
-    reading: Reading
+    run_data: RunData
     clock: WallClock
     episodes: Sequence[Episode]
-    began: float
+    started_at: float
     ended: float
     lost: Sequence[Failure]
     """The failures that are nothing but absences."""
@@ -126,7 +132,7 @@ class Story:
         return {kind: label for kind, label in LABELS.items() if kind in found}
 
     @property
-    def told(self) -> list[Episode]:
+    def listed_episodes(self) -> list[Episode]:
         """The episodes for a list and for the curve. Failed trainings have a table of their own."""
         return _joined(one for one in self.episodes if one.kind != "failure")
 
@@ -135,17 +141,17 @@ class Story:
         """A sentence or two about all episodes, or "" if nodes have only failed."""
         by_kind: defaultdict[str, list[Episode]] = defaultdict(list)
         lost = {one.node for one in self.lost}  # see `losses`
-        for one in self.told:
+        for one in self.listed_episodes:
             if one.kind != "absence" or not lost.issuperset(one.nodes):
                 by_kind[one.kind].append(one)
         counts = []
         for kind in ("outage", "resume", "pause"):
             if found := by_kind[kind]:
-                seconds = sum(one.ended - one.began for one in found)
+                seconds = sum(one.ended - one.started_at for one in found)
                 took = f" ({time_text(seconds)})" if seconds else ""
-                counts.append(f"{counted(f'{len(found):,}', kind)}{took}")
-        texts = [f"The run had {listed(counts)}."] if counts else []
-        with naming(self.reading.names):
+                counts.append(f"{format_count(f'{len(found):,}', kind)}{took}")
+        texts = [f"The run had {format_list(counts)}."] if counts else []
+        with naming(self.run_data.names):
             clauses = [
                 _clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]
             ]
@@ -166,7 +172,7 @@ class Story:
 
     def nodes(self) -> list[int]:
         """Return the nodes with a lane: all of a few, else those with the most episodes."""
-        count = self.reading.run.config.num_nodes
+        count = self.run_data.run.config.num_nodes
         if count <= MAX_LANES:
             return list(range(count))
         often = Counter(node for one in self.episodes for node in one.nodes)
@@ -174,7 +180,7 @@ class Story:
 
     def name(self, node: int | None) -> str:
         """Return the short name of a lane."""
-        return "coordinator" if node is None else self.reading.node(node)
+        return "coordinator" if node is None else self.run_data.node(node)
 
     def lane(self, node: int | None) -> list[Shape]:
         """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
@@ -182,32 +188,32 @@ class Story:
             own = [one for one in self.episodes if one.kind in ("outage", "resume")]
         else:
             own = [one for one in self.episodes if one.kind != "outage" and node in one.nodes]
-        begin = max((one.began for one in own if one.kind == "join"), default=self.began)
-        end = min((one.began for one in own if one.kind == "removal"), default=self.ended)
+        begin = max((one.started_at for one in own if one.kind == "join"), default=self.started_at)
+        end = min((one.started_at for one in own if one.kind == "removal"), default=self.ended)
         shapes = [Shape("present", self._path([(begin, end)]))]
         for kind in ("link", "skip", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
-            if spans := [(one.began, one.ended) for one in own if one.kind == kind]:
+            if spans := [(one.started_at, one.ended) for one in own if one.kind == kind]:
                 shapes.append(Shape(kind, self._path(spans)))
         return shapes
 
     def ticks(self) -> list[str]:
         """Return the times at the left end, in the middle and at the right end."""
-        length = self.ended - self.began
+        length = self.ended - self.started_at
         format = "%b %d, %H:%M" if length > 12 * 3600 else "%H:%M:%S"
-        return [self.clock.text(self.began + part * length, format) for part in (0, 0.5, 1)]
+        return [self.clock.text(self.started_at + part * length, format) for part in (0, 0.5, 1)]
 
     def _path(self, spans: Iterable[tuple[float, float]]) -> str:
         """Return lines that stay visible however short they are; many may share one."""
-        scale = _WIDTH / ((self.ended - self.began) or 1.0)
+        scale = _WIDTH / ((self.ended - self.started_at) or 1.0)
         lines = set()
         for span in spans:
-            left, right = (min(_WIDTH, max(0.0, (at - self.began) * scale)) for at in span)
+            left, right = (min(_WIDTH, max(0.0, (at - self.started_at) * scale)) for at in span)
             length = max(5, round(right - left))
             lines.add((min(round(left), _WIDTH - length), length))
         return "".join(f"M{left} 0h{length}" for left, length in sorted(lines))
 
 
-def story_of(reading: Reading) -> Story | None:
+def story_of(reading: RunData) -> Story | None:
     """Return the timeline of a run; None if nothing has happened, or if its time is simulated."""
     run = reading.run
     if reading.is_simulated or run.simulated:
@@ -227,7 +233,7 @@ def story_of(reading: Reading) -> Story | None:
     episodes += _of_skips(events, clock)
     if not episodes:
         return None
-    episodes.sort(key=lambda one: one.began)
+    episodes.sort(key=lambda one: one.started_at)
     return Story(reading, clock, episodes, min(times), max(times), lost)
 
 
@@ -318,7 +324,7 @@ def _joined(episodes: Iterable[Episode]) -> list[Episode]:
     found: list[Episode] = []
     latest = -1  # the place of the last pause
     for one in episodes:
-        if one.kind == "pause" and latest >= 0 and one.began <= found[latest].ended:
+        if one.kind == "pause" and latest >= 0 and one.started_at <= found[latest].ended:
             before = found[latest]
             nodes = tuple(sorted({*before.nodes, *one.nodes}))
             found[latest] = replace(before, nodes=nodes, ended=max(before.ended, one.ended))

@@ -8,7 +8,7 @@ from statistics import median
 
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs import metric_names
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.logs import format_list
 
 from . import reading
 from .verdicts import as_text
@@ -62,7 +62,7 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     name = name.replace(" of the mean model", reading.SERVED)  # as earlier releases called it
     matches = [key for key in values if name in ("", key, key.removesuffix(reading.SERVED))]
     if not matches:
-        known = listed([*dict.fromkeys(key.removesuffix(reading.SERVED) for key in values)])
+        known = format_list([*dict.fromkeys(key.removesuffix(reading.SERVED) for key in values)])
         raise RunError(f"--target is {text!r}, but the runs have {known or 'no metric'}.")
     metric = name if name in values else matches[0]
     is_percent = number.endswith("%")

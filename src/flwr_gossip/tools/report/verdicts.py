@@ -30,8 +30,8 @@ from flwr_gossip.server_free.runs.display import outlier_text
 from flwr_gossip.server_free.runs.metric_names import is_loss
 from flwr_gossip.server_free.support.logs import (
     DEADLINE_ADVICE,
-    counted,
-    listed,
+    format_count,
+    format_list,
     node_list,
     size_text,
     time_text,
@@ -39,7 +39,7 @@ from flwr_gossip.server_free.support.logs import (
 from flwr_gossip.server_free.support.names import naming
 
 from .faults import failure_texts, failures
-from .reading import SERVED, Evaluation, Reading, is_finite, logs_weighted_means, plain, sign
+from .reading import SERVED, Evaluation, RunData, is_finite, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 
@@ -53,7 +53,7 @@ AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "time", "roun
 BELOW, OTHER_DATA = "below the others", "other data"
 
 
-def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
+def axes_of(readings: Sequence[RunData]) -> dict[str, str]:
     """Return the costs by which these runs can be compared, the most telling one first."""
     others = {axis: name for axis, name in AXES.items() if axis != "seconds"}
     if count := sum(reading.is_simulated for reading in readings):
@@ -63,7 +63,7 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
     return AXES if len(runtimes) < 2 and all(reading.is_timed for reading in readings) else others
 
 
-def problems(readings: Sequence[Reading]) -> list[str]:
+def problems(readings: Sequence[RunData]) -> list[str]:
     """Return what went wrong, in a sentence for each cause."""
     found: dict[str, list[str]] = {}
     for reading in readings:
@@ -72,16 +72,16 @@ def problems(readings: Sequence[Reading]) -> list[str]:
                 found.setdefault(text, []).append(reading.name)
     if len(readings) == 1:
         return list(found)
-    return [f"{listed(names, 2)}: {text}" for text, names in found.items()]
+    return [f"{format_list(names, 2)}: {text}" for text, names in found.items()]
 
 
-def _problems(reading: Reading) -> Iterator[str]:
+def _problems(reading: RunData) -> Iterator[str]:
     run = reading.run
     if run.config.status == "failed":
         reason = plain(run.config.error or "unknown reason", 200)
         yield f"The run failed after round {run.last_round}: {reason}"
     if reading.missing_sites:
-        yield f"Not ready at the start, and so left out: {listed(reading.missing_sites)}."
+        yield f"Not ready at the start, and so left out: {format_list(reading.missing_sites)}."
     training = run.rounds[-1].train if run.rounds else next(reversed(run.simulated), {})
     if any(is_loss(name) and value != value for name, value in training.items()):
         yield "The training loss is not a number any more: try a smaller learning rate."
@@ -95,7 +95,7 @@ def _problems(reading: Reading) -> Iterator[str]:
         yield f"Slow to train: {node_list(_slow_nodes(reading))}. {DEADLINE_ADVICE}"
 
 
-def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
+def outlier_nodes(reading: RunData, metric: str) -> dict[int, str]:
     """Return node -> what is odd about it."""
     last = reading.last(metric)
     below = nodes_below(last.nodes, metric) if last else []
@@ -106,14 +106,14 @@ def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
     return odd | {one.node: one.blame for one in failures(reading)[::-1] if one.blame != "link"}
 
 
-def odd_nodes_text(reading: Reading, metric: str) -> str:
+def outlier_nodes_text(reading: RunData, metric: str) -> str:
     """Return the nodes with problems as text, without those that only have other data."""
-    odd = odd_nodes(reading, metric)
+    odd = outlier_nodes(reading, metric)
     reasons = [reason for reason in dict.fromkeys(odd.values()) if reason != OTHER_DATA]
     with naming(reading.names):
         texts = [f"{node_list(n for n in odd if odd[n] == reason)} {reason}" for reason in reasons]
     if reading.missing_sites:
-        texts.append(f"{listed(reading.missing_sites)} not ready")
+        texts.append(f"{format_list(reading.missing_sites)} not ready")
     return ", ".join(texts) or ("none" if reading.run.segments else "not recorded")
 
 
@@ -142,7 +142,7 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
     return [node for node, chance in zip(indices, chances, strict=True) if chance < limit]
 
 
-def _slow_nodes(reading: Reading) -> list[int]:
+def _slow_nodes(reading: RunData) -> list[int]:
     """Return the sites that the run has called slow."""
     recorded = [segment._slow for segment in reading.run.segments if segment._slow is not None]
     if recorded:
@@ -172,10 +172,10 @@ def number(value: Any) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
-def ranked(readings: Sequence[Reading], metric: str) -> list[Reading]:
+def ranked(readings: Sequence[RunData], metric: str) -> list[RunData]:
     """Return the runs sorted by their last value of the metric, the best one first."""
 
-    def order(reading: Reading) -> float:
+    def order(reading: RunData) -> float:
         result = _result(reading, metric)
         return math.inf if math.isnan(result) else -sign(metric) * result
 
@@ -195,7 +195,7 @@ def _beats(one: Evaluation, other: Evaluation, metric: str) -> bool:
     return a - b > 2 * math.sqrt((a * (1 - a) + b * (1 - b)) / examples)
 
 
-def _mean_site(readings: Sequence[Reading], reading: Reading, metric: str) -> SiteComparison | None:
+def _mean_site(readings: Sequence[RunData], reading: RunData, metric: str) -> SiteComparison | None:
     """Return the mean over the sites of a run and its baseline, if it has the two runs' results.
 
     It has others if a site evaluated only one model, or if the app aggregates the metrics itself.
@@ -207,7 +207,7 @@ def _mean_site(readings: Sequence[Reading], reading: Reading, metric: str) -> Si
     return mean if np.allclose(results, (mean.together.value, mean.alone.value)) else None
 
 
-def _is_better(readings: Sequence[Reading], one: Reading, other: Reading, metric: str) -> bool:
+def _is_better(readings: Sequence[RunData], one: RunData, other: RunData, metric: str) -> bool:
     """Return whether a run is clearly better; the sites decide between a run and its baseline."""
     for together, alone, wanted in ((one, other, GAINED), (other, one, BETTER_ALONE)):
         is_pair = baseline(readings, together) is alone
@@ -217,12 +217,12 @@ def _is_better(readings: Sequence[Reading], one: Reading, other: Reading, metric
     return bool(end and other_end and _beats(end, other_end, metric))
 
 
-def _result(reading: Reading, metric: str) -> float:
+def _result(reading: RunData, metric: str) -> float:
     """Return the last value of the metric, NaN if there is none."""
     return last.metrics[metric].mean if (last := reading.last(metric)) else math.nan
 
 
-def _result_text(reading: Reading, metric: str) -> str:
+def _result_text(reading: RunData, metric: str) -> str:
     """Return "95.0 % with Gossip", or "80.0 % alone"."""
     how = "alone" if reading.name.lower() == "alone" else f"with {reading.name}"
     return f"{as_text(metric, _result(reading, metric))} {how}"
@@ -239,14 +239,14 @@ def _gain_text(mean: SiteComparison, num_sites: int, how: str) -> str:
     return f"It is not clear whether {whom} by training {how}"
 
 
-def headline(readings: Sequence[Reading], metric: str) -> str:
+def headline(readings: Sequence[RunData], metric: str) -> str:
     """Return the reasons to distrust the final models, if there are any, and then the result."""
     doubts = [(reading.name, text) for reading in readings if (text := str(reading.verdict))]
     texts = [f"{name}: {text}" if len(readings) > 1 else text for name, text in doubts]
     return " ".join([*texts, verdict(readings, metric)])
 
 
-def verdict(readings: Sequence[Reading], metric: str) -> str:
+def verdict(readings: Sequence[RunData], metric: str) -> str:
     """Return the result in a sentence, with one number for each run that it names."""
     order = [reading for reading in ranked(readings, metric) if reading.last(metric)]
     if not order:
@@ -266,24 +266,24 @@ def verdict(readings: Sequence[Reading], metric: str) -> str:
     for together in order if len(readings) == 2 else ():
         if mean := _mean_site(readings, together, metric):
             gain = _gain_text(mean, together.run.config.num_nodes, "together")
-            return f"{gain}: the {metric} is {listed(texts)}."
+            return f"{gain}: the {metric} is {format_list(texts)}."
     level = 1 + len([*takewhile(lambda one: not _is_better(readings, best, one, metric), others)])
-    rest = f", followed by {listed(texts[level:], 3)}" if texts[level:] else ""
+    rest = f", followed by {format_list(texts[level:], 3)}" if texts[level:] else ""
     if level == 1:
         return f"The best {metric} is {texts[0]}{rest}."
     if len({as_text(metric, _result(reading, metric)) for reading in order[:level]}) == 1:
-        return f"The {metric} is the same: {listed(texts[:level], 3)}{rest}."
-    return f"There is no clear winner: the {metric} is {listed(texts[:level], 3)}{rest}."
+        return f"The {metric} is the same: {format_list(texts[:level], 3)}{rest}."
+    return f"There is no clear winner: the {metric} is {format_list(texts[:level], 3)}{rest}."
 
 
-def _verdict_of_methods(readings: Sequence[Reading], order: Sequence[Reading], metric: str) -> str:
+def _verdict_of_methods(readings: Sequence[RunData], order: Sequence[RunData], metric: str) -> str:
     """Return the result if some of the ranked runs differ only in their seeds."""
-    found: dict[str, list[Reading]] = {}
+    found: dict[str, list[RunData]] = {}
     for reading in order:
         found.setdefault(reading.method, []).append(reading)
     if len(found) == 1:
         texts = [_result_text(reading, metric) for reading in order]
-        values = f"the {metric} is {listed(texts, 3)}"
+        values = f"the {metric} is {format_list(texts, 3)}"
         return f"The recorded settings differ at most in the seed: {values}."
     means = {name: fmean(_result(run, metric) for run in runs) for name, runs in found.items()}
     names = sorted(found, key=lambda name: -sign(metric) * means[name])
@@ -295,23 +295,23 @@ def _verdict_of_methods(readings: Sequence[Reading], order: Sequence[Reading], m
     ]
     weakest, rivals = found[names[0]][-1], (found[name][0] for name in names[1:])
     if all(_is_better(readings, weakest, rival, metric) for rival in rivals):
-        return f"The best {metric} is {texts[0]}, followed by {listed(texts[1:], 3)}."
-    return f"There is no clear winner: the {metric} is {listed(texts, 3)}."
+        return f"The best {metric} is {texts[0]}, followed by {format_list(texts[1:], 3)}."
+    return f"There is no clear winner: the {metric} is {format_list(texts, 3)}."
 
 
-def _agreement(reading: Reading, metric: str) -> str:
+def _agreement(reading: RunData, metric: str) -> str:
     """Return a clause on whether the nodes agree, or "" if that is unknown or there is only one."""
     if math.isnan(reading.distance) or reading.run.config.num_nodes == 1:
         return ""
     if reading.distance > MAX_DISTANCE:
         return ", but the nodes do not agree yet"
-    if below := [*odd_nodes(reading, metric).values()].count(BELOW):
-        return f", but {counted(below, 'node')} {'is' if below == 1 else 'are'} {BELOW}"
+    if below := [*outlier_nodes(reading, metric).values()].count(BELOW):
+        return f", but {format_count(below, 'node')} {'is' if below == 1 else 'are'} {BELOW}"
     # Untrained models agree too, and so may those of nodes that were cut off.
     return "" if str(reading.verdict) else f", and {reading.compared} agree"
 
 
-def _site_remark(readings: Sequence[Reading], reading: Reading, metric: str) -> str:
+def _site_remark(readings: Sequence[RunData], reading: RunData, metric: str) -> str:
     """Return what the sites of a run gained, without what the verdict says; "" if nothing."""
     alone = baseline(readings, reading)
     found = sites(reading, alone, metric) if alone else []
@@ -328,14 +328,14 @@ def _site_remark(readings: Sequence[Reading], reading: Reading, metric: str) -> 
     return " ".join(texts)
 
 
-def _secure_remark(reading: Reading, name: str) -> str:
+def _secure_remark(reading: RunData, name: str) -> str:
     text = f"The run{name} added the nodes' updates in secure sums"
     if any(one.nodes for one in reading.evaluations) or not reading.evaluations:
         return f"{text}."
     return f"{text}, and their metrics too: there are no figures of single nodes."
 
 
-def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
+def remarks(readings: Sequence[RunData], metric: str) -> list[str]:
     """Return what else to know about the result, and what to do if nodes do not agree."""
     found = []
     best, *others = ranked(readings, metric)
@@ -358,7 +358,7 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
             found.append(_secure_remark(reading, name))
     found += filter(None, (_site_remark(readings, reading, metric) for reading in readings))
     if apart := [reading for reading in readings if reading.distance > MAX_DISTANCE]:
-        where = f" in {listed([reading.name for reading in apart], 3)}" if others else ""
+        where = f" in {format_list([reading.name for reading in apart], 3)}" if others else ""
         found.append(
             f"The nodes' models were still far apart after the last round{where}. More rounds, a "
             "smaller learning rate or a better connected topology can help (see flwr-gossip "
@@ -375,7 +375,7 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
         cost = getattr(end, axis, math.nan)
         later = next((e for e in best.curve(metric) if getattr(e, axis) >= cost), None)
         if end and later and _beats(end, later, metric):
-            amount = counted(number(cost), "local update")
+            amount = format_count(number(cost), "local update")
             if axis != "updates":
                 amount = size_text(cost) if axis == "bytes" else time_text(cost)
             its, mine = (as_text(metric, e.metrics[metric].mean) for e in (end, later))

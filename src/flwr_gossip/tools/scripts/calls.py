@@ -29,7 +29,7 @@ from flwr.serverapp import ServerApp
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tracebacks import place_of
+from flwr_gossip.server_free.support.tracebacks import location_of
 from flwr_gossip.server_free.support.validation import check_int
 
 _CLIENT = ("server_address", "client", "grpc_max_message_length", "root_certificates")
@@ -77,10 +77,10 @@ _STRATEGY_CALLS = {
 
 @dataclass(frozen=True)
 class StartCall:
-    """A call of the function ``name``; ``given`` has its arguments that are not None."""
+    """A call of the function ``name``; ``arguments`` has its arguments that are not None."""
 
     name: str
-    given: Mapping[str, Any]
+    arguments: Mapping[str, Any]
 
     @staticmethod
     def of(name: str, in_order: Sequence[Any], by_name: Mapping[str, Any]) -> StartCall:
@@ -99,18 +99,18 @@ class StartCall:
     @property
     def strategy(self) -> Any:
         """The strategy that Flower would run."""
-        if "server" in self.given:
-            return self.given["server"].strategy
-        return self.given["strategy"] if "strategy" in self.given else old.FedAvg()
+        if "server" in self.arguments:
+            return self.arguments["server"].strategy
+        return self.arguments["strategy"] if "strategy" in self.arguments else old.FedAvg()
 
     @property
     def config(self) -> Any:
         """The ``ServerConfig``, which was a dict or ``num_rounds`` in Flower 0.x."""
-        config = self.given.get("config")
-        if "num_rounds" in self.given:
+        config = self.arguments.get("config")
+        if "num_rounds" in self.arguments:
             if config is not None:
                 raise PlanError(f"{self.name} got both config and num_rounds; keep only config.")
-            config = {"num_rounds": self.given["num_rounds"]}
+            config = {"num_rounds": self.arguments["num_rounds"]}
         if isinstance(config, Mapping) and config.keys() <= {"num_rounds", "round_timeout"}:
             return old.ServerConfig(**config)
         if config is not None and not hasattr(config, "round_timeout"):
@@ -127,10 +127,10 @@ class StartCall:
     @cached_property
     def ids(self) -> list[Any]:
         """The id of each simulated client, in the order of the nodes."""
-        count = self.given.get(self.count_name)
-        if "clients_ids" not in self.given:
+        count = self.arguments.get(self.count_name)
+        if "clients_ids" not in self.arguments:
             return [str(index) for index in range(check_int(self.count_name, count))]
-        ids = list(self.given["clients_ids"])
+        ids = list(self.arguments["clients_ids"])
         if not ids or len(set(ids)) < len(ids) or count not in (None, len(ids)):
             raise PlanError(
                 f"clients_ids has {len(ids)} ids, of which {len(set(ids))} differ, and num_clients "
@@ -142,16 +142,16 @@ class StartCall:
     def takes_cid(self) -> bool:
         """True if ``client_fn`` takes an id instead of a context."""
         # Flower's rule. Before 1.10 and with clients_ids, any name stood for the id.
-        first = next(iter(signature(self.given["client_fn"]).parameters.values()))
+        first = next(iter(signature(self.arguments["client_fn"]).parameters.values()))
         if "context" in (first.name, getattr(first.annotation, "__name__", "").lower()):
             return first.annotation in (str, "str")
-        is_old = bool(self.given.keys() & {"clients_ids", "num_rounds"})
+        is_old = bool(self.arguments.keys() & {"clients_ids", "num_rounds"})
         return is_old or first.annotation in (str, "str") or first.name == "cid"
 
     def client(self, client_fn: Callable[[Any], Any] | None, context: Context) -> Any:
         """Return the script's ``Client``; ``client_fn`` is that of the call, or a copy of it."""
         if client_fn is None:
-            client = self.given["client"]
+            client = self.arguments["client"]
         elif self.takes_cid:
             client = client_fn(context.node_config.get("partition-id", str(context.node_id)))
         else:
@@ -167,7 +167,7 @@ class StartCall:
 
     def initialize_actor(self) -> None:
         """Call the function that Ray's actors would call before their first client."""
-        function = self.given.get("actor_kwargs", {}).get("on_actor_init_fn")
+        function = self.arguments.get("actor_kwargs", {}).get("on_actor_init_fn")
         try:
             if function is not None:
                 function()
@@ -176,22 +176,22 @@ class StartCall:
 
     def log_unused(self) -> None:
         """Name the arguments that have no effect in an app."""
-        if names := [name for name in _UNUSED if name in self.given]:
+        if names := [name for name in _UNUSED if name in self.arguments]:
             text = "The app does not use these arguments of %s: %s."
             log(INFO, text, self.name, ", ".join(names))
-        if names := [name for name in _SECURITY if name in self.given]:
+        if names := [name for name in _SECURITY if name in self.arguments]:
             text = (
                 "%s of %s is not used. The options of the SuperLink, the SuperNodes and their "
                 "peers decide on TLS and authentication."
             )
             log(WARNING, text, " and ".join(names), self.name)
-        names = [name for name in ("strategy", "client_manager") if name in self.given]
-        if names and "server" in self.given:
+        names = [name for name in ("strategy", "client_manager") if name in self.arguments]
+        if names and "server" in self.arguments:
             text = "%s got a server, so it does not use %s, as in Flower."
             log(WARNING, text, self.name, " and ".join(names))
 
     def _check(self) -> None:
-        given = self.given
+        given = self.arguments
         if self.name == "run_simulation":
             for key, kind in (("server_app", ServerApp), ("client_app", ClientApp)):
                 if not isinstance(given.get(key), kind):
@@ -243,8 +243,8 @@ def _check_strategy(strategy: Any) -> None:
         method = getattr(strategy, name, None)
         if not _accepts(method, *names[:by_position], **dict.fromkeys(names[by_position:])):
             raise PlanError(
-                f"Flower 1.x cannot call {type(strategy).__name__}.{name}{place_of(method)}. Write "
-                f"def {name}(self, {', '.join(names)})."
+                f"Flower 1.x cannot call {type(strategy).__name__}.{name}{location_of(method)}. "
+                f"Write def {name}(self, {', '.join(names)})."
             )
 
 

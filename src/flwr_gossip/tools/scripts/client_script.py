@@ -15,7 +15,7 @@ from flwr.app import ConfigRecord, Context
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.support.tracebacks import with_location
 
 from .calls import StartCall
 from .children import Children, Targets
@@ -87,7 +87,7 @@ class ClientScript:
                 self._jobs.put(None)
                 self._result()
         except Exception as error:
-            log(WARNING, "%r failed after the run: %s", self.process.command, with_place(error))
+            log(WARNING, "%r failed after the run: %s", self.process.command, with_location(error))
 
     @contextmanager
     def resumed(self, context: Context) -> Iterator[None]:
@@ -101,7 +101,9 @@ class ClientScript:
         streams = self._streams
         try:
             if streams is None:
-                own = self.run(lambda: generators_in(self.call.given.values(), self.process.own()))
+                own = self.run(
+                    lambda: generators_in(self.call.arguments.values(), self.process.own())
+                )
                 streams = self._streams = Streams(self.process.generators, own)
                 if turn == 0:
                     self.process.generators.renew()

@@ -29,7 +29,7 @@ from flwr.app import Context
 
 from flwr_gossip.server_free.errors import PlanError, causes
 from flwr_gossip.server_free.support.shells import for_shell
-from flwr_gossip.server_free.support.tracebacks import with_place
+from flwr_gossip.server_free.support.tracebacks import with_location
 
 _KEY = "project-dir"
 _CONFIGURATION = (".json", ".jsonl", ".toml", ".yaml", ".yml")  # Flower may bundle them
@@ -60,7 +60,7 @@ class Folders:
 
     app: Path
     project: Path
-    shown: Path
+    visible_root: Path
     is_bundle: bool = False
     warning: str = ""
 
@@ -93,18 +93,18 @@ class Folders:
         )
         return Folders(app, project, app, True, text)
 
-    def shown_path(self, path: Path) -> Path:
+    def visible_path(self, path: Path) -> Path:
         """Return the path under which a script sees a file of the app."""
-        return self.shown / path.relative_to(self.app)
+        return self.visible_root / path.relative_to(self.app)
 
     def source_path(self, path: Path) -> Path:
         """Return the app's file or folder for a shown one, if it has one."""
-        if self.shown == self.app or path.is_relative_to(self.app):
+        if self.visible_root == self.app or path.is_relative_to(self.app):
             return path
         normal = Path(os.path.abspath(path))
-        if not normal.is_relative_to(self.shown):
+        if not normal.is_relative_to(self.visible_root):
             return path
-        source = self.app / normal.relative_to(self.shown)
+        source = self.app / normal.relative_to(self.visible_root)
         return source if source.exists() else path
 
     def explained(self, error: BaseException) -> PlanError | None:
@@ -120,7 +120,7 @@ class Folders:
             advice = f"project-dir is {self.project}. Put the file there, or give {_REMEDY}"
         else:
             return None
-        return PlanError(f"{with_place(error).rstrip('.')}. {advice}")
+        return PlanError(f"{with_location(error).rstrip('.')}. {advice}")
 
     def no_directory(self, directory: Path) -> PlanError:
         """Return the error for a working directory that does not exist."""
@@ -133,7 +133,7 @@ class Folders:
         self, name: str, path: Sequence[str] | None = None, target: Any = None
     ) -> ModuleSpec | None:
         """Return the spec of a module of the app, with its paths in the shown folder."""
-        if self.shown == self.app:
+        if self.visible_root == self.app:
             return None
         # A script may have extended sys.path from its __file__, where the code need not be.
         entries = [self.source_path(Path(entry)) for entry in (sys.path if path is None else path)]
@@ -144,13 +144,13 @@ class Folders:
             return None
         if found.origin is None:  # a package without __init__.py
             places = [Path(place) for place in found.submodule_search_locations or ()]
-            shown = [self.shown_path(p) if p.is_relative_to(self.app) else p for p in places]
+            shown = [self.visible_path(p) if p.is_relative_to(self.app) else p for p in places]
             found.submodule_search_locations = [str(place) for place in shown]
             return found if shown != places else None
         origin = Path(found.origin)
         if origin.suffix != ".py" or not is_own(origin, self.app):
             return None
-        file = str(self.shown_path(origin))
+        file = str(self.visible_path(origin))
         return spec_from_file_location(name, file, loader=_Loader(name, file, self))
 
 

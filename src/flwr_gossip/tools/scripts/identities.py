@@ -25,7 +25,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import REFUSES, old, refuses_app
 from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
 from flwr_gossip.server_free.sites.invited import invited_name
-from flwr_gossip.server_free.support.logs import brief, counted, log
+from flwr_gossip.server_free.support.logs import format_count, log, sanitize
 
 from .calls import StartCall
 
@@ -60,7 +60,7 @@ def simulated_proxies(call: StartCall, grid: Grid) -> Iterator[None]:
     """Give the client proxies of the block the ids that they have under ``start_simulation``."""
     ids = call.ids
     # Up to Flower 1.9, cid was the id that client_fn got. Since then it is the context's node_id.
-    has_cid = call.takes_cid or "clients_ids" in call.given
+    has_cid = call.takes_cid or "clients_ids" in call.arguments
     partitions = _ask(grid, grid.get_node_ids(), len(ids))
     if len(set(partitions.values())) < len(partitions):
         raise PlanError("two nodes have the same partition-id; give each its own in --node-config.")
@@ -90,7 +90,7 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
     if isinstance(grid, InProcessGrid):  # a message would count in the run's time and traffic
         return {node_id: node_id - FIRST_NODE_ID for node_id in node_ids}
     node_ids = list(node_ids)
-    log(INFO, "Asking %s for the partition-id.", counted(len(node_ids), "node"))
+    log(INFO, "Asking %s for the partition-id.", format_count(len(node_ids), "node"))
     questions = [Message(RecordDict(), node_id, QUESTION) for node_id in node_ids]
     replies = grid.send_and_receive(questions, timeout=_ANSWER_S)
     by_node = {reply.metadata.src_node_id: reply for reply in replies}
@@ -100,7 +100,7 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
         if reply and refuses_app(reply):
             raise PlanError(f"{invited_name(node_id) or f'node {node_id}'} {REFUSES}.")
         if reply is None or reply.has_error():
-            reason = brief(reply.error.reason or "", 300) if reply else "no reply came"
+            reason = sanitize(reply.error.reason or "", 300) if reply else "no reply came"
             raise PlanError(f"node {node_id} has not told its partition-id: {reason}")
         value = reply.content.config_records.get("node", ConfigRecord()).get(_PARTITION)
         found[node_id] = _checked(value, count, f"node {node_id}")
@@ -110,7 +110,8 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
 def _checked(partition: object, count: int, node: str) -> int:
     if type(partition) is not int or not 0 <= partition < count:
         raise PlanError(
-            f"the partition-id of {node} is {brief(repr(partition))}, allowed is 0 to {count - 1}. "
+            f"the partition-id of {node} is {sanitize(repr(partition))}, allowed is 0 to "
+            f"{count - 1}. "
             'Start each SuperNode with --node-config "partition-id=...".'
         )
     return partition

@@ -83,7 +83,7 @@ class Process:
         while (top / "__init__.py").exists() and top != root:
             top = top.parent
         top = root if top == self.script.parent else top
-        self._shown = folders.shown_path(self.script)
+        self._shown = folders.visible_path(self.script)
         self._main = _main_module(self._shown, ".".join(self.script.parent.relative_to(top).parts))
         self._modules = {"__main__": self._main}
         self._directory = str(directory(self.script))
@@ -232,7 +232,7 @@ def _project_modules(folders: Folders) -> Iterator[str]:
 
 def _is_of_project(file: str, folders: Folders) -> bool:
     # A shortcut for the thousands of modules of libraries, since pathlib is slow.
-    if folders.app.name not in file and folders.shown.name not in file:
+    if folders.app.name not in file and folders.visible_root.name not in file:
         return False
     path = Path(file)
     return path.is_absolute() and is_own(folders.source_path(path), folders.app)

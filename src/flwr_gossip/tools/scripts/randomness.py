@@ -103,7 +103,7 @@ class GlobalGenerators:
         other = GlobalGenerators(self._secret, self._seeded)
         with other.active():
             other.renew()
-        seeded = {name: global_generators()[name] for name in self.chosen()}
+        seeded = {name: global_generators()[name] for name in self.seeded_names()}
         before = {name: digest_of(generator) for name, generator in seeded.items()}
         yield other
         with other.active():
@@ -119,7 +119,7 @@ class GlobalGenerators:
         for name in global_generators():
             self._seed_one(name)
 
-    def chosen(self) -> set[str]:
+    def seeded_names(self) -> set[str]:
         """Return the names of the generators that the script has seeded itself."""
         torch = global_generators().get("torch")
         if torch is not None and torch.initial_seed() != self._torch_seed():
@@ -132,7 +132,7 @@ class GlobalGenerators:
 
     def has_drawn(self) -> bool:
         """Return True if the script has drawn from a generator that it has not seeded."""
-        unseeded = global_generators().keys() - self.chosen()
+        unseeded = global_generators().keys() - self.seeded_names()
         return any(digest_of(global_generators()[n]) != self._first.get(n) for n in unseeded)
 
     def renew(self, keep_devices: bool = True, secret: bytes | None = None) -> None:
@@ -141,7 +141,7 @@ class GlobalGenerators:
         Without ``keep_devices``, those of GPUs get new states even if the script has seeded them.
         The states follow from ``secret``, if there is one.
         """
-        chosen = self.chosen()
+        chosen = self.seeded_names()
         on_gpus = {seed for seed in cuda_seeds() if seed != self._torch_seed()}
         self._secret = secret or secrets.token_bytes(SECRET_BYTES)
         for name in global_generators().keys() - chosen - {"torch"}:
@@ -214,7 +214,7 @@ class Streams:
 
     def saved(self) -> dict[str, str]:
         """Return the states of the generators that the script has seeded, as text."""
-        chosen = self._generators.chosen()
+        chosen = self._generators.seeded_names()
         kept = dict(pair for name, pair in self._globals.items() if name in chosen) | self._own
         return {
             key: json.dumps(state_of(generator), default=lambda array: array.tolist())

@@ -68,7 +68,7 @@ class Terminal:
 
     show: Callable[[str], None]
     """Prints a line of a run's log."""
-    say: Callable[[str], None]
+    echo: Callable[[str], None]
     """Prints a message of the command."""
     interrupts: Callable[[], int]
     """Returns how often Ctrl-C was pressed."""
@@ -155,7 +155,9 @@ class Supervisor:
                     f"last because {ending.reason}. Look for the cause, such as too little memory, "
                     f"in the log of the SuperLink's machine. {AGAIN}"
                 )
-            self._terminal.say(f"Run {self.run_id} has died: {ending.reason}. Submitting it again.")
+            self._terminal.echo(
+                f"Run {self.run_id} has died: {ending.reason}. Submitting it again."
+            )
             self._pause(_RETRY_S * (2**deaths - 1))
 
     def _submit(self) -> bool:
@@ -174,7 +176,7 @@ class Supervisor:
                 return False
             # An earlier attempt may have left the app half installed, if it ran on this machine.
             files = files_in(build_bundle(app_files(self._job.app)))
-            remove_if_partial(self._job.bundle, files, self._terminal.say)
+            remove_if_partial(self._job.bundle, files, self._terminal.echo)
             self._record.update()  # first, so that a later command finds the run by its bundle
             try:
                 self.run_id = self._flwr.submit(self._job.app, self._job.options)
@@ -182,7 +184,7 @@ class Supervisor:
             except Unavailable as error:
                 if time.monotonic() >= deadline:
                     raise GaveUp(f"{error} {AGAIN}") from None
-                self._terminal.say(f"{error} Trying again.")
+                self._terminal.echo(f"{error} Trying again.")
                 self._pause(_RETRY_S)
             except FlwrError as error:
                 if self._record.is_new and not self.run_id:
@@ -191,11 +193,11 @@ class Supervisor:
                 if not self.run_id or refusals >= MAX_DEATHS:
                     raise
                 # It has accepted this app before, so its database may only be busy.
-                self._terminal.say(f"{error} Trying again.")
+                self._terminal.echo(f"{error} Trying again.")
                 self._pause(_RETRY_S * 2**refusals)
         self._has_answered = True
         self._record.update(run_id=self.run_id)
-        self._terminal.say(f"Started run {self.run_id}.")
+        self._terminal.echo(f"Started run {self.run_id}.")
         return True
 
     def _follow(self) -> tuple[RunEnd, bool]:
@@ -229,18 +231,20 @@ class Supervisor:
                 if not (run and run.is_live):
                     self._wait_for_server_app()
                 elif run.status in ("pending", "starting") and asked_at - began >= _REMINDER_S:
-                    self._terminal.say(f"Run {self.run_id} is still {run.status} at the SuperLink.")
+                    self._terminal.echo(
+                        f"Run {self.run_id} is still {run.status} at the SuperLink."
+                    )
 
     def _show(self, line: str) -> None:
         self._terminal.show(line)
         if line.endswith(FIRST_ATTEMPT):
             if self._has_begun:
-                self._terminal.say(_LOST_FOLDER)
+                self._terminal.echo(_LOST_FOLDER)
             self._has_begun = True
 
     def _wait_for_server_app(self) -> None:
         """Wait for a ServerApp on this machine, whose run is over for Flower."""
-        self._terminal.say(
+        self._terminal.echo(
             f"Flower has ended run {self.run_id} and its log. Waiting for its ServerApp, which may "
             "be saving the model."
         )
@@ -257,7 +261,7 @@ class Supervisor:
                 )
             if waited_s >= remind_after_s:
                 remind_after_s = 2 * waited_s
-                self._terminal.say(
+                self._terminal.echo(
                     f"Still waiting for the ServerApp after {time_text(waited_s)}, at most for "
                     f"{time_text(outages.OUTAGE_S)}."
                 )
@@ -294,16 +298,16 @@ class Supervisor:
         seen = look(self._folder, self.run_id)
         if not is_urgent and seen and seen.is_alive and seen.state == "training":
             (self._folder / STOP).touch()  # unlike flwr stop, this lets the log go on
-            self._terminal.say(
+            self._terminal.echo(
                 "Stopping after the rounds in progress; the model is kept. Press Ctrl-C again to "
                 "leave at once."
             )
             return
-        self._terminal.say(f"Stopping run {self.run_id}.")
+        self._terminal.echo(f"Stopping run {self.run_id}.")
         try:
             self._flwr.stop(self.run_id)
         except FlwrError as error:
-            self._terminal.say(str(error))
+            self._terminal.echo(str(error))
 
     def _runs(self) -> list[FlowerRun]:
         """Return the SuperLink's runs, once it answers."""
@@ -325,9 +329,9 @@ class Supervisor:
                 if waited_s >= said_at:
                     said_at = max(_REMINDER_S, 2 * waited_s)
                     since = f" since {time_text(waited_s)}" if self._has_waited else ""
-                    self._terminal.say(f"Waiting for the SuperLink{since}: {error}")
+                    self._terminal.echo(f"Waiting for the SuperLink{since}: {error}")
                 if not (self._has_answered or self._has_waited):
-                    self._terminal.say(_NEVER_ANSWERED)
+                    self._terminal.echo(_NEVER_ANSWERED)
                 self._has_waited = True
             self._pause(min(10 * _RETRY_S, _RETRY_S + waited_s / 20))
             if self._terminal.interrupts() > interrupts:
@@ -335,7 +339,7 @@ class Supervisor:
                     self._pass_on_interrupts()
                 raise KeyboardInterrupt
         if self._has_waited:
-            self._terminal.say("The SuperLink answers.")
+            self._terminal.echo("The SuperLink answers.")
         self._has_answered = True
         return runs
 

@@ -21,8 +21,14 @@ from flwr_gossip.server_free.peers.client import stop
 from flwr_gossip.server_free.peers.orders import line, service, ways
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.peers.orders.invitation import MAX_INVITATION_BYTES, Invitation
-from flwr_gossip.server_free.peers.orders.lines import Lines
-from flwr_gossip.server_free.peers.orders.stream import Content, FrameHeader, Parcel, Seal, Stream
+from flwr_gossip.server_free.peers.orders.lines import OrderConnections
+from flwr_gossip.server_free.peers.orders.stream import (
+    Content,
+    FrameHeader,
+    Seal,
+    Stream,
+    StreamMessage,
+)
 from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.peers.server.limits import Refusal
 from support.scripted_peers import EOF, Call, Channel, in_turn, status
@@ -49,7 +55,7 @@ def test_an_invitation_and_an_order_have_a_largest_size() -> None:
     large = msgspec.structs.replace(INVITATION, tickets=(bytes(MAX_INVITATION_BYTES),))
     with pytest.raises(WireError, match="allowed are"):
         Invitation.decode(large.encode())
-    with Lines(IDENTITY, max_bytes=3) as lines:
+    with OrderConnections(IDENTITY, max_bytes=3) as lines:
         with pytest.raises(MailboxFull, match="4 bytes"):
             lines.send(1, b"ab", b"cd")
         with pytest.raises(PeerError, match="no line to node 1"):
@@ -59,14 +65,16 @@ def test_an_invitation_and_an_order_have_a_largest_size() -> None:
 # ----- the ServerApp's line
 
 
-def line_to(answer: Any) -> tuple[line.OrderLine, list[Any]]:
+def line_to(answer: Any) -> tuple[line.OrderConnection, list[Any]]:
     """Return a line, and the list of the kinds and the times of its events."""
     events: list[Any] = []
 
     def note(_: Any, event: Any) -> None:
         events.append((type(event), elapsed()))
 
-    return line.OrderLine(1, 0, Channel(Call=answer), INVITATION, IDENTITY[0], 10, note), events
+    return line.OrderConnection(
+        1, 0, Channel(Call=answer), INVITATION, IDENTITY[0], 10, note
+    ), events
 
 
 async def events_of(answer: Any, seconds: float) -> list[Any]:
@@ -96,7 +104,7 @@ async def test_a_line_does_not_fail_in_silence(answer: Any, reason: str) -> None
 
 @skipping_time
 async def test_forged_and_repeated_frames_are_ignored(client: Stream) -> None:
-    client.put(Parcel(Content.INTERIM, 0, b"report"))
+    client.put(StreamMessage(Content.INTERIM, 0, b"report"))
     real = frame_of(client)
     script = [pb.Envelope(sealed=bytes(100)), 1, real, real]
     assert await events_of(in_turn(script), 2) == [(Connected, 1), (ClientReport, 1)]
@@ -141,7 +149,7 @@ def test_a_sealed_frame_must_still_keep_to_the_limits(changes: Any, chunk: bytes
 
 @skipping_time
 async def test_a_refusal_counts_only_where_the_peer_has_answered_before() -> None:
-    own, peer = ways.Ways(IDENTITY), ways.PeerAddress("127.0.0.1:1")
+    own, peer = ways.ChannelFactory(IDENTITY), ways.PeerAddress("127.0.0.1:1")
     for counts in (False, True):
         probe = in_turn([status("UNAVAILABLE", "Connection refused")], [2, pb.ProbeReply()])
         own._open = Mock(return_value=Channel(Probe=probe))
@@ -154,7 +162,10 @@ async def test_a_refusal_counts_only_where_the_peer_has_answered_before() -> Non
 
 @skipping_time
 async def test_a_tunnel_that_never_answers_is_replaced() -> None:
-    own, working = ways.Ways(IDENTITY, ["ticket"]), Channel(Probe=in_turn([pb.ProbeReply()]))
+    own, working = (
+        ways.ChannelFactory(IDENTITY, ["ticket"]),
+        Channel(Probe=in_turn([pb.ProbeReply()])),
+    )
     own._site.join = AsyncMock(return_value="gateway")
     own._open = Mock(side_effect=[Channel(), working])
     peer = ways.PeerAddress("127.0.0.1:1", "certificate", closed=True)
@@ -186,7 +197,7 @@ async def test_if_two_ways_answer_at_once_one_is_closed(monkeypatch: pytest.Monk
 
     is_up, channels, tries = asyncio.Event(), [AsyncMock(), AsyncMock()], []
     monkeypatch.setattr(ways, "_why_no_answer", answer)
-    own = ways.Ways(IDENTITY, ["ticket"])
+    own = ways.ChannelFactory(IDENTITY, ["ticket"])
     own._site.join, own._open = AsyncMock(return_value="gateway"), Mock(side_effect=channels)
     asyncio.get_running_loop().call_later(2, is_up.set)
     assert await own.connect(ways.PeerAddress("127.0.0.1:1", "certificate"), 0, str) is channels[0]
@@ -197,7 +208,7 @@ async def test_if_two_ways_answer_at_once_one_is_closed(monkeypatch: pytest.Monk
 # ----- the inboxes at a peer
 
 
-async def sit(board: service.Switchboard, seconds: float = 0, **changes: Any) -> None:
+async def sit(board: service.InboxRegistry, seconds: float = 0, **changes: Any) -> None:
     fields = {"desk": INVITATION.desk, "client": b"c", "number": 1, "server": INVITATION.server}
     call = Call([pb.Envelope(visit=pb.DeskVisit(**fields | changes)), seconds, EOF])
     await board.Sit(call, call)
@@ -208,7 +219,7 @@ async def test_a_peer_opens_only_valid_inboxes_and_only_so_many(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(service, "MAX_INBOXES", 1)
-    board = service.Switchboard()
+    board = service.InboxRegistry()
     with pytest.raises(ValueError, match="has 5 bytes"):
         await sit(board, desk=b"short")
     with pytest.raises(ValueError, match="certificate of the ServerApp"):
@@ -222,7 +233,7 @@ async def test_a_peer_opens_only_valid_inboxes_and_only_so_many(
 
 @skipping_time
 async def test_a_crashed_inbox_stays_closed_and_its_server_app_is_forgotten() -> None:
-    board = service.Switchboard()
+    board = service.InboxRegistry()
     await sit(board)
     with pytest.raises(PeerError, match="has been used"):
         await sit(board, number=2)
@@ -233,7 +244,7 @@ async def test_a_crashed_inbox_stays_closed_and_its_server_app_is_forgotten() ->
 @pytest.mark.parametrize("returns", [False, True])
 @skipping_time
 async def test_a_client_must_return_from_its_fork_in_time(returns: bool) -> None:
-    board = service.Switchboard()
+    board = service.InboxRegistry()
     visits = [asyncio.create_task(sit(board, 1000))]
     await asyncio.sleep(1)
     await board.Leave(pb.LeaveRequest(desk=INVITATION.desk, client=b"other", for_good=True), None)
@@ -250,7 +261,7 @@ async def test_a_client_must_return_from_its_fork_in_time(returns: bool) -> None
 
 @pytest.fixture
 def segment(monkeypatch: pytest.MonkeyPatch) -> stop.SegmentStop:
-    monkeypatch.setattr(stop, "Ways", Ways)
+    monkeypatch.setattr(stop, "ChannelFactory", Ways)
     return stop.SegmentStop("t", "s", 3, 20, IDENTITY)
 
 

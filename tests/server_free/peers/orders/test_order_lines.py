@@ -28,7 +28,7 @@ from flwr_gossip.server_free.peers.orders import line, service, stream, stripes,
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded, OrderInbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
-from flwr_gossip.server_free.peers.orders.lines import Lines
+from flwr_gossip.server_free.peers.orders.lines import OrderConnections
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key, name_of, sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub, RelayStub
@@ -96,8 +96,8 @@ def address_of(host: PeerHost) -> PeerAddress:
 
 def open_line(
     stack: ExitStack, host: PeerHost, at: str = "", **options: Any
-) -> tuple[Lines, OrderInbox]:
-    lines = stack.enter_context(Lines(make_key(), **{"silence_s": LONGEST_S, **options}))
+) -> tuple[OrderConnections, OrderInbox]:
+    lines = stack.enter_context(OrderConnections(make_key(), **{"silence_s": LONGEST_S, **options}))
     invitation = lines.invite(NODE, replace(address_of(host), address=at or host.address))
     desk = stack.enter_context(OrderInbox(host.local_address, invitation, return_s=LONGEST_S))
     assert lines.receive(LONGEST_S) == Connected(NODE)
@@ -105,7 +105,7 @@ def open_line(
 
 
 def exchange(
-    lines: Lines, desk: OrderInbox, data: bytes, between: Callable[[], Any] = bool
+    lines: OrderConnections, desk: OrderInbox, data: bytes, between: Callable[[], Any] = bool
 ) -> None:
     number = lines.send(NODE, data)
     between()
@@ -143,7 +143,7 @@ def test_a_note_and_a_dismissal_reach_a_busy_client_and_are_no_orders(stack: Exi
     lines.send(NODE, b"second")
     assert desk.next(LONGEST_S) == (2, b"second")
     assert (desk.is_dismissed(1), desk.is_dismissed(2)) == (True, False)
-    assert (desk.notes(1), desk.notes(2)) == ([b"go on"], [])
+    assert (desk.notices(1), desk.notices(2)) == ([b"go on"], [])
 
 
 @pytest.mark.parametrize("was_silent", [False, True])
@@ -267,14 +267,14 @@ def test_a_large_order_takes_several_connections_and_keeps_its_place(
 def test_stripes_arrive_if_the_first_must_wait_for_the_connections_of_the_others(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def one_at_a_time(self: line.OrderLine, ways: ways.Ways) -> None:
+    async def one_at_a_time(self: line.OrderConnection, ways: ways.ChannelFactory) -> None:
         while self is not list(lines._stripes)[-1]:
             await asyncio.sleep(0.01)
         await run(self, ways)
 
-    run = line.OrderLine.run
+    run = line.OrderConnection.run
     lines, desk = open_line(stack, stack.enter_context(PeerHost()))
-    monkeypatch.setattr(line.OrderLine, "run", one_at_a_time)
+    monkeypatch.setattr(line.OrderConnection, "run", one_at_a_time)
     lines.send(NODE, LARGE)
     assert desk.next(LONGEST_S) == (1, LARGE)
 
@@ -318,7 +318,7 @@ def test_a_peer_that_restarts_loses_nothing(stack: ExitStack, tmp_path: Path) ->
 
 def test_a_client_learns_that_its_peer_is_gone(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost())
-    lines = stack.enter_context(Lines(make_key()))
+    lines = stack.enter_context(OrderConnections(make_key()))
     invitation = lines.invite(NODE, address_of(host))
     desk = stack.enter_context(OrderInbox(host.local_address, invitation, return_s=0.1))
     host.stop()
@@ -340,7 +340,7 @@ def test_the_serverapp_says_why_it_cannot_call(stack: ExitStack, wrong: str, why
         "key": {"certificate": make_key()[1].decode()},
         "form": {"address": host.local_address},
     }
-    lines = stack.enter_context(Lines(make_key(), silence_s=0.1))
+    lines = stack.enter_context(OrderConnections(make_key(), silence_s=0.1))
     invitation = lines.invite(NODE, replace(address_of(host), **changes[wrong]))
     desk = stack.enter_context(OrderInbox(host.local_address, invitation))
     assert isinstance(lines.receive(LONGEST_S), Unanswered)
@@ -355,7 +355,7 @@ def test_the_serverapp_says_why_it_cannot_call(stack: ExitStack, wrong: str, why
 def test_a_line_on_which_all_reports_are_withheld_is_unanswered(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost())
     address = stack.enter_context(Middleman(host.address, lambda tap: [], False).listening())
-    lines = stack.enter_context(Lines(make_key(), silence_s=0.3))
+    lines = stack.enter_context(OrderConnections(make_key(), silence_s=0.3))
     desk = OrderInbox(host.local_address, lines.invite(NODE, address))
     assert desk.wait_for_call(LONGEST_S)
     desk.report(0, b"", is_final=False)
@@ -388,7 +388,7 @@ def test_only_the_serverapp_is_put_through_and_no_call_twice(stack: ExitStack) -
 
 def test_an_invitation_opens_one_desk(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost())
-    invitation = stack.enter_context(Lines(make_key())).invite(NODE, address_of(host))
+    invitation = stack.enter_context(OrderConnections(make_key())).invite(NODE, address_of(host))
     stack.enter_context(OrderInbox(host.local_address, invitation))
     with pytest.raises(PeerError, match="has been used"):
         OrderInbox(host.local_address, invitation)
@@ -419,7 +419,7 @@ def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path
     holder = RunContext("t", bytes(32), 0, "s", listed, relayed=pairs)
     link = stack.enter_context(connect(host.local_address, holder))
     link.publish(ModelId(1, 0, 0), {"w": np.ones(3)}, [1])
-    lines = stack.enter_context(Lines(identity))
+    lines = stack.enter_context(OrderConnections(identity))
     stack.enter_context(OrderInbox(host.local_address, lines.invite(NODE, address_of(host))))
     credentials = grpc.ssl_channel_credentials(host.info.authority.encode(), *identity)
     options = [("grpc.enable_http_proxy", 0)]
@@ -456,7 +456,7 @@ sys.stdin.read()
 
 def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
     host = stack.enter_context(PeerHost(own_key=True))
-    lines = stack.enter_context(Lines(make_key(), silence_s=LONGEST_S))
+    lines = stack.enter_context(OrderConnections(make_key(), silence_s=LONGEST_S))
     invitation = lines.invite(NODE, address_of(host))
     command = [sys.executable, "-c", FORKING_CLIENT, host.local_address, invitation.hex()]
     client = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True)

@@ -10,7 +10,13 @@ import pytest
 from flwr_gossip.server_free.errors import MailboxFull, WireError
 from flwr_gossip.server_free.peers.orders import stream
 from flwr_gossip.server_free.peers.orders.invitation import Invitation
-from flwr_gossip.server_free.peers.orders.stream import Content, FrameHeader, Parcel, Seal, Stream
+from flwr_gossip.server_free.peers.orders.stream import (
+    Content,
+    FrameHeader,
+    Seal,
+    Stream,
+    StreamMessage,
+)
 
 KEY = b"k" * 32
 MAX_BYTES = 1000
@@ -34,12 +40,12 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
     return result if result != data else data + b"\0"
 
 
-def deliver(sender: Stream, receiver: Stream) -> list[Parcel]:
+def deliver(sender: Stream, receiver: Stream) -> list[StreamMessage]:
     """Pass on all frames, a heartbeat and the answer to it; return the messages."""
     results = [receiver.accept(frame) for frame in iter(sender.next_frame, None)]
     results.append(receiver.accept(sender.next_frame(is_due=True)))
     sender.accept(receiver.next_frame(is_due=True))
-    return [result.parcel for result in results if result.parcel]
+    return [result.message for result in results if result.message]
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -52,7 +58,7 @@ def test_a_line_that_loses_repeats_swaps_and_damages_frames_changes_nothing(seed
         side = rng.randrange(2)
         if len(sent[side]) < 15 and rng.random() < 0.1:
             data = rng.randbytes(rng.choice([0, 1, 15, 16, 17, 40, 80, 200]))
-            sent[side].append(Parcel(Content(rng.choice([1, 2])), step, data))
+            sent[side].append(StreamMessage(Content(rng.choice([1, 2])), step, data))
             sides[side].put(sent[side][-1])
         if rng.random() < 0.01:
             sides[side].rewind()
@@ -61,8 +67,8 @@ def test_a_line_that_loses_repeats_swaps_and_damages_frames_changes_nothing(seed
         assert sides[1 - side].accept(damaged(frame, rng)) is None
         for arriving in [rng.choice(recorded[-9:])] + [frame] * rng.choice([0, 1, 1, 1, 2]):
             accepted = sides[1 - side].accept(arriving)
-            if accepted and accepted.parcel:
-                got[side].append(accepted.parcel)
+            if accepted and accepted.message:
+                got[side].append(accepted.message)
         if len(sent[0]) == len(sent[1]) == 15 and all(one.is_delivered for one in sides):
             break
     assert got == sent
@@ -76,7 +82,7 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
     outcomes = set()
     for _ in range(400):
         receiver = Stream(KEY, MAX_BYTES, gives_orders=direction == b"reports")
-        receiver.put(Parcel(Content.FINAL))
+        receiver.put(StreamMessage(Content.FINAL))
         try:
             for serial in range(1, 9):
                 received = rng.choice([0] * 30 + numbers)
@@ -85,7 +91,7 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
                 about = rng.random() < 0.5, content, rng.choice(numbers), rng.choice(numbers)
                 chunk = rng.randbytes(rng.choice([0, 0, 1, 2, 16, MAX_BYTES]))
                 frame = seal.close(FrameHeader(serial, received, position, *about), chunk)
-                if parcel := receiver.accept(frame).parcel:
+                if parcel := receiver.accept(frame).message:
                     assert len(parcel.data) <= MAX_BYTES
                     outcomes.add(parcel.content)
                 assert receiver.next_frame(is_due=True)
@@ -119,8 +125,8 @@ def test_pieces_are_cut_into_equal_parts(size: int) -> None:
 def test_a_sender_holds_only_so_much() -> None:
     sender, receiver = ends()
     with pytest.raises(MailboxFull, match="1001 bytes, allowed are 1000"):
-        sender.put(Parcel(Content.FINAL, 1, bytes(MAX_BYTES + 1)))
-    parcel = Parcel(Content.FINAL, 1, bytes(MAX_BYTES))
+        sender.put(StreamMessage(Content.FINAL, 1, bytes(MAX_BYTES + 1)))
+    parcel = StreamMessage(Content.FINAL, 1, bytes(MAX_BYTES))
     sender.put(parcel)
     sender.put(parcel)
     with pytest.raises(MailboxFull, match="2000 bytes of earlier messages"):
@@ -133,7 +139,7 @@ def test_a_sender_holds_only_so_much() -> None:
 def test_a_flood_waits_at_its_sender(monkeypatch: pytest.MonkeyPatch, size: int, room: int) -> None:
     monkeypatch.setattr(stream, "MAX_WAITING", 3)
     sender, receiver = ends(10**6)[1], ends()[0]
-    parcels = [Parcel(Content.INTERIM, number, bytes(size)) for number in range(9)]
+    parcels = [StreamMessage(Content.INTERIM, number, bytes(size)) for number in range(9)]
     for parcel in parcels:
         sender.put(parcel)
     assert deliver(sender, receiver) == parcels[:room]

@@ -26,7 +26,7 @@ def test_an_open_port_wins_although_the_relay_was_asked_first(reason, expected, 
             return "" if has_answered.is_set() else reason
 
         monkeypatch.setattr(ways, "_why_no_answer", why_no_answer)
-        own = ways.Ways((b"", b""), tickets=["ticket"])
+        own = ways.ChannelFactory((b"", b""), tickets=["ticket"])
         own._site.join = AsyncMock(return_value="gateway")
         own._open = lambda peer, target: AsyncMock(way="relay" if target.gateway else "direct")
         return await own.connect(ways.PeerAddress("10.0.0.2:9400", "certificate"), 0, str)

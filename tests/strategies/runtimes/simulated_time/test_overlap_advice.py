@@ -219,7 +219,7 @@ def rehearsed(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Forecast]:
         links = {(0, 1): transfer_s, (1, 0): transfer_s}
         speed = MeasuredSpeed([training_s] * 2, [training_s] * 2, [0.0] * 2, links)
         monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
-        monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 1)
+        monkeypatch.setattr(rehearsal, "MAX_ROUNDS", 1)
         strategy = Gossip(rehearsal=True, rounds_per_message=1000, **options)
         with peers(2) as hosts:
             return deployed(strategy, hosts, None, rounds).forecast

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from flwr_gossip.addons.serverless.server.ordered_steps import OrderedSteps, Wave
+from flwr_gossip.addons.serverless.server.ordered_steps import Cohort, DirectedSteps
 from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.strategies.loop.contract import SegmentStrategy
 from flwr_gossip.strategies.loop.evaluating import add_evaluation, evaluate_at_server
@@ -33,8 +33,8 @@ class ExactGossip:
         self._loop = SegmentLoop(
             strategy, run, arguments, policy, lambda _: self._evaluate(), is_stop_requested
         )
-        self._steps = OrderedSteps(self._loop, type(strategy).__name__, reuses=True)
-        current, initial = run.state.current or ModelAtNodes(), run.spec.initial.whole
+        self._steps = DirectedSteps(self._loop, type(strategy).__name__, reuses=True)
+        current, initial = run.state.current or ModelAtNodes(), run.spec.initial.full_model
         is_initial = current.number == INITIAL_NUMBER
         self._model = self._steps.store.add(current, initial if is_initial else None)
         self._evaluated = run.state.last
@@ -62,7 +62,7 @@ class ExactGossip:
         records = self._hooks.train_records(SegmentOrder(first=round, last=round, tasks=tasks))
         nodes = [node for node in tasks if records.by_node is None or node in records.by_node]
         slots = {node: slot for slot, node in enumerate(nodes)}
-        trained = steps.train(round, nodes, [Wave(self._model, slots, records)] if nodes else [])
+        trained = steps.train(round, nodes, [Cohort(self._model, slots, records)] if nodes else [])
         reports = run.answers.reports
         add_training(self._strategy, run, round, run.answers)
         steps.end_training()
@@ -80,7 +80,7 @@ class ExactGossip:
             slots = run.evaluations.evaluators.sample(state.plan, state.last)
             records = self._hooks.evaluate_records(EvaluationOrder.of_slots(state.last, slots))
             slots = {n: 0 for n in slots if records.by_node is None or n in records.by_node}
-            evaluated = steps.evaluate(Wave(self._model, slots, records))[0] if slots else None
+            evaluated = steps.evaluate(Cohort(self._model, slots, records))[0] if slots else None
             if evaluated and evaluated.replies:
                 add_evaluation(self._strategy, run, evaluated)
             run.roster.check_alive()

@@ -19,8 +19,8 @@ from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.flower_internals import unavailable
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
-from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.strategies.control.grid import Stopwatch
 from flwr_gossip.strategies.nodes.client_errors import lacks_evaluate, reason_of
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
@@ -80,7 +80,7 @@ class LateOrder:
             reason = "; ".join(f"round {round}: {text}" for round, text in failed.items())
         except GossipError as error:
             reason = str(error)
-        return brief(" ".join(reason.split()), MAX_TEXT) if reason else ""
+        return sanitize(" ".join(reason.split()), MAX_TEXT) if reason else ""
 
 
 @dataclass(slots=True)
@@ -90,16 +90,16 @@ class LateOrders:
     roster: Roster
     orders: dict[int, LateOrder] = field(default_factory=dict)
     # These are set for each order that may close early.
-    closing: Closing = field(init=False)
+    early_cutoff: EarlyCutoff = field(init=False)
     _pending: PendingMessages = field(init=False)  # the messages whose replies are read
     _unread: PendingMessages = field(init=False)
     _timeout_s: float = field(init=False)
     _held: dict[int, tuple[WorkRequest, Message]] = field(init=False)
     _count: ReadyCount = field(init=False)
 
-    def wait(self, closing: Closing, pending: PendingMessages, timeout_s: float) -> Self:
+    def wait(self, closing: EarlyCutoff, pending: PendingMessages, timeout_s: float) -> Self:
         """Begin the wait for an order. It includes the late ones whose nodes have not left."""
-        self.closing = closing
+        self.early_cutoff = closing
         self._pending = pending
         self._timeout_s = timeout_s
         self._unread = PendingMessages(self.roster.grid)
@@ -119,7 +119,7 @@ class LateOrders:
     @property
     def earlier(self) -> dict[int, WorkRequest]:
         """Node -> its request, for the earlier trainings that count for this order."""
-        wanted = self.closing.earlier or ()
+        wanted = self.early_cutoff.earlier or ()
         return {n: one.request for n, one in self.orders.items() if one.is_wanted and n in wanted}
 
     @property
@@ -130,14 +130,16 @@ class LateOrders:
     def begin(self, outgoing: Sequence[tuple[WorkRequest, Message]]) -> None:
         """Take the messages of this order; :meth:`advance` sends them."""
         self._held = {request.node: (request, message) for request, message in outgoing}
-        self._count = ReadyCount(self.closing.share, self._held, self.earlier, time.monotonic())
+        self._count = ReadyCount(
+            self.early_cutoff.share, self._held, self.earlier, time.monotonic()
+        )
 
     def advance(self) -> list[Message]:
         """Send the messages of the nodes that are free; return an error for each refused one."""
         self._drop_ended()
         free = [self._held.pop(node) for node in list(self._held) if node not in self.orders]
         refused = self._pending.push([message for _, message in free])
-        stopwatch, is_wanted = Stopwatch(self.roster.grid), self.closing.earlier is not None
+        stopwatch, is_wanted = Stopwatch(self.roster.grid), self.early_cutoff.earlier is not None
         deadline = time.monotonic() + self._timeout_s
         for request, message in free:
             self.orders[request.node] = LateOrder(request, message, stopwatch, deadline, is_wanted)
@@ -154,7 +156,7 @@ class LateOrders:
         The ``silent`` nodes have not replied to this order. They are late only if it has closed.
         """
         # An evaluation does not read the replies to trainings, which may have come in time.
-        trains = self.closing.earlier is not None
+        trains = self.early_cutoff.earlier is not None
         polled = {n: one for n, one in self.orders.items() if trains or not one.is_wanted}
         overdue = {n for n, one in polled.items() if one.is_overdue}
         overdue.update(() if self.is_closed else silent)

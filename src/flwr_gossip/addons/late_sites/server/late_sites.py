@@ -21,13 +21,18 @@ from math import isclose
 from flwr_gossip.addons.late_sites.closing import catch_up
 from flwr_gossip.server_free.arrays.roles import Role
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
-from flwr_gossip.server_free.sections.early_close import Closing, StillWorking
+from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
 from flwr_gossip.server_free.sections.ordered_models import Update
-from flwr_gossip.server_free.support.logs import listed, log, node_list, warn_once
+from flwr_gossip.server_free.support.logs import format_list, log, node_list, warn_once
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.results import LateUpdate
-from flwr_gossip.strategies.values.outcome import Contributions, NodeChange, OrderedChange, Outcome
+from flwr_gossip.strategies.values.outcome import (
+    Contributions,
+    ModelOrderChange,
+    NodeChange,
+    Outcome,
+)
 
 MAX_AGE = 20
 
@@ -103,7 +108,7 @@ class Attendance:
         left_out = (self.nodes[slot] for slot, one in self.late.items() if not one)
         skipped = tuple((self.round, node) for node in left_out)
         return [
-            OrderedChange(updates=reusable if self.reuses else None, late_updates=tuple(late)),
+            ModelOrderChange(updates=reusable if self.reuses else None, late_updates=tuple(late)),
             NodeChange(contributions=(Contributions(skipped=skipped),) if skipped else ()),
         ]
 
@@ -126,18 +131,20 @@ class LateSites:
         runtime = self.run.runtime
         return self.run.spec.settings.wait_for if runtime.has_transfers else 1.0
 
-    def for_training(self, nodes: Collection[int], is_initial: bool) -> Closing | None:
+    def for_training(self, nodes: Collection[int], is_initial: bool) -> EarlyCutoff | None:
         """Return how the order closes in which these nodes are to train; None if it waits."""
         # An update needs the real starting model, and the initial arrays may be placeholders.
         if self.share == 1 or (is_initial and self.run.spec.initial.layout.has_stand_ins):
             return None
-        return Closing(self.share, self.working.training.intersection(nodes if self.reuses else ()))
+        return EarlyCutoff(
+            self.share, self.working.training.intersection(nodes if self.reuses else ())
+        )
 
-    def for_evaluation(self) -> Closing | None:
+    def for_evaluation(self) -> EarlyCutoff | None:
         """Return how an evaluation closes. The last planned one waits, and is of all nodes."""
-        return None if self.share == 1 or self.run.state.is_over else Closing(self.share)
+        return None if self.share == 1 or self.run.state.is_over else EarlyCutoff(self.share)
 
-    def take_places(self, nodes: Collection[int]) -> dict[int, int]:
+    def take_buffers(self, nodes: Collection[int]) -> dict[int, int]:
         """Return node -> the place for its next update, beside the one that may still be read."""
         if not self.reuses:
             return {}
@@ -200,7 +207,7 @@ class LateSites:
         names = [name for name, role in roles.items() if role is Role.STATISTICS]
         share = sum(weights.get(node, 0) for node in late) / (sum(weights.values()) or 1)
         if names and share > _LARGE_SHARE:
-            about = node_list(late), 100 * share, listed(names)
+            about = node_list(late), 100 * share, format_list(names)
             warn_once(self._logged, "statistics", _TIMELY_ONLY, *about)
 
     def _tell_of_pace(self, attendance: Attendance, late: set[int]) -> None:
@@ -239,6 +246,6 @@ class LateSites:
             elif node in answers.working.late | answers.working.training:
                 update = self.run.state.updates.get(node)
                 late[slot] = update if update and round - update.arrived <= MAX_AGE else None
-            elif node not in answers.asked:  # its earlier training has ended without an update
+            elif node not in answers.recipients:  # its earlier training has ended without an update
                 late[slot] = None
         return Attendance(round, nodes, replied, late, self.reuses)

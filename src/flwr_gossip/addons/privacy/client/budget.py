@@ -51,7 +51,7 @@ from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.noise import DELTA, epsilon_of, multipliers
 from flwr_gossip.clients.outcomes import Noise, TrainingOutcome, Work
 from flwr_gossip.clients.seams import Budget
-from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.arrays.models import raw_metadata_of, with_metadata
 from flwr_gossip.server_free.errors import ModError, PeerError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import (
@@ -68,7 +68,7 @@ from flwr_gossip.server_free.migrations.formats import PRIVACY_COUNT
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId
 from flwr_gossip.server_free.sections.secure_sums import Secure
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.validation import check_number
 
 from .noise import deviation_of
@@ -135,7 +135,7 @@ class PrivacyBudget(Budget):
         Topic -> a warning for the ServerApp's log.
     """
 
-    link: PeerClient
+    peer_client: PeerClient
     timeouts: FetchTimeouts
     state: RecordDict
     max_epsilon: float | None
@@ -222,7 +222,7 @@ class PrivacyBudget(Budget):
         account = with_metadata(
             arrays, format=str(PRIVACY_COUNT.number), unbounded=" ".join(sorted(self.unbounded))
         )
-        self.link.publish(ModelId.account(self.link.context.node), account, ())
+        self.peer_client.publish(ModelId.account(self.peer_client.context.node), account, ())
         self.state[self.key] = to_record(arrays)
         self.spent = spent
 
@@ -233,8 +233,8 @@ class PrivacyBudget(Budget):
         opacus = _opacus_noise(metrics)
         if noise.withheld:
             self.warnings["withheld"] = (
-                f"LocalDpMod cannot add noise to {brief(', '.join(noise.withheld))}, so training "
-                "does not change them. Make them floats, or name them in private=[...]"
+                f"LocalDpMod cannot add noise to {sanitize(', '.join(noise.withheld))}, so "
+                "training does not change them. Make them floats, or name them in private=[...]"
             )
         # A kept first reply may be counted in a process that has not imported PyTorch.
         if opacus and noise.drew_seeded and "torch" in sys.modules:
@@ -296,16 +296,18 @@ class PrivacyBudget(Budget):
     def _load(self) -> dict[Mechanism, Rounds]:
         """Return the rounds so far, from the own peer."""
         if self.spent is None:
-            found = self.link.fetch([ModelId.account(self.link.context.node)], self.timeouts)[0]
+            found = self.peer_client.fetch(
+                [ModelId.account(self.peer_client.context.node)], self.timeouts
+            )[0]
             if isinstance(found, Missing):
                 if found.kind != "dropped":  # it answers, but has no count
                     raise PeerError(f"the privacy budget cannot be read: {found.reason}")
                 record = self.state.get(self.key)
                 found = from_record(record) if isinstance(record, ArrayRecord) else {}
             else:
-                where = f"the privacy count of node {self.link.context.node}"
-                found = PRIVACY_COUNT.upgrade(found, metadata_of(found).get("format"), where)
-                lacking = metadata_of(found).get("unbounded", "").split()
+                where = f"the privacy count of node {self.peer_client.context.node}"
+                found = PRIVACY_COUNT.upgrade(found, raw_metadata_of(found).get("format"), where)
+                lacking = raw_metadata_of(found).get("unbounded", "").split()
                 self.unbounded |= {name for name in _INSTALL if name in lacking}
             self.spent = {
                 name: {Release(*row[:-1]): int(row[-1]) for row in found[name].tolist()}

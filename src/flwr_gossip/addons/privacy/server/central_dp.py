@@ -19,20 +19,20 @@ from flwr_gossip.server_free.options.needs_server import NOT_EXTENDED
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.validation import check_number
-from flwr_gossip.strategies.bridge.traits import Traits, is_central_dp
+from flwr_gossip.strategies.bridge.traits import StrategyInfo, is_central_dp
 from flwr_gossip.strategies.settings import Options, Settings
 
 
 @dataclass(frozen=True, slots=True)
 class CentralDp:
-    """The settings of a ``wrapper`` when a run begins; ``traits`` are those of its strategy."""
+    """The settings of a ``wrapper`` when a run begins; ``strategy_info`` describes its strategy."""
 
     wrapper: Any
-    traits: Traits
+    strategy_info: StrategyInfo
     noise: SharedNoise
 
     @staticmethod
-    def of(wrapper: Any, traits: Traits) -> CentralDp:
+    def of(wrapper: Any, traits: StrategyInfo) -> CentralDp:
         """Read a wrapper; raise ``PlanError`` if the nodes cannot do what it would."""
         name = type(wrapper).__name__
         if is_central_dp(traits.strategy):
@@ -65,7 +65,7 @@ class CentralDp:
         wrapper, noise = self.wrapper, self.noise
         numbers = wrapper.noise_multiplier, wrapper.clipping_norm
         is_same = numbers == (noise.multiplier, noise.clipping_norm)
-        return not is_same or wrapper.strategy is not self.traits.strategy
+        return not is_same or wrapper.strategy is not self.strategy_info.strategy
 
     def options(self, given: Options) -> Options:
         """Return the options with ``secure``; raise ``PlanError`` for those that rule that out."""
@@ -91,7 +91,7 @@ class CentralDp:
 
     def log(self, num_sites: int, settings: Settings) -> None:
         """Say what the nodes do if ``num_sites`` train in a round, and how Flower differs."""
-        noise, traits = self.noise, self.traits
+        noise, traits = self.noise, self.strategy_info
         in_sum = noise.multiplier * noise.clipping_norm
         sampled = self.wrapper.num_sampled_clients
         log(

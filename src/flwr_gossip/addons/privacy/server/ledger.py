@@ -50,7 +50,7 @@ from flwr_gossip.addons.secure.noise import epsilon_of, multipliers
 from flwr_gossip.server_free.messages import MAX_TEXT, MECHANISMS, OPACUS, Mechanism, PrivacySpent
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
-from flwr_gossip.server_free.support.logs import brief, log, node_list, warn_once
+from flwr_gossip.server_free.support.logs import log, node_list, sanitize, warn_once
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.assembly import RunKind
 from flwr_gossip.strategies.nodes.messenger import Answers
@@ -106,7 +106,7 @@ class PrivacyLedger(AddOn):
     """Node and mechanism -> why its count leaves something out. This is never undone."""
     silent: set[int] = field(default_factory=set)
     """The nodes that were asked to train, and have not reported a count since."""
-    heard: set[int] = field(default_factory=set)
+    reported: set[int] = field(default_factory=set)
     """The nodes that have reported a count since the run was started or resumed."""
     interrupted: Set[int] = frozenset()
     """The nodes of the earlier run's unfinished order, until this run's first training."""
@@ -118,7 +118,7 @@ class PrivacyLedger(AddOn):
     def read_discarded(self, order: Order, answers: Answers) -> Outcome:
         """Do the same: models that were published cost privacy even if they are not used."""
         num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
-        asked = set(answers.asked if num_rounds > 0 else ())
+        asked = set(answers.recipients if num_rounds > 0 else ())
         return [PrivacyChange(self.add(asked, num_rounds, answers.reports))]
 
     def last_round(self, state: RunState, rounds: range) -> int:
@@ -185,7 +185,9 @@ class PrivacyLedger(AddOn):
         if self.settings.max_epsilon is None:
             # Until it has a count, a node does not store that a round lacked the noise of Opacus.
             reason = "a report was lost before the first count. Set max_epsilon to rule out rounds"
-            self._add_gap(asked - replies.keys() - self.heard, f"{reason} without noise", [OPACUS])
+            self._add_gap(
+                asked - replies.keys() - self.reported, f"{reason} without noise", [OPACUS]
+            )
         for node in sorted(replies):
             report = replies[node].report
             count = report.privacy or _NOTHING
@@ -199,11 +201,11 @@ class PrivacyLedger(AddOn):
             if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
                 self._add_gap([node], _LOST_COUNT)
             for warning in count.warnings:
-                self._warn(node_name(node), brief(warning, MAX_TEXT))
+                self._warn(node_name(node), sanitize(warning, MAX_TEXT))
             self.counts[node] = count
             del self.unreported[node]
             self.silent.discard(node)
-            self.heard.add(node)
+            self.reported.add(node)
         self._enter()
         if stopped := without_budget(self.bounds) - had_none:
             text = (

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from flwr_gossip.server_free.arrays.roles import Role, chosen_roles, find_roles, in_doubt
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
-from flwr_gossip.server_free.support.logs import listed, log
+from flwr_gossip.server_free.support.logs import format_list, log
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.initial import InitialModel
 
@@ -26,7 +26,7 @@ def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -
       training cannot take noise. They keep their initial values.
     - Statistics that begin above zero, such as BatchNorm's variances, stay above zero.
     """
-    model = from_record(initial.whole)
+    model = from_record(initial.full_model)
     roles = find_roles(model, settings.roles or {})
     doubted = in_doubt(model, roles, chosen_roles(model, settings.roles or {}))
     unchanged, variances = [], []
@@ -41,19 +41,19 @@ def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -
             variances.append(name)
     if unchanged:
         text = "These arrays get no noise, and so keep their initial values: %s."
-        log(INFO, text, listed(unchanged))
+        log(INFO, text, format_list(unchanged))
     guessed = [one for one in unchanged if one in doubted or roles.found[one] == Role.WEIGHTS]
     if guessed:
         text = (
             "With shared noise, %s will never change, unlike with Flower. To train an array, make "
             "it a float and write roles={%r: 'weights'}; the role 'constants' ends this warning."
         )
-        log(WARNING, text, listed(guessed), guessed[0])
+        log(WARNING, text, format_list(guessed), guessed[0])
     if variances:
         text = (
             "These arrays look like variances, so a number keeps its value if the noise would take "
             "it to zero or below, unlike with Flower: %s. For weights, write roles={%r: 'weights'}."
         )
         level = INFO if doubted.isdisjoint(variances) else WARNING
-        log(level, text, listed(variances), variances[0])
+        log(level, text, format_list(variances), variances[0])
     return replace(noise, unchanged=tuple(unchanged), variances=tuple(variances))

@@ -11,11 +11,11 @@ import msgspec
 from flwr.app import ConfigRecord, RecordDict
 
 from flwr_gossip.clients.user.records import record_of
-from flwr_gossip.server_free.messages import BOOKMARK_RECORD
+from flwr_gossip.server_free.messages import CHECKPOINT_REF_RECORD
 from flwr_gossip.server_free.peers.types import RunContext
 
 
-class Bookmark(msgspec.Struct, frozen=True):
+class CheckpointRef(msgspec.Struct, frozen=True):
     """The latest saved state of a context, and what it takes to save the next one."""
 
     entry: int
@@ -40,15 +40,15 @@ class Bookmark(msgspec.Struct, frozen=True):
         )
 
 
-def take_bookmark(state: RecordDict) -> Bookmark | None:
+def take_checkpoint_ref(state: RecordDict) -> CheckpointRef | None:
     """Remove the bookmark from the node's Flower context, and return it."""
-    if record_of(state, BOOKMARK_RECORD, ConfigRecord) is None:
+    if record_of(state, CHECKPOINT_REF_RECORD, ConfigRecord) is None:
         return None
-    fields = state.pop(BOOKMARK_RECORD)["fields"]
-    return msgspec.msgpack.decode(fields, type=Bookmark) if isinstance(fields, bytes) else None
+    fields = state.pop(CHECKPOINT_REF_RECORD)["fields"]
+    return msgspec.msgpack.decode(fields, type=CheckpointRef) if isinstance(fields, bytes) else None
 
 
-def put_bookmark(state: RecordDict, bookmark: Bookmark | None) -> None:
+def put_checkpoint_ref(state: RecordDict, bookmark: CheckpointRef | None) -> None:
     """Store a bookmark in the node's Flower context, at the end of a message."""
     if bookmark is not None:
-        state[BOOKMARK_RECORD] = ConfigRecord({"fields": msgspec.msgpack.encode(bookmark)})
+        state[CHECKPOINT_REF_RECORD] = ConfigRecord({"fields": msgspec.msgpack.encode(bookmark)})

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
 from flwr_gossip.server_free.support.versions import plugin_version
 
-from .bookmark import Bookmark
+from .bookmark import CheckpointRef
 from .shelf import RoundLog, page_slot
 from .state_keeper import StateKeeper
 
@@ -54,11 +54,11 @@ class SavedRounds(RoundSaver):
         session: Session,
         request: SegmentRequest,
         state: RecordDict,
-        bookmark: Bookmark | None,
+        bookmark: CheckpointRef | None,
     ) -> None:
         self._session = session
         self._request = request
-        self._keeper = keeper = StateKeeper(session.link, state, bookmark)
+        self._keeper = keeper = StateKeeper(session.peer_client, state, bookmark)
         self._trains = request.first <= request.last
         self._log = RoundLog(request.train.order, request.first, _release())
         self._earlier: list[_SavedRound] = []
@@ -104,10 +104,10 @@ class SavedRounds(RoundSaver):
         if has_evaluated:
             self._keeper.save_round(outcome.round, (), self._log)
 
-    def close(self, has_failed: bool) -> Bookmark | None:
+    def close(self, has_failed: bool) -> CheckpointRef | None:
         """Save what is left, and return the bookmark; a failed session has no link any more."""
         keeper, request = self._keeper, self._request
-        last = self._session.link.context.last or request.last
+        last = self._session.peer_client.context.last or request.last
         if self._trains and not (request.train.order or has_failed):
             with suppress(GossipError):  # the work is done, and the next order meets this error
                 keeper.save(last, is_trained=True)
@@ -116,7 +116,7 @@ class SavedRounds(RoundSaver):
                 keeper.check_held()
         if self._unpublished is not None:
             return None  # the next order goes back to the state of the last published model
-        bookmark = keeper.bookmark(self._session.peer, last)
+        bookmark = keeper.checkpoint_ref(self._session.peer, last)
         if request.run.local and not (bookmark.entry or keeper.has_index):
             return None  # a simulated node without a state then needs no context
         return replace(bookmark, warning="")  # the report on this request has it
@@ -135,7 +135,7 @@ class SavedRounds(RoundSaver):
         if not self._request.survey:
             return None
         keeper = self._keeper
-        stored, held = keeper.index.log, keeper.shelf.inventory()
+        stored, held = keeper.index.log, keeper.state_store.inventory()
         rounds = self._read(stored)
         latest = rounds[-1] if rounds else None
         # The public copies of such a codec are only in the memory of the clients.
@@ -163,7 +163,7 @@ class SavedRounds(RoundSaver):
         encoded: list[tuple[int, bytes]] = []
         try:
             for page in range(stored.num_pages):
-                data = self._keeper.shelf.read(page_slot(page), stored.order)
+                data = self._keeper.state_store.read(page_slot(page), stored.order)
                 if data is None:
                     return None
                 encoded += msgspec.msgpack.decode(data, type=_Encoded)
@@ -191,7 +191,7 @@ class SavedRounds(RoundSaver):
             outcome=plain,
             missing=exchange.missing[self._num_missing :],
             traffic=_with_earlier(exchange.traffic, self._earlier),
-            is_last=outcome.round == self._session.link.context.last,
+            is_last=outcome.round == self._session.peer_client.context.last,
         )
         try:
             data = msgspec.msgpack.encode(saved, enc_hook=as_builtin)
@@ -205,7 +205,7 @@ class SavedRounds(RoundSaver):
             return
         try:
             page = [msgspec.msgpack.encode(log.tail)]
-            self._keeper.shelf.write(page_slot(log.num_pages), page, log.order)
+            self._keeper.state_store.write(page_slot(log.num_pages), page, log.order)
             self._log = replace(log, num_pages=log.num_pages + 1, tail=())
         except MailboxFull:
             self._log = replace(log, release="", tail=())

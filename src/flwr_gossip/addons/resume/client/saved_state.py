@@ -17,7 +17,7 @@ from msgspec import structs
 from flwr_gossip.addons.resume.section import NAME, SiteSection
 from flwr_gossip.clients.outcomes import Work
 from flwr_gossip.clients.seams import RoundSaver, StateSaver
-from flwr_gossip.clients.session import Session, context_of, named_peer, own_peer
+from flwr_gossip.clients.session import Session, context_of, local_peer_address, named_peer
 from flwr_gossip.server_free.errors import GossipError, one_line
 from flwr_gossip.server_free.messages import Stamp
 from flwr_gossip.server_free.messages.requests import EvaluationRequest, SegmentRequest
@@ -26,7 +26,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
-from .bookmark import Bookmark, put_bookmark, take_bookmark
+from .bookmark import CheckpointRef, put_checkpoint_ref, take_checkpoint_ref
 from .saved_rounds import SavedRounds
 from .snapshot import Snapshot
 from .state_keeper import StateKeeper
@@ -37,7 +37,7 @@ class SavedState(StateSaver):
 
     def __init__(self, ctxt: Context) -> None:
         self._ctxt = ctxt
-        self._bookmark = take_bookmark(ctxt.state)
+        self._bookmark = take_checkpoint_ref(ctxt.state)
         self._rounds: SavedRounds | None = None
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
@@ -47,7 +47,7 @@ class SavedState(StateSaver):
         nothing is saved.
         """
         if isinstance(point, EvaluationRequest):
-            peer = own_peer(point, self._ctxt)
+            peer = local_peer_address(point, self._ctxt)
             self._restore(peer, context_of(point), point.round, point.run.options.silence_s)
         elif point is None:
             self._bookmark = self._bookmark and structs.replace(self._bookmark, peer="")
@@ -84,7 +84,7 @@ class SavedState(StateSaver):
 
     def end_segment(self) -> None:
         """Put the bookmark back."""
-        put_bookmark(self._ctxt.state, self._bookmark)
+        put_checkpoint_ref(self._ctxt.state, self._bookmark)
 
     def _restore(self, peer: str, context: RunContext, round: int, return_s: float = 10.0) -> None:
         bookmark = self._bookmark
@@ -94,7 +94,7 @@ class SavedState(StateSaver):
         with connect(peer, context, return_s=return_s) as link:
             keeper = StateKeeper(link, self._ctxt.state, bookmark)
             keeper.go_on_from(keeper.after(round), round)
-            self._bookmark = keeper.bookmark(peer, round)
+            self._bookmark = keeper.checkpoint_ref(peer, round)
 
     def _save_changes(self) -> None:
         bookmark, state = self._bookmark, self._ctxt.state
@@ -103,10 +103,10 @@ class SavedState(StateSaver):
                 with connect(bookmark.peer, bookmark.context) as link:
                     keeper = StateKeeper(link, state, bookmark)
                     keeper.save(bookmark.round)
-                    self._bookmark = keeper.bookmark(bookmark.peer, bookmark.round)
+                    self._bookmark = keeper.checkpoint_ref(bookmark.peer, bookmark.round)
             except GossipError as error:
                 self._do_without_peer(error)
-        put_bookmark(state, self._bookmark)
+        put_checkpoint_ref(state, self._bookmark)
 
     def _do_without_peer(self, error: GossipError) -> None:
         text = (
@@ -117,7 +117,7 @@ class SavedState(StateSaver):
             self._bookmark = structs.replace(bookmark, peer="", warning=bookmark.warning or text)
 
 
-def _context_of(stamp: Stamp, bookmark: Bookmark | None) -> RunContext:
+def _context_of(stamp: Stamp, bookmark: CheckpointRef | None) -> RunContext:
     """Return the node's role during a message of the project."""
     context = RunContext(
         stamp.training,
@@ -133,7 +133,7 @@ def _context_of(stamp: Stamp, bookmark: Bookmark | None) -> RunContext:
     return replace(context, checkpoint=stamp.checkpoint, adopted=stamp.adopted)
 
 
-def _has_changed(state: RecordDict, bookmark: Bookmark) -> bool:
+def _has_changed(state: RecordDict, bookmark: CheckpointRef) -> bool:
     with suppress(TypeError, OverflowError, UnicodeError):  # the next round warns of it
         return Snapshot.of(state).digest != bookmark.digest
     return False

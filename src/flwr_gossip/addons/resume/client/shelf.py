@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.arrays.models import raw_metadata_of, with_metadata
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.migrations.formats import SAVED_STATE
 from flwr_gossip.server_free.peers.client.connect import PeerClient
@@ -89,20 +89,20 @@ class Index(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Shelf:
-    """Reads and writes the messages of the node of ``link``."""
+class StateStore:
+    """Reads and writes the messages of the node of ``peer_client``."""
 
-    link: PeerClient
+    peer_client: PeerClient
 
     def read(self, slot: int, label: str = "") -> memoryview | None:
         """Return the content of a slot; None if it has none, or one with another ``label``."""
-        node = self.link.context.node
-        (found,) = self.link.fetch([ModelId(0, slot, node, Kind.STATE)], FetchTimeouts())
+        node = self.peer_client.context.node
+        (found,) = self.peer_client.fetch([ModelId(0, slot, node, Kind.STATE)], FetchTimeouts())
         if isinstance(found, Missing):
             if found.kind == "dropped":
                 return None
             raise PeerError(f"the saved state of node {node} cannot be read: {found.reason}")
-        about = metadata_of(found)
+        about = raw_metadata_of(found)
         found = SAVED_STATE.upgrade(found, about.get("format"), f"the saved state of node {node}")
         if about.get("label") != label or "data" not in found:
             return None
@@ -112,12 +112,14 @@ class Shelf:
         """Replace the content of a slot; raises ``MailboxFull`` if the peer has no room."""
         data = {"data": np.frombuffer(b"".join(pieces), np.uint8)}
         message = with_metadata(data, format=str(SAVED_STATE.number), label=label)
-        self.link.publish(ModelId(0, slot, self.link.context.node, Kind.STATE), message, ())
+        self.peer_client.publish(
+            ModelId(0, slot, self.peer_client.context.node, Kind.STATE), message, ()
+        )
 
     def inventory(self) -> set[ModelId]:
         """Return the ids of the node's models and saved states that the peer has."""
-        node = self.link.context.node
-        (found,) = self.link.fetch([inventory_id(node)], FetchTimeouts())
+        node = self.peer_client.context.node
+        (found,) = self.peer_client.fetch([inventory_id(node)], FetchTimeouts())
         if isinstance(found, Missing):
             raise PeerError(f"the peer of node {node} does not list its models: {found.reason}")
         return from_inventory(found, node)

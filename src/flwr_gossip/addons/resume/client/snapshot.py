@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import ArrayRecord, RecordDict
 
 from flwr_gossip.server_free.arrays.checksums import checksum
-from flwr_gossip.server_free.flower_internals.packed_records import split_records, with_head
+from flwr_gossip.server_free.flower_internals.packed_records import split_records, with_header
 from flwr_gossip.server_free.messages import BUDGET_RECORD
 
 LARGE_BYTES = 1 << 20
@@ -26,7 +26,7 @@ class Portion:
     @staticmethod
     def of(records: Mapping[str, Any]) -> Portion:
         """Return the records in the form of :mod:`.packed_records`."""
-        pieces = with_head(*split_records(records))
+        pieces = with_header(*split_records(records))
         return Portion(pieces, checksum(pieces).hex())
 
 

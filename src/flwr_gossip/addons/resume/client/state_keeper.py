@@ -19,7 +19,7 @@ from flwr_gossip.clients.repetitions import replace_state
 from flwr_gossip.server_free.errors import MailboxFull, one_line
 from flwr_gossip.server_free.flower_internals.packed_records import (
     RecordHeads,
-    read_head,
+    read_header,
     read_records,
 )
 from flwr_gossip.server_free.peers.client.connect import PeerClient
@@ -27,8 +27,8 @@ from flwr_gossip.server_free.peers.types import Kind, ModelId
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
-from .bookmark import Bookmark
-from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
+from .bookmark import CheckpointRef
+from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, StateStore, free_slot
 from .snapshot import Snapshot
 from .valid_entries import has_gone_back, valid_entries
 
@@ -50,17 +50,21 @@ class StateKeeper:
         The first reason why a state was not saved or not given back.
     """
 
-    def __init__(self, link: PeerClient, state: RecordDict, bookmark: Bookmark | None) -> None:
-        self.shelf = Shelf(link)
+    def __init__(
+        self, link: PeerClient, state: RecordDict, checkpoint_ref: CheckpointRef | None
+    ) -> None:
+        self.state_store = StateStore(link)
         self._link = link
         self._state = state
-        is_own = bookmark is not None and bookmark.context.training == link.context.training
-        self._bookmark = bookmark if is_own else None
+        is_own = (
+            checkpoint_ref is not None and checkpoint_ref.context.training == link.context.training
+        )
+        self._bookmark = checkpoint_ref if is_own else None
         self.warning = self._bookmark.warning if self._bookmark else ""
         stored = self._read_index()
         self.has_index = stored is not None
         self.index = stored or Index()
-        valid = valid_entries(self.index, link.context, self._bookmark, self.shelf)
+        valid = valid_entries(self.index, link.context, self._bookmark, self.state_store)
         is_renumbered = has_gone_back(self.index, link.context, self._bookmark)
         if len(valid) < len(self.index.entries) or is_renumbered:
             self._write_index(valid, self.index.log)
@@ -108,12 +112,14 @@ class StateKeeper:
         entries = tuple(replace(one, awaited=()) for one in self.index.entries)
         self.index = replace(self.index, entries=entries, log=rounds)
 
-    def bookmark(self, peer: str, round: int) -> Bookmark:
+    def checkpoint_ref(self, peer: str, round: int) -> CheckpointRef:
         """Return the bookmark after an order up to ``round``, for the own ``peer``."""
         context = with_fields(self._link.context, segment="", first=0, last=0, readers=frozenset())
         current = self._current
         process = this_process()
-        return Bookmark(current.number, current.digest, round, context, peer, process, self.warning)
+        return CheckpointRef(
+            current.number, current.digest, round, context, peer, process, self.warning
+        )
 
     def check_held(self) -> None:
         """Warn if the peer has dropped saved states, and let the next save write them again."""
@@ -121,7 +127,7 @@ class StateKeeper:
         slots = {slot for one in entries for _, slot in one.portions} - {NOWHERE}
         if not slots:
             return
-        lost = slots - {id.slot for id in self.shelf.inventory() if id.kind == Kind.STATE}
+        lost = slots - {id.slot for id in self.state_store.inventory() if id.kind == Kind.STATE}
         if not lost:
             return
         self.warn(
@@ -137,7 +143,7 @@ class StateKeeper:
             log(WARNING, "gossip: %s", text)
 
     def _read_index(self) -> Index | None:
-        data = self.shelf.read(INDEX)
+        data = self.state_store.read(INDEX)
         try:
             return None if data is None else msgspec.msgpack.decode(data, type=Index)
         except (msgspec.MsgspecError, ValueError) as error:
@@ -155,10 +161,10 @@ class StateKeeper:
         saved = RecordDict()
         try:
             for digest, slot in entry.portions:
-                data = None if slot == NOWHERE else self.shelf.read(slot, digest)
+                data = None if slot == NOWHERE else self.state_store.read(slot, digest)
                 if data is None:
                     raise ValueError("it was not stored, or its peer has dropped it")
-                saved.update(read_records(*read_head(data, RecordHeads)))
+                saved.update(read_records(*read_header(data, RecordHeads)))
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             self.warn(f"its state after round {entry.round} is lost ({error}), {_BEGINS_ANEW}.")
             return
@@ -204,7 +210,7 @@ class StateKeeper:
                 continue
             slot = free_slot(slots.values())
             try:
-                self.shelf.write(slot, portion.pieces, portion.digest)
+                self.state_store.write(slot, portion.pieces, portion.digest)
             except MailboxFull as error:
                 self._warn_of_room(error)
                 break
@@ -214,7 +220,7 @@ class StateKeeper:
     def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
         self.index = Index(self._link.context.run_no, self.index.num_entries, entries, rounds)
         try:
-            self.shelf.write(INDEX, [msgspec.msgpack.encode(self.index)])
+            self.state_store.write(INDEX, [msgspec.msgpack.encode(self.index)])
         except MailboxFull as error:
             self._warn_of_room(error)
 

@@ -6,12 +6,12 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.peers.types import RunContext
 
-from .bookmark import Bookmark
-from .shelf import Entry, Index, Shelf
+from .bookmark import CheckpointRef
+from .shelf import Entry, Index, StateStore
 
 
 def valid_entries(
-    index: Index, context: RunContext, bookmark: Bookmark | None, shelf: Shelf
+    index: Index, context: RunContext, bookmark: CheckpointRef | None, shelf: StateStore
 ) -> tuple[Entry, ...]:
     """Return the entries without those of rounds that were not finished, or are repeated."""
     entries = tuple(
@@ -29,7 +29,7 @@ def valid_entries(
     )
 
 
-def has_gone_back(index: Index, context: RunContext, bookmark: Bookmark | None) -> bool:
+def has_gone_back(index: Index, context: RunContext, bookmark: CheckpointRef | None) -> bool:
     """Return whether the run has only taken a new number, to give up the rounds to adopt.
 
     It keeps its certificate then, and does not repeat the messages that it has sent itself.
@@ -40,7 +40,7 @@ def has_gone_back(index: Index, context: RunContext, bookmark: Bookmark | None) 
     return (bookmark.context.members.server, bookmark.context.run_no) == (server, index.run_no)
 
 
-def _is_published(entry: Entry, bookmark: Bookmark | None, shelf: Shelf) -> bool:
+def _is_published(entry: Entry, bookmark: CheckpointRef | None, shelf: StateStore) -> bool:
     if not entry.awaited or (bookmark and bookmark.entry == entry.number):
         return True
     # Later models may have pushed it out. A client removes an entry without a model before it

@@ -19,7 +19,7 @@ from msgspec import UNSET, structs
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.server_free.errors import CheckpointError, one_line
 from flwr_gossip.server_free.support.generators import global_generators
-from flwr_gossip.server_free.support.logs import listed, log, warn_once
+from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 
 from .sharing import FirstReading, Labeller, Originals, SharedObjects
 from .start_values import STATE_DICT, Digests, Merge, StartValues, changes_only, stored_path
@@ -143,9 +143,11 @@ class OwnState:
             return
         self.is_restored = True
         merge, lost = self._restore_all(state.values, state.digests)
-        own = listed(sorted(self._changed - self._generators.keys()), 30) or "random generators"
+        own = (
+            format_list(sorted(self._changed - self._generators.keys()), 30) or "random generators"
+        )
         news = merge.new_values()
-        new = f" The app now begins with other values of {listed(news, 10)}." if news else ""
+        new = f" The app now begins with other values of {format_list(news, 10)}." if news else ""
         if self._has_code:
             log(WARNING, _ONLY_LISTED, own, new)
         elif self._changed or new:
@@ -160,14 +162,14 @@ class OwnState:
         }
         for text, names in warnings.items():
             if names:
-                log(WARNING, text, listed(names, 20))
+                log(WARNING, text, format_list(names, 20))
 
     def check_node_ids(self, node_ids: Sequence[int]) -> None:
         """Warn, before the first save, if the state to restore has node ids that are gone."""
         state = self._read() or StoredState()
         gone = {id for id in state.node_ids if id > 0}.difference(node_ids)
         if gone and (names := [name for name, one in state.values.items() if _has_any(one, gone)]):
-            log(WARNING, _OLD_IDS, listed(names))
+            log(WARNING, _OLD_IDS, format_list(names))
 
     def rewind_to_stop(self, models: Models | None = None) -> None:
         """Restore the state in which the run to resume has last asked ``should_stop``.

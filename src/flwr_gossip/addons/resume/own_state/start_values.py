@@ -99,7 +99,7 @@ class Merge:
     """
 
     start: StartValues
-    earlier: Digests | None
+    previous_digests: Digests | None
     present: Digests
     origins: Mapping[str, Origin]
     shared: SharedObjects
@@ -108,7 +108,7 @@ class Merge:
 
     def variable(self, name: str, tree: Tree) -> Tree:
         """Return the tree to read for a variable."""
-        if self.earlier is not None:
+        if self.previous_digests is not None:
             return self._merged(name, name, tree)
         if _content(tree) is tree:
             self._note_differences(name, tree)
@@ -135,7 +135,7 @@ class Merge:
         if kind == "kept":
             if path in self.start.trees and not _has_arrays(tree):
                 return self.start.value(path)
-        elif self.earlier is not None:
+        elif self.previous_digests is not None:
             tree = self._merged(label, path, tree)
         elif match and not match.is_equal:
             tree = self._without_digests(path, tree, self.origins[label])
@@ -144,7 +144,7 @@ class Merge:
         return self.shared.restore(reader, kind, label, tree)
 
     def _before(self, path: str) -> str:
-        return self.earlier.get(stored_path(path), "") if self.earlier else ""
+        return self.previous_digests.get(stored_path(path), "") if self.previous_digests else ""
 
     def _merged(self, then: str, now: str, tree: Tree) -> Tree:
         """Return a stored tree with the user's changes; ``then`` and ``now`` are its two paths."""

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from flwr_gossip.server_free.errors import CheckpointError
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.migrations.formats import OWN_STATE
 
 _INLINE_BYTES = 1 << 14
@@ -167,7 +167,7 @@ class StateFiles:
         name = hashlib.sha256("".join(sizes).encode()).hexdigest()[:32] + ".arrays"
         if not (self._folder / name).exists():
             self._folder.mkdir(mode=0o700, exist_ok=True)
-            write_whole(self._folder / name, new.values(), durable=True)
+            write_atomic(self._folder / name, new.values(), durable=True)
         return StoredValue(tree, origins, files=files | {name: sizes})
 
     def write(self, round: int, state: StoredState, kept_round: int) -> None:
@@ -198,7 +198,7 @@ class StateFiles:
             edit_bytes = last.edit_bytes + len(content) + _FILE_BYTES
             written = _Written(state, text, (*last.rounds, round), edit_bytes)
         self._folder.mkdir(mode=0o700, exist_ok=True)
-        write_whole(self._folder / f"{round}.json", [content.encode()], durable=True)
+        write_atomic(self._folder / f"{round}.json", [content.encode()], durable=True)
         return written
 
     def _damaged(self, path: Path, reason: object) -> CheckpointError:

@@ -26,7 +26,7 @@ from flwr_gossip.addons.resume.section import section_in
 from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
-from flwr_gossip.server_free.support.logs import brief, log, node_list, rounds_text
+from flwr_gossip.server_free.support.logs import log, node_list, rounds_text, sanitize
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.values.order import SegmentOrder, Task, UserRecords
@@ -122,7 +122,7 @@ class Adoption:
                 if report.failure:
                     raise CheckpointError(
                         f"{node_name(node)} cannot resume the run: "
-                        f"{brief(report.failure, MAX_TEXT)}. "
+                        f"{sanitize(report.failure, MAX_TEXT)}. "
                         "Nothing was trained; correct this and resume again."
                     )
         roster.check_alive()

@@ -50,7 +50,7 @@ from flwr_gossip.server_free.files import (
     Record,
     delete_unfinished,
     private_folder,
-    write_whole,
+    write_atomic,
 )
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import MAX_TEXT
@@ -58,7 +58,7 @@ from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.plans import Plan, turns_of, with_turns
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.writer import RunFolder
-from flwr_gossip.server_free.support.logs import brief, log, warn_once
+from flwr_gossip.server_free.support.logs import log, sanitize, warn_once
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.strategies.nodes.joining import Member
@@ -83,7 +83,7 @@ from .journal import (
     Caller,
     Entry,
     Resumption,
-    RunHead,
+    RunHeader,
     SavedEvents,
     SavedOrder,
     SavedSegment,
@@ -132,7 +132,7 @@ class Checkpoint:
 
     def begin(self, strategy: str, spec: RunSpec, plan: Plan, members: Sequence[Member]) -> None:
         """Write the description of a new run, before its first round."""
-        head = RunHead(
+        head = RunHeader(
             version=plugin_version(),
             training=spec.training,
             run=run_identity(strategy, spec.settings, plan, spec.noise),
@@ -143,7 +143,7 @@ class Checkpoint:
             as_server=spec.initial.as_server,
         )
         with self._required():
-            self._write_model(INITIAL, spec.initial.whole)
+            self._write_model(INITIAL, spec.initial.full_model)
             self._append(head)
         self._plan = plan
 
@@ -161,7 +161,7 @@ class Checkpoint:
                 self._journal.replace(self._upgraded)
             self._append(Resumption(run_no))
         self._run_no = run_no
-        if lacks_states and saved.head.run.get("private"):
+        if lacks_states and saved.header.run.get("private"):
             text = (
                 "The release that wrote this checkpoint did not save the private layers, so these "
                 "start from their initial values again: allow some rounds to train them."
@@ -229,7 +229,7 @@ class Checkpoint:
                 self.saves_states = False
             if warning:
                 warn_once(
-                    self._warned, str(node), "%s: %s", node_name(node), brief(warning, MAX_TEXT)
+                    self._warned, str(node), "%s: %s", node_name(node), sanitize(warning, MAX_TEXT)
                 )
 
     def _save(self, outcome: Outcome, end: SegmentEnd) -> None:
@@ -283,13 +283,13 @@ class Checkpoint:
             self._append(members)
             self._members = members
 
-    def _append(self, line: RunHead | Entry) -> None:
+    def _append(self, line: RunHeader | Entry) -> None:
         self._journal.append(msgspec.to_builtins(line, str_keys=True))
 
     def _write_model(self, name: str, arrays: ArrayRecord) -> None:
         tensors, nbytes, views = stream(from_record(arrays))
         model = EncodedModel(tensors, nbytes, tuple(views))
-        write_whole(self.folder / name, to_parts(model, {}), durable=True)
+        write_atomic(self.folder / name, to_parts(model, {}), durable=True)
 
     @contextmanager
     def _required(self) -> Iterator[None]:

@@ -109,7 +109,7 @@ class RunCheckpointer(Checkpointer):
         if self._checkpoint and self._own_state:
             self._own_state.note_before_stop()
 
-    def save_beside(self, run: TrainingRun) -> bool:
+    def save_extra_state(self, run: TrainingRun) -> bool:
         """Save the state of the user's code, unless the nodes' models are not on disk."""
         if self._checkpoint is None:
             return True

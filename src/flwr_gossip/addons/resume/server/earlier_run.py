@@ -38,7 +38,7 @@ from .kept_models import KeptModels
 
 
 @contextmanager
-def open_earlier_run(
+def open_previous_run(
     grid: Grid, settings: Settings, recording: Recording, why_not_resumable: Callable[[], str]
 ) -> Iterator[EarlierRun]:
     """Open the checkpoint that the options ask for, or that of ``flwr-gossip run``."""
@@ -114,12 +114,12 @@ class EarlierRun(Resuming):
         saved, rounds = self._saved, arguments.num_rounds
         if saved is None:
             return None
-        plan = plan_for(len(saved.head.roster), rounds)
+        plan = plan_for(len(saved.header.roster), rounds)
         name = type(strategy).__name__
-        saved.check(name, strategy.settings, plan, arguments.initial.whole, strategy._noise)
+        saved.check(name, strategy.settings, plan, arguments.initial.full_model, strategy._noise)
         state = saved.state
         # The plan of a run that should_stop ended was cut to the rounds that it completed.
-        live = set(state.plan.live_in(state.last) or range(len(saved.head.roster)))
+        live = set(state.plan.live_in(state.last) or range(len(saved.header.roster)))
         is_cut = state.plan.num_rounds == state.last
         is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
         stop = arguments.should_stop if is_cut else None
@@ -162,13 +162,15 @@ class EarlierRun(Resuming):
         run_no, order = checkpoint.begin_resumed(saved), saved.adoptable
         spec = replace(
             spec,
-            initial=InitialModel.of(to_record(saved.initial), spec.settings, saved.head.as_server),
-            training=saved.head.training,
+            initial=InitialModel.of(
+                to_record(saved.initial), spec.settings, saved.header.as_server
+            ),
+            training=saved.header.training,
             resumed=saved.state.last,
             adopted=order.last if order and order.last <= num_rounds else 0,
             run_no=run_no,
-            whole_models=saved.head.whole_models,
-            one_part_each=saved.head.one_part_each,
+            whole_models=saved.header.whole_models,
+            one_part_each=saved.header.one_part_each,
         )
         return spec.reshaped(saved.state.reshaped) if saved.state.reshaped else spec
 

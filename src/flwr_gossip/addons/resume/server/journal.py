@@ -47,8 +47,8 @@ from flwr_gossip.strategies.values.outcome import (
     MetricChange,
     MixingChange,
     ModelChange,
+    ModelOrderChange,
     NodeChange,
-    OrderedChange,
     Outcome,
     Participation,
     PrivacyChange,
@@ -61,7 +61,7 @@ from flwr_gossip.strategies.values.outcome import (
 from flwr_gossip.strategies.values.spec import Reshaped
 
 
-class RunHead(msgspec.Struct):
+class RunHeader(msgspec.Struct):
     """The description of a run, which is the first line of a checkpoint.
 
     Attributes
@@ -177,7 +177,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
         nodes = merged(NodeChange, outcome)
         metrics = merged(MetricChange, outcome)
         costs = merged(CostChange, outcome)
-        ordered = merged(OrderedChange, outcome)
+        ordered = merged(ModelOrderChange, outcome)
         secure = merged(SecureChange, outcome)
         failures: dict[int, list[str]] = {}
         for node, reason in nodes.failures:
@@ -265,7 +265,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
                 train, evaluate, server, unaggregated=self.unaggregated, history=self.history
             ),
             CostChange(traffic=self.traffic, relayed=tuple(self.relayed)),
-            OrderedChange(
+            ModelOrderChange(
                 current=self.current, late_updates=self.late_updates, updates=self.updates
             ),
             SecureChange(self.secure_sums, self.secure_evaluations, self.participation),

@@ -50,7 +50,7 @@ from .journal import (
     Caller,
     Entry,
     Resumption,
-    RunHead,
+    RunHeader,
     SavedEvents,
     SavedOrder,
     SavedSegment,
@@ -73,7 +73,7 @@ class SavedRun:
     """The contents of the checkpoint in ``folder``."""
 
     folder: Path
-    head: RunHead
+    header: RunHeader
     initial: Model
     outcome: Outcome
     """The sum of all its changes."""
@@ -105,13 +105,13 @@ class SavedRun:
     ) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
         stored, given = (
-            LATER_SETTINGS | self.head.run,
+            LATER_SETTINGS | self.header.run,
             run_identity(strategy, settings, plan, noise),
         )
         # Before 0.10.0, a run began with its graph as it was given, whatever the sites' names.
-        sites = [member.name for member in self.head.roster]
+        sites = [member.name for member in self.header.roster]
         is_unchecked = all(sites) and not (plan.topology._names or plan.has_idle_nodes)
-        if is_unchecked and given["rows of the topology"] == self.head.rows_by_position:
+        if is_unchecked and given["rows of the topology"] == self.header.rows_by_position:
             text = (
                 "The run to resume gave the sites the nodes of %s by position, so they may have "
                 "wrong neighbours. Give that graph as the topology again to join them by name."
@@ -149,7 +149,7 @@ class SavedRun:
         if self.unfinished and not self.adoptable:
             text = "It ended during the rounds up to %d, which are trained again."
             log(INFO, text, self.unfinished.last)
-        before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
+        before, removed = self.header.roster + state.members.newcomers, set(state.members.removed)
         live = state.plan.live_in(state.last + 1)
         # A site that was revoked since cannot come. The run removes it before its first round.
         revoked = revoked_identities()
@@ -225,7 +225,7 @@ class SavedRun:
 def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRun:
     """Return the run whose journal has these records, in the current format."""
     first, *others = records
-    head = msgspec.convert(first, RunHead, str_keys=True)
+    head = msgspec.convert(first, RunHeader, str_keys=True)
     plan_json, run_no = head.plan, 0
     orders: list[SavedOrder] = []  # since the last segment
     is_spoilt = False  # a run has given these up

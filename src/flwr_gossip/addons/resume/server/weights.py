@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean
 
-from flwr_gossip.server_free.support.logs import listed
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.nodes.joining import Member
 
@@ -33,5 +33,5 @@ def lacks_most(weights: Weights, missing: Collection[int]) -> bool:
 def missing_text(weights: Weights, missing: Collection[int], members: Sequence[Member]) -> str:
     """Name the missing nodes, the heaviest first, and their share of the weight."""
     nodes = sorted(weights.keys() & set(missing), key=lambda node: (-weights[node], node))
-    names = listed([node_name(node, members[node].identity) for node in nodes], most=8)
+    names = format_list([node_name(node, members[node].identity) for node in nodes], most=8)
     return f"{names}, with {100 * missing_share(weights, missing):.0f} % of the weight"

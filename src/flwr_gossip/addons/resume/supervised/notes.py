@@ -14,7 +14,7 @@ from typing import Literal, TypeVar
 import msgspec
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import flower_home, to_json, write_whole
+from flwr_gossip.server_free.files import flower_home, to_json, write_atomic
 from flwr_gossip.server_free.migrations.formats import SUPERVISION
 
 NOTE = "training.json"
@@ -79,7 +79,7 @@ def trainings_folder() -> Path:
 
 def write_stored(path: Path, stored: msgspec.Struct) -> None:
     """Write a file that survives a power failure; raises ``OSError``."""
-    write_whole(path, [to_json(stored)], durable=True)
+    write_atomic(path, [to_json(stored)], durable=True)
 
 
 def read_stored(path: Path, kind: type[Stored]) -> Stored | None:

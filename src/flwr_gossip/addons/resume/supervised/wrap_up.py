@@ -41,7 +41,7 @@ def wrap_up(
     recording = arguments.recording
     config = _saved_config(description_of(strategy), saved, training.note.flower_run)
     recording.record_finished(config, saved.state.plan, saved.outcome)
-    is_deployed = bool(saved.head.roster[0].peer)
+    is_deployed = bool(saved.header.roster[0].peer)
     if recording.lacks_model or not is_deployed or not training.is_automatic(saved.folder):
         return
     # A resumed run has a new key, and the peers then drop the final model.
@@ -85,13 +85,13 @@ def _release_sites(
 def _saved_config(strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> RunConfig:
     """Return the description of a run as far as its checkpoint has it."""
     state = saved.state
-    replies = saved.head.roster + state.members.newcomers
+    replies = saved.header.roster + state.members.newcomers
     return config_of(
         strategy,
         state.plan,
         [Member(-1, reply) for reply in replies],
         state.reshaped.shapes if state.reshaped else signature(saved.initial),
-        training=state.reshaped.training if state.reshaped else saved.head.training,
+        training=state.reshaped.training if state.reshaped else saved.header.training,
         flower_run=flower_run,
         runtime="deployment" if replies[0].peer else "simulation",
         resumed_after=state.last,

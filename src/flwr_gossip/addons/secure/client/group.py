@@ -13,7 +13,7 @@ from msgspec import structs
 
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
-from flwr_gossip.addons.secure.protocol import Skipped, Terms
+from flwr_gossip.addons.secure.protocol import Skipped, SumParams
 from flwr_gossip.addons.secure.updates import USUAL_CHANGE, StartModel, swallowed
 from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from flwr_gossip.clients.seams import Pooled
@@ -24,7 +24,7 @@ from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import Secure, SumReport
-from flwr_gossip.server_free.support.logs import RateLimitedLog, brief
+from flwr_gossip.server_free.support.logs import RateLimitedLog, sanitize
 
 from . import site_rules
 from .ledger import Ledger
@@ -78,7 +78,7 @@ class SecureGroup:
 
         key = digest("train", content_digest(start))
         planned = frozenset(active) - {VACANT}
-        sums = self._sums(key, round, records, own, Terms.of_training(planned))
+        sums = self._sums(key, round, records, own, SumParams.of_training(planned))
         if self.secure.noise:
             summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
@@ -123,7 +123,7 @@ class SecureGroup:
         run = self.session.run
         given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
         key = digest("evaluate", content_digest(run.layout.arranged(model)))
-        terms = Terms.of_evaluation(frozenset(run.evaluators))
+        terms = SumParams.of_evaluation(frozenset(run.evaluators))
         end, retries, *_ = self._sums(key, round, records, given, terms).add_metrics()
         if isinstance(end, Skipped):
             self._log_skip(f"the evaluation after round {round}", end)
@@ -138,14 +138,14 @@ class SecureGroup:
 
     @property
     def _node(self) -> int:
-        return self.session.link.context.node
+        return self.session.peer_client.context.node
 
     def _log_skip(self, subject: str, end: Skipped) -> None:
-        reason = brief(end.reason, 500)
+        reason = sanitize(end.reason, 500)
         self.log.warning(f"gossip: this node has skipped the secure sum of {subject}: {reason}.")
 
     def _sums(
-        self, key: bytes, round: int, records: RecordDict, own: Input, common: Terms
+        self, key: bytes, round: int, records: RecordDict, own: Input, common: SumParams
     ) -> NodeSums:
         """Return sums that only nodes with the same model, config and order can join.
 
@@ -173,15 +173,15 @@ class SecureGroup:
 
 def secure_group(session: Session, code: UserCode, secure: Secure) -> SecureGroup:
     """Return the node's group in a run whose secure sums have masks."""
-    site_rules.check_peers(session.run, session.link.info)
+    site_rules.check_peers(session.run, session.peer_client.info)
     minimum = site_rules.min_group(code.ctxt.node_config)
     if minimum and not session.run.local:
         # With other weights, the same sites are another group: two such sums would show one's size.
         weighting = session.run.options.weighted_by
         names = [f"{one} {weighting}" for one in site_rules.identities(session.run)]
-        ledger = Ledger.of_site(session.peer, session.link.info, names)
+        ledger = Ledger.of_site(session.peer, session.peer_client.info, names)
     else:
-        ledger = Ledger.of_training(session.link, session.plan.num_nodes)
+        ledger = Ledger.of_training(session.peer_client, session.plan.num_nodes)
     kind = code.metadata.message_type
     return SecureGroup(session, secure, minimum or SMALLEST_GROUP, ledger, kind)
 
@@ -202,7 +202,9 @@ def training_input(
 
 def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> TrainingOutcome:
     """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
-    report = SumReport(retries=retries, skipped=brief(end.reason, 500), is_refusal=end.is_refusal)
+    report = SumReport(
+        retries=retries, skipped=sanitize(end.reason, 500), is_refusal=end.is_refusal
+    )
     return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from flwr_gossip.clients.exchange.averaging import Averaging, Company, Mixed, SentModel
+from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
 from flwr_gossip.clients.exchange.fallback import (
     Fallback,
     NotArrived,
@@ -15,16 +15,16 @@ from flwr_gossip.clients.exchange.fallback import (
     report_dead_nodes,
 )
 from flwr_gossip.clients.exchange.fetcher import Fetcher
-from flwr_gossip.clients.exchange.notes import NOTHING_HEARD, Heard, Notes
+from flwr_gossip.clients.exchange.notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
-from flwr_gossip.clients.exchange.validator import ValidModel, heard_in
+from flwr_gossip.clients.exchange.validator import ValidModel, received_metadata_in
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Base
 from flwr_gossip.server_free.messages import MissingModel, replaced_by
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
-from flwr_gossip.server_free.plans import VACANT, Plan, in_turn
+from flwr_gossip.server_free.plans import VACANT, Plan, in_fetch_order
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
 
 
@@ -33,59 +33,63 @@ class GroupMean(Averaging):
     """An :class:`.Averaging` for half-step models that are means already; see :mod:`..secure`."""
 
     plan: Plan
-    link: PeerClient
+    peer_client: PeerClient
     fetcher: Fetcher
     publisher: Publisher
     fallback: Fallback
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+    ) -> SentModel:
         """Publish the mean for the slot's next holder, and for nodes that could not open it."""
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
-    def average(self, slot: int, round: int, company: Company) -> Mixed:
+    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
         """Return the mean from the first node that has it: this one, the slot's holder, any."""
-        node = self.link.context.node
-        row = in_turn(self.plan.row(slot, round), slot)
-        heard = NOTHING_HEARD
+        node = self.peer_client.context.node
+        row = in_fetch_order(self.plan.row(slot, round), slot)
+        heard = NOTHING_RECEIVED
         lacking: NotArrived = []
         for source in sorted(row, key=lambda one: (one.node != node, one.slot != slot)):
             answer = self.fetcher.fetch(ModelId(round, source.slot, source.node))
-            heard |= heard_in(answer)
+            heard |= received_metadata_in(answer)
             if isinstance(answer, ValidModel):
-                missing = self._left_out(answer.notes, slot, round)
+                missing = self._left_out(answer.metadata, slot, round)
                 return Mixed(
                     dict(answer.model),
                     round + 1,
                     missing=missing,
-                    heard=_with_starts_of(heard, {source.slot}),
-                    notes=Notes(mean_round=round),
+                    received_metadata=_with_starts_of(heard, {source.slot}),
+                    metadata=ModelMetadata(mean_round=round),
                     is_common=True,
                 )
             lacking.append((source, answer))
-            report_dead_nodes(self.link, lacking[-1:])
+            report_dead_nodes(self.peer_client, lacking[-1:])
         return self._after_skip(slot, round, lacking, heard)
 
-    def _after_skip(self, slot: int, round: int, lacking: NotArrived, heard: Heard) -> Mixed:
+    def _after_skip(
+        self, slot: int, round: int, lacking: NotArrived, heard: ReceivedMetadata
+    ) -> Mixed:
         """Return the newest model with which a node has begun a round that has no mean.
 
         A node that has missed a mean sums with nobody. If it kept its own model, and the others
         were too few without it, no sum would open again.
         """
-        latest = max((notes.mean_round for notes in heard.notes.values()), default=0)
+        latest = max((notes.mean_round for notes in heard.by_model.values()), default=0)
         newest = {one for one, notes in heard.by_slot.items() if notes.mean_round == latest}
         lacking = sorted(lacking, key=lambda one: one[0].slot not in newest)
         heard = _with_starts_of(heard, newest)
         mixed = self.fallback.replacement(slot, round, slot, lacking, heard)
-        return replace(mixed, notes=Notes(mean_round=latest))
+        return replace(mixed, metadata=ModelMetadata(mean_round=latest))
 
     def _encode(
-        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+        self, slot: int, round: int, h: Model, notes: ModelMetadata, bases: Mapping[int, Base]
     ) -> Outgoing:
-        node = self.link.context.node
+        node = self.peer_client.context.node
         readers = {self.plan.next_holder(slot, round)} - {node, VACANT}
         return Outgoing([Publication(ModelId(round, slot, node), h, readers)], notes, h, {})
 
-    def _left_out(self, notes: Notes, slot: int, round: int) -> list[MissingModel]:
+    def _left_out(self, notes: ModelMetadata, slot: int, round: int) -> list[MissingModel]:
         """Return the models that a mean lacks, by its ``notes``; the ServerApp adds the causes."""
         lacking: NotArrived = []
         for source in self.plan.row(slot, round):
@@ -96,10 +100,12 @@ class GroupMean(Averaging):
                 reason = f"node {id.node} {LEFT_OUT}"
                 lacking.append((source, Missing(id, "known", reason)))
         used = replaced_by(has_own=False, is_exact=True)
-        return missing_models(lacking, self.link.context.node, slot, used)
+        return missing_models(lacking, self.peer_client.context.node, slot, used)
 
 
-def _with_starts_of(heard: Heard, slots: Collection[int]) -> Heard:
+def _with_starts_of(heard: ReceivedMetadata, slots: Collection[int]) -> ReceivedMetadata:
     """Return the notes with only these slots' votes on the state of a server optimizer."""
-    notes = heard.notes.items()
-    return Heard({id: one if id.slot in slots else replace(one, start=None) for id, one in notes})
+    notes = heard.by_model.items()
+    return ReceivedMetadata(
+        {id: one if id.slot in slots else replace(one, start=None) for id, one in notes}
+    )

@@ -28,7 +28,7 @@ import msgspec
 import numpy as np
 
 from flwr_gossip.addons.secure.protocol import OTHER_CONDITIONS, STRANGER
-from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
+from flwr_gossip.server_free.arrays.models import raw_metadata_of, with_metadata
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.migrations.formats import SUM_LEDGER
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
@@ -61,12 +61,12 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class Ledger:
-    """A ledger in the peer to which ``open_link`` connects; ``names`` maps nodes to stored ids.
+    """A ledger in the peer that ``open_peer_client`` reaches; ``names`` maps nodes to stored ids.
 
     A ``key`` is a digest of a model and of the kind of sum.
     """
 
-    open_link: Callable[[], AbstractContextManager[PeerClient]]
+    open_peer_client: Callable[[], AbstractContextManager[PeerClient]]
     names: Sequence[int]
     binds_conditions: bool = False
     _groups: dict[bytes, frozenset[int]] | None = None
@@ -127,12 +127,12 @@ class Ledger:
         kept = {one: self._conditions[one] for one, _ in latest if one in self._conditions}
         stored = _Stored(list(places), models, kept)
         data = {"data": np.frombuffer(msgspec.msgpack.encode(stored), np.uint8)}
-        with self.open_link() as link:
+        with self.open_peer_client() as link:
             link.publish(_id(link), with_metadata(data, format=str(SUM_LEDGER.number)), ())
 
     def _load(self) -> dict[bytes, frozenset[int]]:
         if self._groups is None:
-            with self.open_link() as link:
+            with self.open_peer_client() as link:
                 self._groups, self._conditions = _read(link)
         return self._groups
 
@@ -149,7 +149,7 @@ def _read(link: PeerClient) -> tuple[dict[bytes, frozenset[int]], dict[bytes, by
         if found.kind == "dropped":  # the peer answers, and has none
             return {}, {}
         raise PeerError(f"{where} cannot be read: {found.reason}")
-    found = SUM_LEDGER.upgrade(found, metadata_of(found).get("format"), where)
+    found = SUM_LEDGER.upgrade(found, raw_metadata_of(found).get("format"), where)
     try:
         stored = msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
         return {digest: stored.groups[place] for digest, place in stored.models}, stored.conditions

@@ -17,7 +17,7 @@ from flwr_gossip.server_free.messages.requests import Request, RunSetup, Segment
 from flwr_gossip.server_free.peers.types import PeerInfo
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY, Secure
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .ledger import OF_THE_SITE
 
@@ -31,7 +31,7 @@ def min_group(node_config: Mapping[str, object]) -> int:
     value = node_config[MIN_GROUP_KEY]
     if type(value) is not int or value < SMALLEST_GROUP:
         raise ModError(
-            f"{MIN_GROUP_KEY} in node-config is {brief(repr(value))}, allowed is a whole number "
+            f"{MIN_GROUP_KEY} in node-config is {sanitize(repr(value))}, allowed is a whole number "
             f"from {SMALLEST_GROUP}, without quotes. With only two sites, each could work out the "
             "other's update from their sum."
         )
@@ -46,7 +46,9 @@ def check_plain_message(message_type: str, node_config: Mapping[str, object]) ->
     advice = "Use serverless(strategy, secure=True)."
     if kind == "get_parameters":
         advice = "Give the strategy initial_parameters."
-    raise ModError(f"{_insists(minimum)}, and answers no plain {brief(kind)!r} message. {advice}")
+    raise ModError(
+        f"{_insists(minimum)}, and answers no plain {sanitize(kind)!r} message. {advice}"
+    )
 
 
 def check_order(request: Request, node_config: Mapping[str, object]) -> None:

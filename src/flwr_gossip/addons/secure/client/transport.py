@@ -12,14 +12,14 @@ from enum import IntEnum
 from logging import DEBUG
 
 from flwr_gossip.addons.secure.notes import PASS, SumMessage, from_model, to_model
-from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Opened, Skipped, Step, Turn
+from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Opened, Skipped, Step, StepMessages
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import Source
-from flwr_gossip.server_free.support.logs import brief, log
+from flwr_gossip.server_free.support.logs import log, sanitize
 
 _STEPS = len(Step)
 _NODES = 1 << 20
@@ -37,7 +37,7 @@ class Purpose(IntEnum):
 class Transport:
     """Carries one sum. ``order`` is a number that no other order of the run has."""
 
-    link: PeerClient
+    peer_client: PeerClient
     timeouts: FetchTimeouts
     order: int
     round: int
@@ -45,10 +45,10 @@ class Transport:
 
     def run(self, member: Member, before_sending: Callable[[], None]) -> Opened | Skipped:
         """Take a member through its sum; ``before_sending`` is called before each of its turns."""
-        planned = member.terms.planned
+        planned = member.params.planned
         following, done = member.begin(), 0
         large: list[ModelId] = []
-        while isinstance(following, Turn):
+        while isinstance(following, StepMessages):
             before_sending()
             turn, place = following, following.attempt * _STEPS + following.step
             publications = [*self._passes(range(done, place), planned), *self._sent(turn, planned)]
@@ -57,7 +57,7 @@ class Transport:
                 publications[0] = publications[0]._replace(replaces=large)
                 large = []
             large += [one.id for one in publications if len(one.message) > 1]
-            self.link.publish_all(publications)
+            self.peer_client.publish_all(publications)
             senders, done = sorted(turn.senders), place + 1
             del following, turn, publications  # the parts take as much memory as a model
             following = member.hear(self._heard(place, senders))
@@ -73,10 +73,10 @@ class Transport:
         end = -(-done // _STEPS) * _STEPS
         places = [*range(done, end), *range(end, ATTEMPTS * _STEPS, _STEPS)]
         if passes := list(self._passes(places, planned)):
-            self.link.publish_all(passes)
+            self.peer_client.publish_all(passes)
 
-    def _sent(self, turn: Turn, planned: frozenset[int]) -> Iterator[Publication]:
-        place, node = turn.attempt * _STEPS + turn.step, self.link.context.node
+    def _sent(self, turn: StepMessages, planned: frozenset[int]) -> Iterator[Publication]:
+        place, node = turn.attempt * _STEPS + turn.step, self.peer_client.context.node
         if turn.to_each is None:
             yield Publication(self._id(place, node, node), to_model(turn.to_all or PASS), ())
             return
@@ -88,15 +88,17 @@ class Transport:
         for place in places:
             attempt, step = divmod(place, _STEPS)
             to_each: dict[int, SumMessage] | None = {} if step == Step.PARTS else None
-            yield from self._sent(Turn(attempt, Step(step), frozenset(), None, to_each), planned)
+            yield from self._sent(
+                StepMessages(attempt, Step(step), frozenset(), None, to_each), planned
+            )
 
     def _heard(self, place: int, senders: list[int]) -> dict[int, SumMessage]:
-        node = self.link.context.node
+        node = self.peer_client.context.node
         # Each reader begins with another sender, so that all lines are used at once.
         senders = sorted(senders, key=lambda sender: (sender < node, sender))
         wanted = [self._id(place, sender, node) for sender in senders]
         heard, missing = {}, []
-        for id, answer in zip(wanted, self.link.fetch(wanted, self.timeouts), strict=True):
+        for id, answer in zip(wanted, self.peer_client.fetch(wanted, self.timeouts), strict=True):
             if not isinstance(answer, Missing):
                 try:
                     heard[id.node] = from_model(answer)
@@ -108,8 +110,8 @@ class Transport:
                 continue
             missing.append((Source(0, id.node, 0.0), answer))
             text = "gossip: the secure sum of round %d lacks a message of node %d: %s: %s"
-            log(DEBUG, text, self.round, id.node, answer.kind, brief(answer.reason, 300))
-        report_dead_nodes(self.link, missing)
+            log(DEBUG, text, self.round, id.node, answer.kind, sanitize(answer.reason, 300))
+        report_dead_nodes(self.peer_client, missing)
         return heard
 
     def _id(self, place: int, sender: int, reader: int) -> ModelId:

@@ -16,15 +16,15 @@ from flwr_gossip.addons.secure.masks import Vector, added_up
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.noise import NoisyBodies, noise_key
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
-from flwr_gossip.addons.secure.protocol import Terms
+from flwr_gossip.addons.secure.protocol import SumParams
 from flwr_gossip.addons.secure.updates import StartModel
-from flwr_gossip.clients.exchange.averaging import Company, Mixed, SentModel
+from flwr_gossip.clients.exchange.averaging import Mixed, MixingScope, SentModel
 from flwr_gossip.clients.exchange.fallback import NotArrived, missing_models
 from flwr_gossip.clients.exchange.fetcher import Fetcher, initial_arrays
-from flwr_gossip.clients.exchange.notes import Heard, Notes
-from flwr_gossip.clients.exchange.omissions import OmittingLink
+from flwr_gossip.clients.exchange.notes import ModelMetadata, ReceivedMetadata
+from flwr_gossip.clients.exchange.omissions import OmittingPeerClient
 from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
-from flwr_gossip.clients.exchange.validator import ValidModel, heard_in, not_trained
+from flwr_gossip.clients.exchange.validator import ValidModel, not_trained, received_metadata_in
 from flwr_gossip.clients.user.records import split
 from flwr_gossip.server_free.arrays.models import Model, Signature, num_bytes
 from flwr_gossip.server_free.compression import Base
@@ -38,7 +38,7 @@ from flwr_gossip.server_free.messages import (
 )
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
-from flwr_gossip.server_free.plans import Plan, Source, in_turn
+from flwr_gossip.server_free.plans import Plan, Source, in_fetch_order
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED, Secure
 
 
@@ -48,7 +48,7 @@ class _Sum(NamedTuple):
     mean: Model | None
     """None if the sum is skipped."""
     lacking: NotArrived
-    heard: Heard
+    heard: ReceivedMetadata
     members: frozenset[int]
     holders: frozenset[int] = frozenset()
     """The members that would have the mean."""
@@ -68,7 +68,7 @@ class UnmaskedMean:
     """
 
     plan: Plan
-    link: OmittingLink
+    peer_client: OmittingPeerClient
     timeouts: FetchTimeouts
     signature: Signature
     options: ExchangeOptions
@@ -79,26 +79,28 @@ class UnmaskedMean:
     _spared_bytes: int = 0
     _spared_fetches: int = 0
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+    ) -> SentModel:
         """Publish a trained model; ``private`` is the model with which its training began."""
         if self.secure.noise:  # drawn here, so that all who compute the mean get the same noise
             notes = structs.replace(notes, noise_key=noise_key())
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
-    def average(self, slot: int, round: int, company: Company) -> Mixed:
+    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
         """Return the mean, or the model that the round began with if its sum is skipped."""
         if self.arrived and self.arrived.round < round:
             earlier = self.average(slot, self.arrived.round, company)
             return Mixed(earlier.model, round + 1, is_average=False)
-        context = self.link.context
+        context = self.peer_client.context
         left_out = frozenset(self._left_out(round))
         key = context.key, context.training, round, self.plan.active(round), left_out
         summed = _latest.get(key)
         if summed is None:
-            before = self.link.traffic
+            before = self.peer_client.traffic
             summed = self._sum(round)
-            self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
-            self._spared_fetches -= self.link.traffic.fetches - before.fetches
+            self._spared_bytes -= self.peer_client.traffic.bytes_fetched - before.bytes_fetched
+            self._spared_fetches -= self.peer_client.traffic.fetches - before.fetches
             _latest.clear()
             _latest[key] = summed
         if summed.mean is None:
@@ -109,9 +111,11 @@ class UnmaskedMean:
         used = replaced_by(has_own=False, is_exact=True)
         missing = missing_models(summed.lacking, context.node, slot, used)
         model = dict(summed.mean)
-        return Mixed(model, round + 1, missing=missing, heard=summed.heard, is_common=True)
+        return Mixed(
+            model, round + 1, missing=missing, received_metadata=summed.heard, is_common=True
+        )
 
-    def counted(self, traffic: Traffic) -> Traffic:
+    def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a node that fetches only a mean; the ServerApp adds the sums."""
         return replace(
             traffic,
@@ -120,9 +124,9 @@ class UnmaskedMean:
         )
 
     def _encode(
-        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+        self, slot: int, round: int, h: Model, notes: ModelMetadata, bases: Mapping[int, Base]
     ) -> Outgoing:
-        id = ModelId(round, slot, self.link.context.node)
+        id = ModelId(round, slot, self.peer_client.context.node)
         return Outgoing([Publication(id, h, ())], notes, h, {})
 
     def _left_out(self, round: int) -> Mapping[int, str]:
@@ -132,20 +136,22 @@ class UnmaskedMean:
         """Read the models of a round, and add them up unless there are too few."""
         row = self.plan.row(0, round)
         inputs: dict[int, Input] = {}
-        notes: dict[ModelId, Notes] = {}
+        notes: dict[ModelId, ModelMetadata] = {}
         lacking: NotArrived = []
         for source, answer, own in self._read(row, round):
-            notes |= heard_in(answer).notes
+            notes |= received_metadata_in(answer).by_model
             if own is not None:
                 inputs[source.node] = own
             if isinstance(answer, Missing):
                 lacking.append((source, answer))
         group = group_of(inputs, self.secure)
-        terms = Terms.of_training(frozenset(one.node for one in row))
+        terms = SumParams.of_training(frozenset(one.node for one in row))
         members = frozenset(inputs)
         heads = Heads(self.secure, group)
         if reason := heads.shortage(terms):
-            return _Sum(None, _skipped(row, round, dict(lacking), reason), Heard(notes), members)
+            return _Sum(
+                None, _skipped(row, round, dict(lacking), reason), ReceivedMetadata(notes), members
+            )
 
         total = added_up([Vector(heads.head(own)) for own in inputs.values()])
         weight = heads.weight(total.head)
@@ -160,9 +166,9 @@ class UnmaskedMean:
         for id, one in notes.items():
             if id.node in heads.with_model and one.examples is not None:
                 notes[id] = structs.replace(one, examples=examples)
-        omitted = set(self.link.omitted(mean))
+        omitted = set(self.peer_client.omitted(mean))
         mean_bytes = num_bytes({name: one for name, one in mean.items() if name not in omitted})
-        return _Sum(mean, lacking, Heard(notes), members, heads.with_model, mean_bytes)
+        return _Sum(mean, lacking, ReceivedMetadata(notes), members, heads.with_model, mean_bytes)
 
     def _base(self, round: int, trainer: Source) -> StartModel:
         start = self.fetcher.untrained(trainer.slot, round)
@@ -174,9 +180,9 @@ class UnmaskedMean:
         """Return the mean of the clipped updates, with each member's share of the noise."""
         total = None
         for source, answer, _ in self._read(trainers, round):
-            if isinstance(answer, Missing) or not answer.notes.noise_key:
+            if isinstance(answer, Missing) or not answer.metadata.noise_key:
                 raise PeerError(f"the model of node {source.node} from round {round} is gone.")
-            own = Vector((), bodies.body(answer.model, answer.notes.noise_key))
+            own = Vector((), bodies.body(answer.model, answer.metadata.noise_key))
             total = own if total is None else added_up([total, own])
         return bodies.mean(total.body if total else ())
 
@@ -206,7 +212,7 @@ class UnmaskedMean:
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         left_out = self._left_out(round)
         base = None
-        messages = self.link.fetch_each(wanted, self.timeouts)
+        messages = self.peer_client.fetch_each(wanted, self.timeouts)
         for source, id, message in zip(sources, wanted, messages, strict=True):
             answer = self.fetcher.accept(id, message)
             if left_out.get(source.slot) == LEFT_OUT:
@@ -217,7 +223,7 @@ class UnmaskedMean:
                 yield source, answer, NO_MODEL if answer.kind == FAILED else None
             else:
                 # The node's own weight: in ``answer``, that of an order has replaced it.
-                notes = Notes.of(message, id.node, self.signature)
+                notes = ModelMetadata.of(message, id.node, self.signature)
                 reply = Reply({}, {}) if notes.is_trained else None
                 base = base or self._base(round, source)
                 is_unchanged = base.equals(answer.model)
@@ -227,18 +233,20 @@ class UnmaskedMean:
 
     def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:
         """Return the model with which a skipped round began, if possible that of a member."""
-        node, lacking, heard = self.link.context.node, summed.lacking, summed.heard
-        row = in_turn(self.plan.row(slot, round), slot)
+        node, lacking, heard = self.peer_client.context.node, summed.lacking, summed.heard
+        row = in_fetch_order(self.plan.row(slot, round), slot)
         for source in sorted(row, key=lambda one: one.node not in summed.members):
             if untrained := self.fetcher.untrained(source.slot, round):
                 model, used = untrained.model, Replacement.untrained(source.slot)
                 lacking = [(one, why) for one, why in lacking if one != source] or lacking
-                heard |= heard_in(untrained)
+                heard |= received_metadata_in(untrained)
                 break
         else:
-            model, used = initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH)
+            model, used = initial_arrays(self.peer_client, self.timeouts), Replacement(FROM_SCRATCH)
         missing = missing_models(lacking, node, slot, used)
-        return Mixed(dict(model), round + 1, missing=missing, is_average=False, heard=heard)
+        return Mixed(
+            dict(model), round + 1, missing=missing, is_average=False, received_metadata=heard
+        )
 
 
 def _skipped(

@@ -12,7 +12,7 @@ from flwr_gossip.server_free.errors import ModelError, PlanError, RosterError
 from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP, Batches, Schedule
 from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY
-from flwr_gossip.server_free.support.logs import counted, listed, log, node_list
+from flwr_gossip.server_free.support.logs import format_count, format_list, log, node_list
 from flwr_gossip.server_free.support.names import current_names
 from flwr_gossip.strategies.nodes.joining import Member
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -78,9 +78,9 @@ def log_start(spec: RunSpec) -> None:
 def _check_arrays(initial: InitialModel) -> None:
     if growing := [name for name in initial.roles.growing if name not in initial.private]:
         raise ModelError(
-            f"secure is True, but the arrays {listed(growing)} get their lengths only in the first "
-            "local update, and a secure sum needs fixed shapes. Run the model once before you take "
-            "the initial arrays from it."
+            f"secure is True, but the arrays {format_list(growing)} get their lengths only in the "
+            "first local update, and a secure sum needs fixed shapes. Run the model once before "
+            "you take the initial arrays from it."
         )
 
 
@@ -97,8 +97,8 @@ def _check_sizes(schedule: Schedule, members: Members) -> None:
         remedy = "Let more nodes train in a round: raise num_active, or the strategy's fraction."
     if smallest < SMALLEST_GROUP:
         raise PlanError(
-            f"secure is True, but a round has only {counted(smallest, 'node')}, and a secure sum "
-            f"needs {SMALLEST_GROUP} or more. {remedy}"
+            f"secure is True, but a round has only {format_count(smallest, 'node')}, and a secure "
+            f"sum needs {SMALLEST_GROUP} or more. {remedy}"
         )
     for node, size in sorted(sizes.items()):
         if size < (minimum := members[node].join_reply.min_group):
@@ -145,5 +145,7 @@ def _sharing(replies: Mapping[int, JoinReply], value_of: Callable[[JoinReply], s
 
 def _named(nodes: Collection[int], members: Members) -> str:
     if current_names():
-        return listed([members[node].name for node in sorted(nodes)])
-    return f"{node_list(nodes)} ({listed([members[node].identity for node in sorted(nodes)], 2)})"
+        return format_list([members[node].name for node in sorted(nodes)])
+    return (
+        f"{node_list(nodes)} ({format_list([members[node].identity for node in sorted(nodes)], 2)})"
+    )

@@ -14,7 +14,7 @@ from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.types import FAILED, MAX_REASON
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.strategies.results import SecureSum
 
 
@@ -32,7 +32,7 @@ class Causes:
                 if summed.skipped:
                     self._skipped[round, node] = summed.skipped
                 if round in report.failed_rounds:
-                    self._failed[round, node] = brief(report.failed_rounds[round], MAX_REASON)
+                    self._failed[round, node] = sanitize(report.failed_rounds[round], MAX_REASON)
 
     def why_skipped(self, round: int, node: int) -> str:
         """Return the reason that a node has given for having no result of a sum, or ""."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
-from flwr_gossip.server_free.support.logs import counted
+from flwr_gossip.server_free.support.logs import format_count
 
 
 class Offence(NamedTuple):
@@ -42,5 +42,5 @@ def offence_in(
     # In later rounds, the cause may be absent nodes, which can come back.
     if round == 1 and not evaluating and 0 < len(nodes) < SMALLEST_GROUP:
         remedy = f"With secure=True, let {SMALLEST_GROUP} or more nodes train."
-        return Offence(f"asks only {counted(len(nodes), 'node')}", remedy)
+        return Offence(f"asks only {format_count(len(nodes), 'node')}", remedy)
     return None

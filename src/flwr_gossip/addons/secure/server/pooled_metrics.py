@@ -29,7 +29,7 @@ from flwr.app import RecordDict
 from flwr_gossip.server_free.flower_internals import metrics_of, record_with
 from flwr_gossip.server_free.flower_internals.record_contents import WatchedValues
 from flwr_gossip.server_free.messages import OLD_RESULT
-from flwr_gossip.server_free.support.logs import brief, warn_once
+from flwr_gossip.server_free.support.logs import sanitize, warn_once
 
 _SPREAD = 1e-6
 """Its square must exceed the tolerance, or a root mean square would pass for the mean."""
@@ -142,7 +142,7 @@ class PooledMetrics:
 
 def warn_of_pooled(warned: set[str], name: str, text: str = _WARNING) -> None:
     """Warn once that code of the project may take the mean of a metric for a site's own value."""
-    warn_once(warned, f"pooled {name}", text, brief(name))
+    warn_once(warned, f"pooled {name}", text, sanitize(name))
 
 
 def count_in(content: RecordDict, key: str) -> float:

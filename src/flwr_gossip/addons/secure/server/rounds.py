@@ -23,7 +23,7 @@ from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
 from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights
 from flwr_gossip.strategies.bridge.refusals import Refusals
 from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent
-from flwr_gossip.strategies.bridge.traits import Traits
+from flwr_gossip.strategies.bridge.traits import StrategyInfo
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 from .conduct import offence_in
@@ -52,7 +52,7 @@ class SecureRounds(Rounds):
 
     inner: Rounds
     run: TrainingRun
-    traits: Traits
+    strategy_info: StrategyInfo
     refusals: Refusals
     _trained: TrainedModels | None = None  # as the strategy has got them
     _is_averaged: bool = False
@@ -217,7 +217,7 @@ class SecureRounds(Rounds):
         self, records: dict[int, RecordDict], evaluating: bool
     ) -> tuple[dict[int, RecordDict], Weights]:
         """Return the records as the strategy gets them, and their numbers of examples."""
-        settings, traits = self.run.spec.settings, self.traits
+        settings, traits = self.run.spec.settings, self.strategy_info
         if not (settings.pools_metrics and (traits.steers_training or traits.steers_evaluation)):
             return records, self._counts(records)
         # A loop of the project has returned nothing to us.

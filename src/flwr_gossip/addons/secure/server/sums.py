@@ -21,7 +21,14 @@ from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, SumReport
-from flwr_gossip.server_free.support.logs import brief, counted, listed, log, node_list, warn_once
+from flwr_gossip.server_free.support.logs import (
+    format_count,
+    format_list,
+    log,
+    node_list,
+    sanitize,
+    warn_once,
+)
 from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.results import GossipResult, SecureSum
 from flwr_gossip.strategies.values.outcome import NewEvents, Outcome, SecureChange
@@ -69,7 +76,7 @@ class SumWatch:
         for round, one in sums.items():
             self._log(f"round {round}", "training", one, reported[round])
             for report in reported[round].values():
-                for name in (brief(name, 200) for name in report.swallowed):
+                for name in (sanitize(name, 200) for name in report.swallowed):
                     warn_once(self.warned, f"swallowed {name}", _SWALLOWED, round, name, name)
                 if report.is_uneven:
                     warn_once(self.warned, "uneven", _UNEVEN)
@@ -118,8 +125,8 @@ class SumWatch:
         if result.unreachable:
             hint = " Some peers cannot connect to each other; the log names them."
         return (
-            f"no secure sum has opened in {counted(len(sums), 'round')}, so there is no trained "
-            f"model. That of round {first} was skipped because {sums[first].skipped}.{hint}"
+            f"no secure sum has opened in {format_count(len(sums), 'round')}, so there is no "
+            f"trained model. That of round {first} was skipped because {sums[first].skipped}.{hint}"
         )
 
     def _log(
@@ -152,7 +159,7 @@ class SumWatch:
                 "only numbers that all of them report, and lists of the same length. With "
                 "site_metrics=True, each node reports all its own values."
             )
-            log(WARNING, text, kind, listed(new, MOST_WITHHELD), subject)
+            log(WARNING, text, kind, format_list(new, MOST_WITHHELD), subject)
 
 
 def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
@@ -169,7 +176,7 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
 
 def _about(node: int, reason: str) -> str:
     """Return a node's own reason in the ServerApp's words."""
-    return brief(reason.replace("this node", node_name(node)), MAX_TEXT)
+    return sanitize(reason.replace("this node", node_name(node)), MAX_TEXT)
 
 
 def _times(count: int) -> str:

@@ -20,7 +20,7 @@ from msgspec import structs
 from flwr_gossip.addons.secure.masks import Vector, added_up
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input, group_of
-from flwr_gossip.addons.secure.protocol import Terms
+from flwr_gossip.addons.secure.protocol import SumParams
 from flwr_gossip.addons.secure.sizes import SumSizes, pair_bytes
 from flwr_gossip.addons.secure.updates import swallowed
 from flwr_gossip.server_free.flower_internals import from_record
@@ -132,10 +132,10 @@ class UnmaskedSums:
         return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
 
 
-def _terms_of(request: WorkRequest) -> Terms:
+def _terms_of(request: WorkRequest) -> SumParams:
     if not isinstance(request, SegmentRequest):
-        return Terms.of_evaluation(frozenset(request.run.evaluators))
-    return Terms.of_training(frozenset(request.run.plan.active(request.last)) - {VACANT})
+        return SumParams.of_evaluation(frozenset(request.run.evaluators))
+    return SumParams.of_training(frozenset(request.run.plan.active(request.last)) - {VACANT})
 
 
 def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: Secure) -> Input:
@@ -157,7 +157,7 @@ def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: S
 
 
 def _roster(
-    inputs: Mapping[int, Input], terms: Terms, ledger: Mapping[int, frozenset[int]]
+    inputs: Mapping[int, Input], terms: SumParams, ledger: Mapping[int, frozenset[int]]
 ) -> frozenset[int]:
     """Return the members of a sum. A node in the ``ledger`` joins only its earlier group."""
     members = frozenset(node for node in inputs if ledger.get(node, terms.planned) <= terms.planned)
@@ -168,7 +168,10 @@ def _roster(
 
 
 def _summed(
-    inputs: Mapping[int, Input], statements: Mapping[int, Unsummed], terms: Terms, secure: Secure
+    inputs: Mapping[int, Input],
+    statements: Mapping[int, Unsummed],
+    terms: SumParams,
+    secure: Secure,
 ) -> dict[int, Result]:
     heads = Heads(secure, group_of(inputs, secure))
     if reason := heads.shortage(terms):

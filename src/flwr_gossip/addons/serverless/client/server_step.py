@@ -34,7 +34,7 @@ from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.messages import Arrived, Finding, Findings, MissingModel, Replacement
 from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.plans import Plan, in_turn
+from flwr_gossip.server_free.plans import Plan, in_fetch_order
 
 _REACH = 3
 """Rounds to go back if all holders of a round are gone, and the state with them."""
@@ -72,7 +72,9 @@ class ServerStep:
         if not state:
             missing += self._lost_state(slot, round)
             state = self._new_state(weights)
-        elif mixed.is_average and mixed.heard.has_examples(without=_missing_slots(mixed)):
+        elif mixed.is_average and mixed.received_metadata.has_examples(
+            without=_missing_slots(mixed)
+        ):
             state, findings = self._stepped(used, weights, state)
         return replace(
             mixed,
@@ -80,7 +82,9 @@ class ServerStep:
             next_round=round + 1,
             missing=missing,
             findings=findings,
-            notes=replace(mixed.notes, start=content_digest(state[START]) if trains else None),
+            metadata=replace(
+                mixed.metadata, start=content_digest(state[START]) if trains else None
+            ),
         )
 
     def _lost_state(self, slot: int, round: int) -> list[MissingModel]:
@@ -88,7 +92,7 @@ class ServerStep:
         reason = "no node has delivered the server optimizer's state"
         lost = [
             (source, Missing(ModelId(round, source.slot, source.node), "gone", reason))
-            for source in in_turn(self.plan.row(slot, round), slot)[:1]
+            for source in in_fetch_order(self.plan.row(slot, round), slot)[:1]
         ]
         return missing_models(lost, self.node, slot, Replacement("no step, and moments of zero"))
 
@@ -101,11 +105,11 @@ class ServerStep:
         if round == 1:
             initial = self.initial()
             return self._new_state({name: initial[name] for name in weights})
-        starts = mixed.heard.starts(round)
+        starts = mixed.received_metadata.starts(round)
         votes = Counter(starts[node] for node in sorted(starts))
         common = max(votes, key=votes.__getitem__, default=None)
         missing = _missing_slots(mixed)
-        row = in_turn(self.plan.row(slot, round), slot)
+        row = in_fetch_order(self.plan.row(slot, round), slot)
         holders = [one for one in row if one.node in starts or one.slot not in missing]
         holders.sort(
             key=lambda one: (
@@ -116,7 +120,7 @@ class ServerStep:
         )
         names = self.optimizer.own
         for holder in holders:
-            _, state = split(self.fetcher.kept_by(holder.slot, round, mixed.model), names)
+            _, state = split(self.fetcher.private_arrays_of(holder.slot, round, mixed.model), names)
             if all(state.get(name, {}).keys() == weights.keys() for name in names):
                 return state
         return {}
@@ -127,7 +131,7 @@ class ServerStep:
         """Return the state of the slot's ``latest`` training, a round and its holder."""
         if latest is None:
             return self._state(slot, 1, mixed, weights)
-        private = self.fetcher.kept_by(slot, latest[0], mixed.model, holder=latest[1])
+        private = self.fetcher.private_arrays_of(slot, latest[0], mixed.model, holder=latest[1])
         return split(private, self.optimizer.own)[1]
 
     def _stepped(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:

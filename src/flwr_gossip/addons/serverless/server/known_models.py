@@ -49,7 +49,7 @@ class KnownModels:
             if not run.checkpointer.gives_up(f"{self.store.name} sends further arrays"):
                 return
             run.begin_with(InitialModel.of(record_of(content), run.spec.settings, True))
-            self.store.forget_places()
+            self.store.forget_buffers()
             self._initial = self._new_initial()
             self._recent = []
 
@@ -82,7 +82,7 @@ class KnownModels:
         self._recent = [ref for ref in sent if ref in self.store.records]
 
     def _new_initial(self) -> ModelRef:
-        whole = content_of(self.store.run.spec.initial.whole)
+        whole = content_of(self.store.run.spec.initial.full_model)
         return self.store.add(ModelAtNodes(), record_of(whole))
 
     def _load(self, ref: ModelRef, is_old: bool) -> Any:

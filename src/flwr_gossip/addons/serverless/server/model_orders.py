@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from flwr_gossip.addons.serverless.holders import KEEPERS, passing_tree
+from flwr_gossip.addons.serverless.holders import NUM_REPLICAS, passing_tree
 from flwr_gossip.server_free.plans import VACANT, has_repeats
 from flwr_gossip.server_free.sections.ordered_models import COPIES, ModelAtNodes, ModelOrder
 from flwr_gossip.strategies.loop.training_run import TrainingRun
@@ -18,7 +18,7 @@ class LastRound:
     """The latest round in which nodes have trained."""
 
     round: int = 0
-    before: int = 0
+    previous: int = 0
     """The one before it."""
     averagers: tuple[int, ...] = ()
     """Slot -> its node, or ``VACANT`` if it has failed; empty once the parts have been averaged."""
@@ -83,13 +83,13 @@ def order_for(
         parents = passing_tree(sorted(have), others, has_it=not averagers)
     keepers = {*parents.values(), *averagers} - {VACANT}  # any of the averages may win the vote
     if trains:
-        keepers.update(nodes[:KEEPERS])
+        keepers.update(nodes[:NUM_REPLICAS])
     elif run.runtime.deployed:  # most will train it next
         keepers.update(node for node in nodes if node not in model.holders)
     return ModelOrder(model=model, averagers=averagers, parents=parents, keepers=frozenset(keepers))
 
 
-def kept(model: ModelAtNodes, keepers: Collection[int], round: int) -> ModelAtNodes:
+def with_replicas(model: ModelAtNodes, keepers: Collection[int], round: int) -> ModelAtNodes:
     """Return the model after ``keepers`` have stored it under a round."""
     if not keepers:
         return model

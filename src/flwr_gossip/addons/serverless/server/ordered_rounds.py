@@ -27,7 +27,7 @@ from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, Pro
 
 from .known_models import KnownModels
 from .model_store import ModelRef
-from .ordered_steps import OrderedSteps, Silent, Wave
+from .ordered_steps import Cohort, DirectedSteps, Silent
 from .server_steps import STEPS_AT_NODES, check_stepped
 from .step_watch import comment_on_codec, is_optimizer_step
 from .summed_models import SummedModels
@@ -55,14 +55,14 @@ class _Wave:
     places: dict[int, int]
     """Node -> the place of its message among all that were sent."""
 
-    def order(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Wave:
+    def order(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Cohort:
         """Return the order for these messages; ``slots`` is by their places, for a training."""
         own = records_of({node: sent[place] for node, place in self.places.items()})
         by_node = {node: slots.get(place, 0) for node, place in self.places.items()}
-        return Wave(self.model, by_node, replace(own, timeout_s=timeout_s))
+        return Cohort(self.model, by_node, replace(own, timeout_s=timeout_s))
 
 
-class OrderedRounds(Rounds):
+class DirectedRounds(Rounds):
     """See :class:`.Rounds`; ``initial`` is the content of the initial model."""
 
     def __init__(
@@ -72,8 +72,10 @@ class OrderedRounds(Rounds):
         self._run = run = loop.run
         self._loop = loop
         self._refusals = refusals
-        self._is_old = strategy.traits.is_old
-        self._steps = OrderedSteps(loop, strategy.traits.name, reuses=not strategy.traits.samples)
+        self._is_old = strategy.strategy_info.is_old
+        self._steps = DirectedSteps(
+            loop, strategy.strategy_info.name, reuses=not strategy.strategy_info.samples
+        )
         self._store = self._steps.store
         self._known = KnownModels(self._store)
         self._trained: TrainedModels | None = None
@@ -101,7 +103,7 @@ class OrderedRounds(Rounds):
         return self._store.fetched
 
     @property
-    def held(self) -> Any:
+    def current_content(self) -> Any:
         """The content with which the loop goes on."""
         return self._held
 
@@ -302,7 +304,7 @@ class OrderedRounds(Rounds):
         if is_optimizer_step(start, means[0], self._start):
             self._watches_steps, self._start = False, None
             run.apply(ModelChange(codecs=run.codecs.suit_optimizer(round)))
-            name = self._strategy.traits.name
+            name = self._strategy.strategy_info.name
             comment_on_codec(name, run.spec.settings, may_be_adaptive=True, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:

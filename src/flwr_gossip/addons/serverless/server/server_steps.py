@@ -25,7 +25,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies.bridge.arrays.deferred import deferred, is_unread
 from flwr_gossip.strategies.bridge.arrays.stand_ins import own_methods
 from flwr_gossip.strategies.bridge.refusals import Refusals
-from flwr_gossip.strategies.bridge.traits import Traits
+from flwr_gossip.strategies.bridge.traits import StrategyInfo
 
 _BY_NAME = {kind.__name__: kind for kind in (FedAvgM, FedAdam, FedYogi, FedAdagrad)}
 
@@ -40,7 +40,7 @@ STEPS_AT_NODES = (
 )
 
 
-def server_optimizer(traits: Traits) -> Algorithm | None:
+def server_optimizer(traits: StrategyInfo) -> Algorithm | None:
     """Return the algorithm for the strategy's present attributes, or None if it only averages."""
     if not traits.has_optimizer:
         return None
@@ -49,7 +49,7 @@ def server_optimizer(traits: Traits) -> Algorithm | None:
     return found
 
 
-def check_no_moments(traits: Traits) -> None:
+def check_no_moments(traits: StrategyInfo) -> None:
     """Raise ``PlanError`` if the strategy's optimizer has taken steps before."""
     for name in _MOMENTS:
         moments = vars(traits.strategy).get(name)
@@ -67,7 +67,7 @@ def check_stepped(refusals: Refusals, round: int) -> None:
 
 
 @contextmanager
-def without_steps(traits: Traits, refusals: Refusals) -> Iterator[None]:
+def without_steps(traits: StrategyInfo, refusals: Refusals) -> Iterator[None]:
     """Let the strategy only average during the block, and stop code that reads its state."""
     names = (
         ("configure_fit", "aggregate_fit")
@@ -83,7 +83,7 @@ def without_steps(traits: Traits, refusals: Refusals) -> Iterator[None]:
         yield
 
 
-def _average(traits: Traits, name: str, _: object, *args: Any, **kwargs: Any) -> Any:
+def _average(traits: StrategyInfo, name: str, _: object, *args: Any, **kwargs: Any) -> Any:
     token = _is_in_optimizer.set(True)
     try:
         return getattr(traits.averaging, name)(*args, **kwargs)

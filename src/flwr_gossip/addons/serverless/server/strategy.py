@@ -21,14 +21,14 @@ from flwr_gossip.server_free.topologies import Topology, from_spec
 from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.strategies.bridge.refusals import Refusals
 from flwr_gossip.strategies.bridge.rounds import Rounds
-from flwr_gossip.strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
+from flwr_gossip.strategies.bridge.traits import Setting, StrategyInfo, is_central_dp, unwrapped
 from flwr_gossip.strategies.gossip import Gossip
 from flwr_gossip.strategies.loop.segments import SegmentLoop
 from flwr_gossip.strategies.settings import Options, Settings
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.teleportation import Teleportation
 
-from .ordered_rounds import OrderedRounds
+from .ordered_rounds import DirectedRounds
 from .server_steps import (
     STEPS_AT_NODES,
     check_no_moments,
@@ -60,7 +60,7 @@ class Serverless(ProjectStrategy):
                 "serverless(...) got average_every, which is an option of Gossip(strategy=...) and "
                 "Teleportation(strategy=...): use one of these, or leave it out."
             )
-        traits = Traits.of(unwrapped(project), setting)
+        traits = StrategyInfo.of(unwrapped(project), setting)
         self.central_dp = CentralDp.of(project, traits) if is_central_dp(project) else None
         if self.central_dp:
             options = self.central_dp.options(options)
@@ -101,12 +101,14 @@ class Serverless(ProjectStrategy):
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return a plan of chosen nodes, or that of Gossip or Teleportation if it is known."""
         if self._is_ordered():
-            slots = min(max(1, self.traits.num_trained(num_nodes)), num_nodes)
+            slots = min(max(1, self.strategy_info.num_trained(num_nodes)), num_nodes)
             schedule = Chosen(num_nodes, slots)
             topology = from_spec(_COMPLETE, slots)
             return Plan(topology, schedule, num_rounds, algorithm=self.settings.method)
         plan = self._inner(num_nodes).plan(num_nodes, num_rounds)
-        is_drawn = self.is_seeded or self.traits.setting.has_network or self.settings.rehearsal
+        is_drawn = (
+            self.is_seeded or self.strategy_info.setting.has_network or self.settings.rehearsal
+        )
         if self._earlier:
             is_drawn = not isinstance(self._earlier.schedule, Chosen)
         if plan.has_idle_nodes and not is_drawn:
@@ -117,19 +119,19 @@ class Serverless(ProjectStrategy):
         """Return whether the nodes do exactly what the strategy does in a run with this plan."""
         return isinstance(plan.schedule, Chosen) and not self.planned_by
 
-    def ordered_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
+    def directed_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
         """Return the rounds of such a run; None if a plan says how the models are mixed."""
         if not loop.run.spec.orders_models:
             return None
-        return OrderedRounds(self, loop, refusals, initial)
+        return DirectedRounds(self, loop, refusals, initial)
 
     def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
         """Return a block in which the strategy only averages, if the nodes take its steps."""
-        return without_steps(self.traits, refusals) if self.optimizer else nullcontext()
+        return without_steps(self.strategy_info, refusals) if self.optimizer else nullcontext()
 
     def check_round(self, refusals: Refusals, round: int) -> None:
         """Stop if the project has changed its optimizer or its differential privacy."""
-        if self.optimizer and server_optimizer(self.traits) != self.optimizer:
+        if self.optimizer and server_optimizer(self.strategy_info) != self.optimizer:
             refusals.refuse("changes the settings of its optimizer", round, STEPS_AT_NODES)
         if self.central_dp and self.central_dp.has_changed:
             remedy = "Keep the noise multiplier, the clipping norm and the inner strategy fixed."
@@ -148,7 +150,7 @@ class Serverless(ProjectStrategy):
 
     def describe(self) -> str:
         """Return one line about the strategy and the topology."""
-        name = self.traits.name
+        name = self.strategy_info.name
         if noise := self._noise:
             name += f" with noise {noise.multiplier:g} and clipping {noise.clipping_norm:g}"
         return f"{name} without a server, topology: {self.topology}"
@@ -157,18 +159,25 @@ class Serverless(ProjectStrategy):
         """Say how the nodes work, and with many of them what a sparser topology would save."""
         count = plan.num_nodes
         if self.orders_models(plan):
-            log(INFO, "The nodes do what %s decides in each round.", self.traits.name)
+            log(INFO, "The nodes do what %s decides in each round.", self.strategy_info.name)
         else:
             text = "The nodes mix their models by a fixed plan: %s."
             rule = self._inner(count).describe()
-            log(INFO, text, f"topology: {self.topology}" if self.traits.selects else rule)
-            if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
+            log(INFO, text, f"topology: {self.topology}" if self.strategy_info.selects else rule)
+            if (
+                plan.has_idle_nodes
+                and self.strategy_info.setting.has_network
+                and not self.is_seeded
+            ):
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
-                log(INFO, text, self.planned_by, self.traits.name)
-        if not self.optimizer and (inner := self.traits.optimizers):
+                log(INFO, text, self.planned_by, self.strategy_info.name)
+        if not self.optimizer and (inner := self.strategy_info.optimizers):
             is_adaptive = any(isinstance(server_optimizer(one), FedAdagrad) for one in inner)
             comment_on_codec(
-                self.traits.name, self.settings, is_adaptive, may_move=self.traits.has_optimizer
+                self.strategy_info.name,
+                self.settings,
+                is_adaptive,
+                may_move=self.strategy_info.has_optimizer,
             )
         if self.central_dp:
             self.central_dp.log(plan.num_slots, self.settings)
@@ -183,19 +192,19 @@ class Serverless(ProjectStrategy):
                 "result is then no longer exactly that of %s."
             )
             saved = 100 * (1 - most / (count - 1))
-            log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
+            log(INFO, text, count - 1, _SPARSE, most, int(saved), self.strategy_info.name)
 
     def _follow(self, earlier: Plan) -> None:
         self._earlier = earlier
         if not isinstance(earlier.schedule, Chosen):
             self.planned_by = self.planned_by or "a checkpoint of a run with a fixed plan"
-            _check_wait_for(self.settings, self.traits, self.planned_by, has_steps=False)
+            _check_wait_for(self.settings, self.strategy_info, self.planned_by, has_steps=False)
 
     def _is_ordered(self) -> bool:
         """Return whether the strategy gives an order for each step, and no plan does."""
         if self.planned_by or self._earlier:
             return not self.planned_by
-        return _decides(self.traits, self._options)
+        return _decides(self.strategy_info, self._options)
 
     def _inner(self, num_nodes: int) -> Decentralized:
         """Return the strategy that plans the run.
@@ -203,17 +212,19 @@ class Serverless(ProjectStrategy):
         Nobody can know in advance which nodes the project's own code selects. So all nodes hold
         the model then, and those that it leaves out do not train. A secure run refuses such code.
         """
-        num_active = self.traits.num_trained(num_nodes)
-        if self.settings.secure and self.traits.samples and num_nodes >= SMALLEST_GROUP:
+        num_active = self.strategy_info.num_trained(num_nodes)
+        if self.settings.secure and self.strategy_info.samples and num_nodes >= SMALLEST_GROUP:
             size = batch_size(num_active, num_nodes)
             return Teleportation(size, self.topology, **self._options)
-        holds_all = not self._earlier.has_idle_nodes if self._earlier else self.traits.selects
+        holds_all = (
+            not self._earlier.has_idle_nodes if self._earlier else self.strategy_info.selects
+        )
         if holds_all or not 0 < num_active < num_nodes:
             return self._planner
         if self.settings.overlap:
-            fraction = "fraction_fit" if self.traits.is_old else "fraction_train"
+            fraction = "fraction_fit" if self.strategy_info.is_old else "fraction_train"
             raise PlanError(
-                f"overlap is True, but with its {fraction}, {self.traits.name} trains "
+                f"overlap is True, but with its {fraction}, {self.strategy_info.name} trains "
                 f"{num_active} of {num_nodes} nodes in a round. Overlap needs all nodes to train: "
                 f"set {fraction}=1.0, or leave overlap out."
             )
@@ -226,14 +237,16 @@ def _is_seeded(options: Options) -> bool:
     return "seed" in options or options.get("secure", False)
 
 
-def _decides(traits: Traits, options: Options) -> bool:
+def _decides(traits: StrategyInfo, options: Options) -> bool:
     """Return whether the rounds of a strategy cannot be known in advance."""
     is_drawn_anew = traits.samples and not (_is_seeded(options) and traits.num_trained(1 << 30))
     has_code = traits.steers_training or traits.steers_evaluation
     return has_code or is_drawn_anew or traits.may_discard or options.get("wait_for", 1) < 1
 
 
-def _check_wait_for(settings: Settings, traits: Traits, planned_by: str, has_steps: bool) -> None:
+def _check_wait_for(
+    settings: Settings, traits: StrategyInfo, planned_by: str, has_steps: bool
+) -> None:
     """Raise ``PlanError`` if ``wait_for`` cannot work with the strategy, or with a plan."""
     option = f"wait_for is {settings.wait_for!r}"
     if settings.wait_for < 1 and has_steps:

@@ -11,7 +11,7 @@ from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.support.logs import brief
+from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.strategies.values.initial import InitialModel
 
 
@@ -34,11 +34,11 @@ def shared_form(record: ArrayRecord, initial: InitialModel, names: Names) -> Sha
     places = dict(names) if given.keys() <= dict(names).keys() else {name: name for name in model}
     for outer, array in given.items():
         if outer not in places:
-            raise ModelError(f"it has an array {brief(outer)!r}, which the nodes' models lack")
+            raise ModelError(f"it has an array {sanitize(outer)!r}, which the nodes' models lack")
         name = places[outer]
         like = private.get(name, model[name])
         if array.shape != like.shape and name not in initial.roles.growing:
-            raise ModelError(f"{brief(outer)!r} has the shape {array.shape}, not {like.shape}")
+            raise ModelError(f"{sanitize(outer)!r} has the shape {array.shape}, not {like.shape}")
         if name not in private:  # each node keeps its own
             is_rounded = like.dtype.kind in "biu" and array.dtype.kind == "f"
             model[name] = np.asarray(np.rint(array) if is_rounded else array, like.dtype)

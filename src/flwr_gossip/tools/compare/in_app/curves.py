@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from itertools import pairwise
 
-from flwr_gossip.server_free.files import write_whole
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.server_free.runs.reader import METRICS, Run
 from flwr_gossip.server_free.runs.rows import EvaluationRow, ServerEvaluationRow, parse_row, to_line
@@ -70,4 +70,4 @@ def replace_evaluations(run: Run, curve: list[Point]) -> None:
         ServerEvaluationRow(one.round, real.get(one.round, 0.0), one.metrics, one.seconds)
         for one in curve
     ]
-    write_whole(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)
+    write_atomic(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)

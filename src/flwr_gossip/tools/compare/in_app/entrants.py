@@ -15,11 +15,11 @@ from flwr_gossip.server_free.algorithms.server_optimizers import FedAdagrad
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.strategies.bridge.choice import adapt
-from flwr_gossip.strategies.bridge.traits import Setting, Traits, is_central_dp, unwrapped
+from flwr_gossip.strategies.bridge.traits import Setting, StrategyInfo, is_central_dp, unwrapped
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.compare.values import (
     PLAIN,
-    Entrant,
+    Candidate,
     Mixing,
     StrategyFacts,
     call_of,
@@ -97,7 +97,7 @@ class Project:
         }
         self.facts = self._facts(kind, start.num_rounds, _mixing_of(written, start.num_rounds))
 
-    def strategy_for(self, entrant: Entrant, num_rounds: int) -> Any:
+    def strategy_for(self, entrant: Candidate, num_rounds: int) -> Any:
         """Return the strategy of an entrant. It shares the project's object, so call this once."""
         for name, value in sampling(self.facts, entrant, self._num_nodes).items():
             setattr(unwrapped(self.plain), name, value)
@@ -131,7 +131,7 @@ class Project:
         minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
         num_active, can_sample, optimizer = self._num_nodes, False, None
         try:
-            traits = Traits.of(strategy, Setting())
+            traits = StrategyInfo.of(strategy, Setting())
             if not traits.selects:  # otherwise Flower's fraction and minimum may not apply
                 num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
             # Central differential privacy has its noise set for a number of nodes.
@@ -208,7 +208,7 @@ def _is_plain_fedavg(strategy: Any) -> bool:
         or strategy.initial_parameters is None
     ):
         return False
-    return not Traits.of(strategy, Setting()).overridden
+    return not StrategyInfo.of(strategy, Setting()).overridden
 
 
 def _fedavgm_for(strategy: Any) -> Any:

@@ -88,7 +88,7 @@ class Parent:
             times = 1
             for loop in child.loops:
                 items = _items(loop)
-                known = code.known(items)
+                known = code.constant_value(items)
                 if known is None or not isinstance(known.value, list | range):
                     return None
                 times *= len(known.value)

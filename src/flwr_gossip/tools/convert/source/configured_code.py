@@ -89,7 +89,7 @@ class ConfiguredCode(Code):
         self._known: dict[ast.AST, Known | None] = {}
         self._depth = 0
 
-    def known(self, node: ast.AST | None) -> Known | None:
+    def constant_value(self, node: ast.AST | None) -> Known | None:
         """Return the value of an expression, or None if the source does not show it."""
         if node is None:
             return None
@@ -151,7 +151,7 @@ class ConfiguredCode(Code):
                     nodes = []
                 case _:
                     continue
-            known = self.known(subject)
+            known = self.constant_value(subject)
             for setting in known.sources if known else ():
                 others = [one.value for one in nodes if isinstance(one, ast.Constant)]
                 if isinstance(setting.value, bool):
@@ -168,18 +168,19 @@ class ConfiguredCode(Code):
     def _taken(self, node: ast.AST) -> list[Any] | None:
         """Return the part of a conditional that runs, or None if that is unknown."""
         if isinstance(node, ast.If | ast.IfExp):
-            test = self.known(node.test)
+            test = self.constant_value(node.test)
             if test is None:
                 return None
             part = node.body if test.value else node.orelse
             return part if isinstance(part, list) else [part]
-        subject = self.known(node.subject) if isinstance(node, ast.Match) else None
+        subject = self.constant_value(node.subject) if isinstance(node, ast.Match) else None
         if subject is None or not isinstance(node, ast.Match):
             return None
         for case in node.cases:
             patterns = getattr(case.pattern, "patterns", [case.pattern])
             known = [
-                self.known(p.value) if isinstance(p, ast.MatchValue) else None for p in patterns
+                self.constant_value(p.value) if isinstance(p, ast.MatchValue) else None
+                for p in patterns
             ]
             if ast.unparse(case.pattern) == "_" and not case.guard:
                 return [case]
@@ -205,40 +206,46 @@ class ConfiguredCode(Code):
             case ast.Constant(value):
                 return Known(value)
             case ast.List(items) | ast.Tuple(items) | ast.Set(items):
-                return _applied(lambda *values: list(values), map(self.known, items))
+                return _applied(lambda *values: list(values), map(self.constant_value, items))
             case ast.UnaryOp(ast.Not(), operand):
-                return _applied(operator.not_, map(self.known, [operand]))
+                return _applied(operator.not_, map(self.constant_value, [operand]))
             case ast.BinOp(left, operation, right) | ast.Compare(left, [operation], [right]):
-                return _applied(_OPERATIONS[type(operation)], map(self.known, [left, right]))
+                return _applied(
+                    _OPERATIONS[type(operation)], map(self.constant_value, [left, right])
+                )
             case ast.BoolOp(operation, parts):
                 return self._short_circuit(parts, stops_at=isinstance(operation, ast.Or))
             case ast.IfExp():
-                return _agreed(map(self.known, self._taken(node) or [node.body, node.orelse]))
+                return _agreed(
+                    map(self.constant_value, self._taken(node) or [node.body, node.orelse])
+                )
             case ast.ListComp(_, [ast.comprehension(iter=items, ifs=[])]):
                 unknown = object()  # only the length of the list is known
-                return _applied(lambda values: [unknown] * len(values), map(self.known, [items]))
+                return _applied(
+                    lambda values: [unknown] * len(values), map(self.constant_value, [items])
+                )
             case ast.Call(ast.Name("len"), [inner]) if isinstance(
                 self._definition(inner), ast.Dict
             ):
                 return Known(len(vars(self._definition(inner))["keys"]))
             case ast.Call(ast.Name(name), arguments, []) if name in _FUNCTIONS:
-                return _applied(_FUNCTIONS[name], map(self.known, arguments))
+                return _applied(_FUNCTIONS[name], map(self.constant_value, arguments))
             case ast.Call(ast.Name("cast"), [_, inner]):
-                return self.known(inner)
+                return self.constant_value(inner)
             case ast.Call(ast.Attribute(text, name), arguments) if name in _TEXT_METHODS:
-                return _applied(getattr(str, name), map(self.known, [text, *arguments]))
+                return _applied(getattr(str, name), map(self.constant_value, [text, *arguments]))
             case ast.Call(function) if self.full_name(function) == "dataclasses.field":
-                return self.known(_field_default(node))
+                return self.constant_value(_field_default(node))
             case ast.Call(ast.Name() as function, [ast.Constant(str(key)), default]) if (
                 _reads_environment(self.function(function)) and not self._setting([key])
             ):
-                return self.known(default)
+                return self.constant_value(default)
             case ast.Call(ast.Name() as function):
                 return self._returned(function) or self._looked_up(node)
             case ast.Name() | ast.Attribute():
                 definitions = self._definitions(node)
                 if definitions:
-                    return _agreed(map(self.known, definitions))
+                    return _agreed(map(self.constant_value, definitions))
         return self._looked_up(node)
 
     def _returned(self, name: ast.Name) -> Known | None:
@@ -252,21 +259,21 @@ class ConfiguredCode(Code):
         if any(isinstance(one, effects) for statement in body for one in ast.walk(statement)):
             return None
         results = [one for one in self._results(function) if not self.is_skipped(one)]
-        known = _agreed(map(self.known, results))
+        known = _agreed(map(self.constant_value, results))
         return known if known and known.sources else None
 
     def _looked_up(self, node: ast.AST) -> Known | None:
         """Return the value of an expression that reads a dictionary or the configuration."""
         entry = self._entry(node)
         if entry is not None:
-            return self.known(entry)
+            return self.constant_value(entry)
         path = self._path(node)
         setting = self._setting(path) if path[1:] or self._is_parameter(node) else None
         if setting:
             return Known(setting.value, (setting,))
         is_complete = path[-2:-1] in (["run_config"], ["environ"], ["getenv"])
         if isinstance(node, ast.Call) and is_complete:  # the key is missing, so the default holds
-            return self.known(node.args[1]) if node.args[1:] else Known(None)
+            return self.constant_value(node.args[1]) if node.args[1:] else Known(None)
         return None
 
     def _is_parameter(self, node: ast.AST) -> bool:
@@ -279,7 +286,7 @@ class ConfiguredCode(Code):
     def _short_circuit(self, parts: Sequence[ast.expr], stops_at: bool) -> Known | None:
         sources: tuple[ProjectSetting, ...] = ()
         for part in parts:
-            known = self.known(part)
+            known = self.constant_value(part)
             if known is None:
                 return None
             sources += known.sources
@@ -364,7 +371,7 @@ class ConfiguredCode(Code):
         match node:
             case ast.Subscript(table, key) | ast.Call(ast.Attribute(table, "get"), [key, *_]):
                 literal = self._definition(table)
-                wanted = self.known(key)
+                wanted = self.constant_value(key)
                 if isinstance(literal, ast.Dict) and wanted:
                     for name, value in zip(literal.keys, literal.values, strict=True):
                         if isinstance(name, ast.Constant) and name.value == wanted.value:
