@@ -50,7 +50,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import Network, Timeline
-from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
+from flwr_gossip.strategies.nodes.link_speeds import LinkSpeeds
 from support.machines import Link, as_script, machines
 from support.workers import Worker
 

@@ -218,7 +218,7 @@ def equal_lines(monkeypatch: pytest.MonkeyPatch) -> None:
 
     Under load, a busy node would count as one with a slow line, and send and receive other bytes.
     """
-    from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
+    from flwr_gossip.strategies.nodes.link_speeds import LinkSpeeds
 
     speeds = LinkSpeeds.speeds
     monkeypatch.setattr(LinkSpeeds, "speeds", lambda lines: speeds(replace(lines, _rates={})))

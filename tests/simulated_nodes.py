@@ -20,7 +20,7 @@ from flwr_gossip.strategies.control.machine import actions
 from flwr_gossip.strategies.control.machine.arbiter import OrderState
 from flwr_gossip.strategies.control.machine.control import REPEAT_S, Control
 from flwr_gossip.strategies.control.machine.failure_detector import ConnectionState, HealthCheck
-from flwr_gossip.strategies.control.machine.terms import LeaseConfig
+from flwr_gossip.strategies.control.machine.lease_config import LeaseConfig
 
 TIMEOUT_S, PEER_TIMEOUT_S = 900.0, 10.0
 START_S, WORK_S, OFFLINE_S = 4.0, 5.0, 45.0

@@ -15,7 +15,8 @@ from scipy.stats import norm
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.addons.privacy.client.budget import local_noise, total_epsilon
 from flwr_gossip.server_free.peers import auth as tokens
-from flwr_gossip.server_free.peers import lasting, wire
+from flwr_gossip.server_free.peers import persistent_calls as lasting
+from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.orders import stream
 from flwr_gossip.server_free.peers.server import limits, mailbox, network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost

@@ -7,7 +7,7 @@ from .exchange import Exchange
 from .frozen import frozen_arrays
 from .mean import ReceivedModelOrder
 from .mean_sums import Mean
-from .notes import ModelMetadata
+from .metadata import ModelMetadata
 
 __all__ = [
     "Exchange",

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.messages import Findings, MissingModel, StaleModel
 from flwr_gossip.server_free.peers.types import Traffic
 
 from .fetcher import LatestPublication
-from .notes import NO_METADATA, NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
+from .metadata import NO_METADATA, NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 
 
 class MixingScope(Enum):

@@ -26,7 +26,7 @@ from flwr_gossip.server_free.topologies.live import is_given_sequence
 
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
-from .notes import NOTHING_RECEIVED, ReceivedMetadata
+from .metadata import NOTHING_RECEIVED, ReceivedMetadata
 from .validator import ValidModel, received_metadata_in
 
 _SLOT_REACH = 4

@@ -23,9 +23,9 @@ from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Source
 
 from . import ties
-from .fetched_sum import Accumulator, mean_examples, new_mixture
+from .accumulator import Accumulator, mean_examples, new_mixture
 from .frozen import only_rounded
-from .notes import ModelMetadata
+from .metadata import ModelMetadata
 from .offers import Offers
 from .validator import ValidModel
 

@@ -22,8 +22,8 @@ from flwr_gossip.server_free.plans import VACANT, Plan
 from .averaging import Published, SentModel
 from .bases import Bases
 from .fetcher import LatestPublication
+from .metadata import ModelMetadata
 from .model_parts import ModelParts
-from .notes import ModelMetadata
 from .omissions import OmittingPeerClient
 from .validator import ValidModel
 

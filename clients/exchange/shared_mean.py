@@ -28,11 +28,11 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from flwr_gossip.server_free.plans import VACANT, Plan, Source
 
+from .accumulator import Accumulator, new_mixture
 from .averaging import Mixed, MixingScope, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
-from .fetched_sum import Accumulator, new_mixture
 from .fetcher import Fetcher
-from .notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
+from .metadata import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 from .omissions import sent_bytes
 from .validator import ValidModel
 from .whole_models import WholeModels

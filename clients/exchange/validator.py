@@ -25,11 +25,11 @@ from flwr_gossip.server_free.compression import (
 from flwr_gossip.server_free.compression.encoding import rounded_names
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
-from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.server_free.support.logs import sanitize
 
 from . import ties
-from .notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
+from .metadata import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 
 
 class ValidModel(Struct, frozen=True):

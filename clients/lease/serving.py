@@ -18,7 +18,7 @@ from flwr_gossip.server_free.flower_internals import message_with, pack, unpack,
 from flwr_gossip.server_free.messages import INITIAL_RECORD
 from flwr_gossip.server_free.messages.leases import Ending, LeaseReply, LeaseRequest
 from flwr_gossip.server_free.peers.client.connect import describe
-from flwr_gossip.server_free.peers.client.spares import keep_connections
+from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.support.garbage import frozen_imports
 from flwr_gossip.server_free.support.logs import log
 

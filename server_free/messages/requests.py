@@ -16,7 +16,7 @@ from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.plans.serialization import PlanContent
 from flwr_gossip.server_free.reachability import RelayAccess, Relayed
-from flwr_gossip.server_free.sections.ordered_models import ModelOrder
+from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sites.membership import Membership
 
 from . import SERVER, Arrived, ExchangeOptions, MeanParts, MeanTeam, Payload, encoded, read

@@ -31,7 +31,6 @@ from flwr_gossip.server_free.support.logs import sanitize
 
 from . import peer_pb2 as pb
 from .auth import NONCE_BYTES, fingerprint, make_nonce, make_token
-from .lasting import answering_each
 from .peer_pb2_grpc import (
     LocalPeerServicer,
     PeerServicer,
@@ -40,6 +39,7 @@ from .peer_pb2_grpc import (
     add_PeerServicer_to_server,
     add_RelayServicer_to_server,
 )
+from .persistent_calls import answering_each
 from .types import (
     MAX_NAMED,
     MAX_REASON,

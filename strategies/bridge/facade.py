@@ -12,9 +12,9 @@ from flwr_gossip.strategies.assembly import serverless_run
 from flwr_gossip.strategies.settings import Options
 from flwr_gossip.strategies.strategy import Decentralized
 
-from .kept_strategy import WrappedStrategy
 from .project_strategy import ProjectStrategy
-from .traits import Setting
+from .strategy_info import Setting
+from .wrapped_strategy import WrappedStrategy
 
 _TRAINED: WeakSet[Any] = WeakSet()
 """The strategy objects with an optimizer that have had a run."""

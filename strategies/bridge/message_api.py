@@ -24,11 +24,11 @@ from flwr_gossip.strategies.loop.start_arguments import OnRound, ShouldStop
 from flwr_gossip.strategies.results import METRICS, GossipResult
 from flwr_gossip.strategies.values.outcome import Change, MetricChange, merged
 
-from .arrays.stand_ins import Method
-from .driven_run import FlowerLoopRun
+from .arrays.patches import Method
 from .facade import Facade
+from .flower_loop_run import FlowerLoopRun
 from .strategy_grid import StrategyGrid, model_key
-from .traits import Setting, unwrapped
+from .strategy_info import Setting, unwrapped
 
 _TRAIN, _EVALUATE, _SERVER = METRICS
 _START = [*signature(Strategy.start).parameters][1:]

@@ -46,12 +46,12 @@ from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.values.order import Header
 from flwr_gossip.strategies.values.outcome import MetricChange
 
-from .arrays.stand_ins import Method
-from .driven_run import FlowerLoopRun
+from .arrays.patches import Method
 from .facade import Facade
+from .flower_loop_run import FlowerLoopRun
 from .project_strategy import OF_THE_STRATEGY
 from .rounds import Reply, Sent
-from .traits import Setting, is_central_dp
+from .strategy_info import Setting, is_central_dp
 
 _TIMEOUT_S = 12 * 3600.0
 """Without a ``round_timeout``, Flower waits until its message expires."""

@@ -27,7 +27,7 @@ from flwr_gossip.strategies.strategy import Decentralized
 
 from .refusals import Refusals
 from .rounds import Rounds
-from .traits import StrategyInfo
+from .strategy_info import StrategyInfo
 
 _KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 

@@ -25,9 +25,9 @@ from flwr_gossip.server_free.support.patching import wrapped
 from flwr_gossip.strategies.values.order import Header
 
 from .arrays.deferred import Deferred
+from .arrays.patches import Method
 from .arrays.sealed import SealedRecord
-from .arrays.stand_ins import Method
-from .driven_run import FlowerLoopRun
+from .flower_loop_run import FlowerLoopRun
 from .rounds import Reply, Sent
 
 

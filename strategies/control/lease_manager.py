@@ -20,19 +20,19 @@ from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable, unpack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, MAX_COUNT, MAX_SECONDS, RECORD, read
 from flwr_gossip.server_free.messages.leases import LAST_REPLY, LeaseReply, LeaseRequest
-from flwr_gossip.server_free.peers.orders.lines import OrderConnections
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
+from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.nodes.joining import join_request
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 
 from .channel import Channel
-from .flowers_way import FlowerChannel, is_from_node
+from .flower_channel import FlowerChannel, is_from_node
 from .machine import actions
 from .machine import control as rules
 from .machine.control import Control
 from .machine.failure_detector import ConnectionState, HealthCheck
-from .machine.terms import LeaseConfig
+from .machine.lease_config import LeaseConfig
 from .reply_box import ReplyBox
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5

@@ -15,7 +15,7 @@ from flwr.app import ConfigRecord, Message, RecordDict
 from flwr_gossip.server_free.flower_internals import message_with, pack, set_message_id
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.addresses import parse_host_port
-from flwr_gossip.server_free.peers.orders.lines import OrderConnections
+from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.peers.tunnel.tickets import Token
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.support.logs import WaitLog, format_list
@@ -25,7 +25,7 @@ from .channel import Channel, ContactTimes
 from .grid import Stopwatch
 from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
-from .machine.terms import LeaseConfig
+from .machine.lease_config import LeaseConfig
 
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.

@@ -12,8 +12,8 @@ from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
 from flwr_gossip.server_free.messages import MeanParts, MeanTeam, Sharing
-from flwr_gossip.server_free.sections.early_close import EarlyCutoff
-from flwr_gossip.server_free.sections.ordered_models import ModelOrder
+from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff
+from flwr_gossip.server_free.sections.model_orders import ModelOrder
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.rules import NodeStatus
 from flwr_gossip.server_free.runs.rows import DevicesRow
 from flwr_gossip.server_free.schedules import AllActive, Chosen
-from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes, Update
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes, Update
 from flwr_gossip.strategies.results import GossipResult, SearchResult
 
 from .outcome import (

@@ -11,7 +11,7 @@ from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 import outages
-from flwr_gossip.server_free.peers.client.link import GrpcPeerClient
+from flwr_gossip.server_free.peers.client.grpc_client import GrpcPeerClient
 from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.simulation import InProcessGrid
 from outage_lab import usage

@@ -14,10 +14,15 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip.clients import session
 from flwr_gossip.clients.lease import reporter, serving
 from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.peers import lasting
 from flwr_gossip.server_free.peers import peer_pb2 as pb
-from flwr_gossip.server_free.peers.client import fetch, link, local_peer, redial
-from flwr_gossip.server_free.peers.orders import line
+from flwr_gossip.server_free.peers import persistent_calls as lasting
+from flwr_gossip.server_free.peers.client import (
+    fetch,
+    redial,
+)
+from flwr_gossip.server_free.peers.client import grpc_client as link
+from flwr_gossip.server_free.peers.client import local_calls as local_peer
+from flwr_gossip.server_free.peers.orders import connection as line
 from flwr_gossip.server_free.peers.server import network_service
 from flwr_gossip.server_free.peers.server.limits import ErrorInterceptor
 from flwr_gossip.server_free.peers.server.local_service import LocalService

@@ -11,10 +11,16 @@ from flwr_gossip import Mixer
 from flwr_gossip.clients import (
     assembly,
 )
-from flwr_gossip.clients.exchange import HalfStep, ModelMetadata, shared_mean, ties, users_mixer
+from flwr_gossip.clients.exchange import (
+    HalfStep,
+    ModelMetadata,
+    shared_mean,
+    ties,
+)
+from flwr_gossip.clients.exchange import custom_mixer as users_mixer
 from flwr_gossip.clients.exchange.fetcher import ValidModel
 from flwr_gossip.clients.exchange.frozen import only_rounded
-from flwr_gossip.clients.exchange.notes import MAX_NOTE
+from flwr_gossip.clients.exchange.metadata import MAX_NOTE
 from flwr_gossip.clients.user.records import join
 from flwr_gossip.clients.user.user_code import directly
 from flwr_gossip.server_free.algorithms.momentum import Momentum

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.exchange.notes import MISSING as NAME
-from flwr_gossip.clients.exchange.notes import ModelMetadata
+from flwr_gossip.clients.exchange.metadata import MISSING as NAME
+from flwr_gossip.clients.exchange.metadata import ModelMetadata
 from flwr_gossip.server_free.arrays.models import Model, with_metadata
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.messages import MissingModel

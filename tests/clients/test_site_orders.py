@@ -82,7 +82,7 @@ from flwr_gossip.server_free.peers.types import (
 from flwr_gossip.server_free.plans.serialization import PlanContent
 from flwr_gossip.server_free.rules import MixerSpec
 from flwr_gossip.server_free.runs.saved_models import list_models
-from flwr_gossip.server_free.sections.ordered_models import ModelOrder
+from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY
 from flwr_gossip.server_free.support import garbage
 from support.shelves import SIGNATURE, Link, Shelf, gossip, model, value

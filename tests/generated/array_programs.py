@@ -12,8 +12,8 @@ import numpy as np
 from flwr.app import Array
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.strategies.bridge.arrays.patches import sealed_lists_in_numpy
 from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels
-from flwr_gossip.strategies.bridge.arrays.stand_ins import sealed_lists_in_numpy
 from flwr_gossip.strategies.bridge.arrays.sums import SumOfReplies
 from flwr_gossip.strategies.bridge.refusals import Refusals
 

@@ -15,7 +15,7 @@ import httpcore  # noqa: F401  (httpx imports it for its first connection)
 from flwr.supernode.cli import flwr_clientapp
 
 if os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") != "0":  # or an app may bring one
-    for name in ("clients.mod", "clients.lease.serving", "server_free.peers.client.link"):
+    for name in ("clients.mod", "clients.lease.serving", "server_free.peers.client.grpc_client"):
         import_module(f"flwr_gossip.{name}")
 
 gc.freeze()

@@ -33,8 +33,8 @@ from numpy.typing import NDArray
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import ErrorCode, from_record
 from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import GossipResult

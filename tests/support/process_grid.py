@@ -50,7 +50,7 @@ PRELOADED = [
     "flwr_gossip.clients.mod",
     "flwr_gossip.clients.segment",
     "flwr_gossip.strategies",
-    "flwr_gossip.server_free.peers.client.link",
+    "flwr_gossip.server_free.peers.client.grpc_client",
     "flwr_gossip.server_free.peers.server.host",
     "flwr_gossip.server_free.simulation.in_process",
     "grpc.aio",

@@ -23,7 +23,7 @@ import numpy as np
 from flwr_gossip.addons.secure import keys as key_derivation
 from flwr_gossip.addons.secure import masks, protocol
 from flwr_gossip.addons.secure.masks import SECRET_BYTES, Vector
-from flwr_gossip.addons.secure.notes import PASS, Ack, Release, SumMessage
+from flwr_gossip.addons.secure.messages import PASS, Ack, Release, SumMessage
 from flwr_gossip.addons.secure.protocol import (
     Group,
     Member,

@@ -12,7 +12,7 @@ from unittest.mock import patch
 from flwr_gossip.server_free.connectivity.quorum import Headcount
 from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.peers.client.fetch import Fetch
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
 from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext

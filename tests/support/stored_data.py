@@ -364,7 +364,7 @@ def _fields_in(kind, path=()):
 
 def declared_fields():
     """Return format -> the fields of the classes that it stores, at any depth."""
-    from flwr_gossip.addons.resume.client import shelf
+    from flwr_gossip.addons.resume.client import state_store as shelf
     from flwr_gossip.addons.resume.own_state import state_files
     from flwr_gossip.addons.resume.server import journal
     from flwr_gossip.addons.resume.supervised import notes
@@ -411,7 +411,8 @@ def numbers():
     from flwr_gossip.server_free.messages import reports, requests
     from flwr_gossip.server_free.peers import peer_pb2, types
     from flwr_gossip.server_free.plans import serialization as plan_content
-    from flwr_gossip.server_free.sections import ordered_models, secure_sums
+    from flwr_gossip.server_free.sections import model_orders as ordered_models
+    from flwr_gossip.server_free.sections import secure_sums
 
     def digest(content):
         return hashlib.sha256(content).hexdigest()[:16]

@@ -16,13 +16,19 @@ from flwr.clientapp import ClientApp
 
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable
 from flwr_gossip.server_free.messages import RECORD, JoinReply
-from flwr_gossip.server_free.peers.orders import line, service, stream
+from flwr_gossip.server_free.peers.orders import connection as line
+from flwr_gossip.server_free.peers.orders import service, stream
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.control import lease_manager
-from flwr_gossip.strategies.control.machine import control, failure_detector, lease, terms
+from flwr_gossip.strategies.control.machine import (
+    control,
+    failure_detector,
+    lease,
+)
+from flwr_gossip.strategies.control.machine import lease_config as terms
 from support.apps import over_grpc
 from support.bad_lines import Line, Network
 

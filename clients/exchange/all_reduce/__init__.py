@@ -2,8 +2,8 @@
 
 See :mod:`...server_free.arrays.parts` for the idea, and :mod:`...server_free.arrays.trees` for who
 does what. A node publishes its half-step model in parts. When the next holders start their round,
-they add up the parts that they own (:mod:`.part_sums`), and get all averages (:mod:`.walk`).
-The result is that of whole models, except for rounding.
+they add up the parts that they own (:mod:`.part_reducer`), and get all averages
+(:mod:`.tree_all_reduce`). The result is that of whole models, except for rounding.
 
 If an owner does not deliver, its readers do its work. Different parts may lack different models:
 

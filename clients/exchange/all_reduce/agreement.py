@@ -10,8 +10,8 @@ from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.arrays.models import raw_metadata_of, with_metadata
 from flwr_gossip.server_free.peers.types import Missing
 
-from .part_sums import Attempt
-from .walk import TreeAllReduce
+from .part_reducer import Attempt
+from .tree_all_reduce import TreeAllReduce
 
 _NEXT = "next"
 """The metadata that describes a node's next attempt; it is empty if there is none."""

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.support.platforms import check_peers_can_run
 
 from .interface import Pausing as Pausing
 from .interface import PeerClient as PeerClient
-from .spares import current_resource_cache
+from .resource_cache import current_resource_cache
 
 
 def connect(
@@ -31,7 +31,8 @@ def connect(
 
     Registers the training and its key there. If ``context.segment`` is not empty, the client also
     attaches to that segment: from then on the peer notices when this process ends, however it ends,
-    and can tell the nodes that wait for its models. See also :func:`.spares.keep_connections`.
+    and can tell the nodes that wait for its models. See also
+    :func:`.resource_cache.keep_connections`.
 
     Parameters
     ----------
@@ -58,7 +59,7 @@ def connect(
 
         return InProcessPeerClient(local, context)
     check_peers_can_run(f"a client of the peer at {local!r}")
-    from .link import GrpcPeerClient
+    from .grpc_client import GrpcPeerClient
     from .moving import MovingPeerClient
     from .subprocess import PeerClientProcess
 
@@ -84,7 +85,7 @@ def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:
 
         return find_host(local).info
     check_peers_can_run(f"a client of the peer at {local!r}")
-    from .link import ask_once
+    from .grpc_client import ask_once
 
     return ask_once(local, timeout_s, lambda own: own.describe())
 
@@ -94,7 +95,7 @@ def why_no_relay(local: str, tickets: Collection[bytes], direct: bool = False) -
 
     With ``direct``, the relay must also be able to introduce it to other sites.
     """
-    from .link import ask_once
+    from .grpc_client import ask_once
     from .routes import DIAGNOSE_S
 
     return ask_once(local, 10.0, lambda own: own.try_relays(tickets, DIAGNOSE_S, direct))

@@ -1,8 +1,8 @@
 """A peer client that moves to a child process once this process has forked.
 
-A fork closes all connections of :mod:`.link`, and a DataLoader with workers forks in every epoch. A
-new tunnel takes dozens of round trips, so runs with tunnels then use :mod:`.subprocess`. Only then,
-since the child takes about 75 MB, and each model is copied once more.
+A fork closes all connections of :mod:`.grpc_client`, and a DataLoader with workers forks in every
+epoch. A new tunnel takes dozens of round trips, so runs with tunnels then use :mod:`.subprocess`.
+Only then, since the child takes about 75 MB, and each model is copied once more.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from flwr_gossip.server_free.peers.types import (
 )
 from flwr_gossip.server_free.reachability import Unreachable
 
+from .grpc_client import GrpcPeerClient
 from .interface import NO_DESTINATIONS, Destinations, PeerClient, Publication
-from .link import GrpcPeerClient
-from .spares import ResourceCache
+from .resource_cache import ResourceCache
 from .subprocess import PeerClientProcess
 
 _num_forks = 0

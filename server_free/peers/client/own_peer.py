@@ -1,7 +1,7 @@
 """Keeps a client registered and attached at its own peer, which may restart at any time.
 
-:mod:`.local_peer` has the calls on one connection. Make them through :meth:`LocalPeer.call` to have
-them repeated after a restart, or through :meth:`LocalPeer.notify` if nobody needs the answer.
+:mod:`.local_calls` has the calls on one connection. Make them through :meth:`LocalPeer.call` to
+have them repeated after a restart, or through :meth:`LocalPeer.notify` if nobody needs the answer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from flwr_gossip.server_free.peers.types import PeerInfo, RunContext, Unregister
 
 from .channels import check_own_peer, open_channel
 from .interface import Publication
-from .local_peer import CLOSE_S, LocalPeerClient
+from .local_calls import CLOSE_S, LocalPeerClient
 from .redial import RedialingChannel
 
 T = TypeVar("T")

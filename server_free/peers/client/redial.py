@@ -34,8 +34,8 @@ import grpc
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.event_loop import Tasks
-from flwr_gossip.server_free.peers.lasting import PersistentCalls
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.persistent_calls import PersistentCalls
 from flwr_gossip.server_free.peers.tunnel.connection import expire
 from flwr_gossip.server_free.peers.wire import RELAY, raw_ask, raw_fetch
 

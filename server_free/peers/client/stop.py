@@ -14,7 +14,11 @@ import grpc
 from flwr_gossip.server_free.errors import OrderNotTaken, PeerUnreachable
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import stop_text
-from flwr_gossip.server_free.peers.orders.ways import ChannelFactory, PeerAddress, reason_of
+from flwr_gossip.server_free.peers.orders.channel_factory import (
+    ChannelFactory,
+    PeerAddress,
+    reason_of,
+)
 from flwr_gossip.server_free.peers.own_keys import sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.tunnel.connection import cancel

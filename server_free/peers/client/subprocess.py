@@ -1,7 +1,7 @@
 """A peer client in a child process, whose transfers go on while this process forks.
 
-gRPC does not survive a fork, so :mod:`.link` disconnects before each one. That is no option if
-models travel during a training, whose data loader may fork in every epoch. Here gRPC runs in a
+gRPC does not survive a fork, so :mod:`.grpc_client` disconnects before each one. That is no option
+if models travel during a training, whose data loader may fork in every epoch. Here gRPC runs in a
 process that never forks, and this one only reads and writes Unix sockets.
 
 Each call gets a socket of its own, so that calls of several threads do not wait for each other.
@@ -54,9 +54,9 @@ from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.support.child_imports import main_command
 from flwr_gossip.server_free.support.platforms import process_bytes
 
+from .grpc_client import GrpcPeerClient
 from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
-from .link import GrpcPeerClient
-from .spares import ResourceCache
+from .resource_cache import ResourceCache
 
 POLL_S = 0.2
 _GIVE_UP_S = 5.0
@@ -127,7 +127,7 @@ class _ChildProcess:
 
 
 class PeerClientProcess(PeerClient):
-    """A :class:`.link.GrpcPeerClient` in a child process, which ends with this client or process.
+    """A :class:`.GrpcPeerClient` in a child process, which ends with this client or process.
 
     With ``spares``, the child is left to the next client instead. Any thread may call
     :meth:`close`. The calls that are under way then raise ``PeerError``. After that, ``peak_bytes``

@@ -17,7 +17,7 @@ import grpc
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, WireError, one_line
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client.channels import open_channel
-from flwr_gossip.server_free.peers.client.local_peer import CLOSE_S, RETRY_S, own_peer_error
+from flwr_gossip.server_free.peers.client.local_calls import CLOSE_S, RETRY_S, own_peer_error
 from flwr_gossip.server_free.peers.event_loop import ForkSafeLoop, Tasks, suspend_during_forks
 from flwr_gossip.server_free.peers.peer_pb2_grpc import DesksStub
 from flwr_gossip.server_free.peers.tunnel.connection import race
@@ -47,7 +47,7 @@ class OrderInbox:
     local : str
         The address of the own peer, which need not know the training.
     invitation : bytes
-        The result of :meth:`.lines.OrderConnections.invite`.
+        The result of :meth:`.connections.OrderConnections.invite`.
     timeout_s, return_s : float (default: 10.0)
         As in :func:`..client.connect.connect`.
 

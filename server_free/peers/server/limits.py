@@ -14,7 +14,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from flwr_gossip.server_free.errors import WireError, one_line
-from flwr_gossip.server_free.peers.lasting import BoundedWaits
+from flwr_gossip.server_free.peers.persistent_calls import BoundedWaits
 from flwr_gossip.server_free.peers.wire import keepalive_options
 from flwr_gossip.server_free.support.logs import RateLimitedLog
 

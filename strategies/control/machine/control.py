@@ -38,7 +38,7 @@ from .arbiter import Arbiter, OrderState, Ruling
 from .failure_detector import FailureDetector, HealthCheck
 from .gate import Gate, GateStep
 from .lease import AHEAD_S, Calls, Lease, Phase
-from .terms import LEASE_PER_START, LONGEST_LEASE_S, LeaseConfig
+from .lease_config import LEASE_PER_START, LONGEST_LEASE_S, LeaseConfig
 
 REPEAT_S = 60.0
 """Seconds between two :class:`.AskWho` for a node."""

@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from flwr_gossip.addons.late_sites.closing import ReadyCount
+from flwr_gossip.addons.late_sites.early_cutoff import ReadyCount
 from flwr_gossip.addons.late_sites.server.late_orders import has_result
-from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
+from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWorking
 from flwr_gossip.server_free.simulation.network.transfer_clock import TrainingEnd, TrainingOrder
 from flwr_gossip.strategies.nodes.messenger import Answers
 

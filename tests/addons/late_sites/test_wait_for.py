@@ -16,10 +16,10 @@ from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_gossip.addons.late_sites.client import stored_updates
-from flwr_gossip.addons.late_sites.closing import ReadyCount
+from flwr_gossip.addons.late_sites.early_cutoff import ReadyCount
 from flwr_gossip.addons.late_sites.server import late_sites
 from flwr_gossip.addons.late_sites.server.late_orders import LateOrder, LateOrders
-from flwr_gossip.addons.serverless.server import ordered_steps
+from flwr_gossip.addons.serverless.server import directed_steps as ordered_steps
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.arrays import trees
@@ -32,7 +32,7 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.runs.saved_models import list_models
-from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
+from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWorking
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.results import lateness
@@ -40,7 +40,7 @@ from flwr_gossip.tools.rehearsal import rehearsal
 from flwr_gossip.tools.rehearsal.late_forecast import share_without_slow_nodes
 from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.report.page import page
-from flwr_gossip.tools.report.reading import read_all
+from flwr_gossip.tools.report.run_data import read_all
 from support.apps import Crash, CrashingApp, by_flower, over_grpc, peers
 from support.flower_projects import INITIAL, SIZES, Project, assert_close
 from support.reference import late_mean

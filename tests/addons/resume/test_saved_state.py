@@ -14,8 +14,8 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.resume.client import snapshot
-from flwr_gossip.addons.resume.client.shelf import INDEX, RoundLog, StateStore
 from flwr_gossip.addons.resume.client.state_keeper import StateKeeper
+from flwr_gossip.addons.resume.client.state_store import INDEX, RoundLog, StateStore
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.files import Journal
 from flwr_gossip.server_free.messages import BUDGET_RECORD
@@ -152,7 +152,7 @@ def test_a_damaged_index_is_named_and_a_newer_one_refused(peer: Any, monkeypatch
     assert "index of its saved states is damaged" in given_back(link_to(peer))[1]
     with monkeypatch.context() as patch:
         newer = Format(SAVED_STATE.name, 99, PeerError)
-        patch.setattr("flwr_gossip.addons.resume.client.shelf.SAVED_STATE", newer)
+        patch.setattr("flwr_gossip.addons.resume.client.state_store.SAVED_STATE", newer)
         StateStore(link_to(peer)).write(INDEX, [b""])
     with pytest.raises(PeerError, match="written by a newer release"):
         given_back(link_to(peer))

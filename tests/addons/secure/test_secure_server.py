@@ -36,7 +36,7 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.page import page
-from flwr_gossip.tools.report.reading import read_all
+from flwr_gossip.tools.report.run_data import read_all
 from support.apps import (
     Calls,
     Crash,

@@ -11,11 +11,12 @@ import pytest
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip.addons.secure import masks, notes
+from flwr_gossip.addons.secure import masks
+from flwr_gossip.addons.secure import messages as notes
 from flwr_gossip.addons.secure.keys import AttemptKeys
 from flwr_gossip.addons.secure.masks import MODULUS, Vector, added_up
+from flwr_gossip.addons.secure.messages import PASS, Hello, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.metrics import MAX_NUMBERS, Reply
-from flwr_gossip.addons.secure.notes import PASS, Hello, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
 from flwr_gossip.addons.secure.protocol import (
     ATTEMPTS,

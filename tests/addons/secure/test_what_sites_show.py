@@ -30,7 +30,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
 from flwr_gossip.tools.report.faults import failures
-from flwr_gossip.tools.report.reading import read_all
+from flwr_gossip.tools.report.run_data import read_all
 from support.apps import Calls, by_flower, initial, over_grpc, play, quadratic_app, to_vector
 from support.secure_sites import fedavg, tls_peers
 from support.tapped_relay import running

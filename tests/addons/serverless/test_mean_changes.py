@@ -18,7 +18,7 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.compression.changes import unpack_mean
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.peers.client import local_peer
+from flwr_gossip.server_free.peers.client import local_calls as local_peer
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.published import PublishedMessages
 from flwr_gossip.server_free.peers.server.host import PeerHost

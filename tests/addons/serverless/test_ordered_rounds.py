@@ -12,7 +12,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, Re
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
-from flwr_gossip.addons.serverless.client.ordered_exchange import DirectedExchange
+from flwr_gossip.addons.serverless.client.directed_exchange import DirectedExchange
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost

@@ -15,8 +15,8 @@ from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import fingerprint, make_token, stop_text
-from flwr_gossip.server_free.peers.lasting import WRITE_TIMEOUT_S, StreamEnded
 from flwr_gossip.server_free.peers.own_keys import make_key, sign
+from flwr_gossip.server_free.peers.persistent_calls import WRITE_TIMEOUT_S, StreamEnded
 from flwr_gossip.server_free.peers.server import forwarding, network_service, stops, training_state
 from flwr_gossip.server_free.peers.server.limits import Refusal
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox

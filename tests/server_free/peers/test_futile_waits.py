@@ -9,8 +9,14 @@ import pytest
 
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers import peer_pb2 as pb
-from flwr_gossip.server_free.peers.client import link, own_peer, probe, redial
-from flwr_gossip.server_free.peers.orders import inbox, line, service, ways
+from flwr_gossip.server_free.peers.client import grpc_client as link
+from flwr_gossip.server_free.peers.client import own_peer, probe, redial
+from flwr_gossip.server_free.peers.orders import channel_factory as ways
+from flwr_gossip.server_free.peers.orders import connection as line
+from flwr_gossip.server_free.peers.orders import (
+    inbox,
+    service,
+)
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Gone
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
 from flwr_gossip.server_free.peers.orders.stream import Content, Stream, StreamMessage

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.peers import lasting
 from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers import persistent_calls as lasting
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.spares import keep_connections
+from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import (
     WIRE_VERSION,
@@ -102,7 +102,7 @@ def test_a_client_between_two_orders_is_not_at_work_and_its_end_is_no_crash():
 CRASHING = """
 import os, sys
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.spares import keep_connections
+from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.peers.types import RunContext
 with keep_connections():
     connect(sys.argv[1], RunContext("t", bytes(32), 0, "r", ("a:1",), 1, 1)).close()

@@ -20,13 +20,13 @@ from flwr_gossip.server_free.files import FolderInUse
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client import (
     auto,
-    link,
-    local_peer,
     own_peer,
     subprocess,
 )
+from flwr_gossip.server_free.peers.client import grpc_client as link
+from flwr_gossip.server_free.peers.client import local_calls as local_peer
 from flwr_gossip.server_free.peers.client.interface import Pausing, Publication
-from flwr_gossip.server_free.peers.client.spares import ResourceCache
+from flwr_gossip.server_free.peers.client.resource_cache import ResourceCache
 from flwr_gossip.server_free.peers.orders import inbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation
 from flwr_gossip.server_free.peers.orders.stream import Content, StreamMessage

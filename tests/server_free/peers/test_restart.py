@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from flwr_gossip.server_free.arrays.models import content_digest, with_metadata
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.local_peer import LocalPeerClient
+from flwr_gossip.server_free.peers.client.local_calls import LocalPeerClient
 from flwr_gossip.server_free.peers.late_models import AwaitedModel, final_metadata, signed_text
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import (

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.errors import MailboxFull, PeerError, WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import shared_memory
 from flwr_gossip.server_free.peers import wire as frames
-from flwr_gossip.server_free.peers.client import local_peer
+from flwr_gossip.server_free.peers.client import local_calls as local_peer
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub

@@ -11,7 +11,8 @@ import pytest
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.files import FolderLock
 from flwr_gossip.server_free.peers import event_loop
-from flwr_gossip.server_free.peers.client import auto, link
+from flwr_gossip.server_free.peers.client import auto
+from flwr_gossip.server_free.peers.client import grpc_client as link
 from flwr_gossip.server_free.peers.client.connect import describe
 from flwr_gossip.server_free.peers.event_loop import ForkSafeLoop, LoopThread
 from flwr_gossip.server_free.peers.server import host, peer_process

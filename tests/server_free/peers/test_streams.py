@@ -10,8 +10,9 @@ import pytest
 
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import WireError
-from flwr_gossip.server_free.peers import lasting, wire
 from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers import persistent_calls as lasting
+from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server import limits
 from flwr_gossip.server_free.peers.server.local_service import LocalService

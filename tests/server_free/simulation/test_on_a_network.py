@@ -26,7 +26,7 @@ from flwr_gossip.server_free.simulation import (
 from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from flwr_gossip.tools.report.reading import read_all
+from flwr_gossip.tools.report.run_data import read_all
 from support.points import Point, half_square
 from support.reference import weights
 from support.report_pages import page_of

@@ -16,7 +16,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 from safetensors.numpy import load_file
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange.notes import NAMES
+from flwr_gossip.clients.exchange.metadata import NAMES
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays.models import content_digest, signature, with_metadata
 from flwr_gossip.server_free.errors import NoNodesLeft

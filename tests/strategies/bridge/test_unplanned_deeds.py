@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from flwr_gossip import Gossip, serverless
 from flwr_gossip.server_free.errors import PeerError, PlanError
-from flwr_gossip.strategies.bridge.driven_run import FlowerLoopRun
+from flwr_gossip.strategies.bridge.flower_loop_run import FlowerLoopRun
 from flwr_gossip.strategies.bridge.planned_rounds import PlannedMeans
 from support.apps import initial, play, quadratic_app
 from support.scripted_nodes import play_with_changed

@@ -19,7 +19,8 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.addons.resume.client import saved_rounds
-from flwr_gossip.addons.resume.server import adoption, earlier_order
+from flwr_gossip.addons.resume.server import adoption
+from flwr_gossip.addons.resume.server import previous_order as earlier_order
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerError

@@ -34,7 +34,7 @@ from flwr_gossip.strategies.control.machine.failure_detector import (
     Presence,
 )
 from flwr_gossip.strategies.control.machine.lease import AHEAD_S
-from flwr_gossip.strategies.control.machine.terms import LEASE_S, LeaseConfig
+from flwr_gossip.strategies.control.machine.lease_config import LEASE_S, LeaseConfig
 from flwr_gossip.strategies.control.superlink import SuperLinkChannel
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
 from support.scripted_nodes import report, request_to, site

@@ -28,14 +28,15 @@ from flwr_gossip.server_free.errors import ModError, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode, pack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.messages.requests import InitialRequest
-from flwr_gossip.server_free.peers.orders import lines
+from flwr_gossip.server_free.peers.orders import connections as lines
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.control import leases, reply_box
 from flwr_gossip.strategies.control.lease_manager import LeaseManager
-from flwr_gossip.strategies.control.machine import control, gate, terms
+from flwr_gossip.strategies.control.machine import control, gate
+from flwr_gossip.strategies.control.machine import lease_config as terms
 from flwr_gossip.strategies.control.machine.actions import RecordOutage
 from flwr_gossip.strategies.nodes import known_peers
 from flwr_gossip.strategies.nodes.interims import Interims

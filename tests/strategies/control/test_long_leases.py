@@ -8,7 +8,7 @@ import pytest
 
 import simulated_nodes
 from flwr_gossip import Gossip
-from flwr_gossip.addons.resume.client.shelf import StateStore
+from flwr_gossip.addons.resume.client.state_store import StateStore
 from flwr_gossip.server_free.errors import MailboxFull
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store

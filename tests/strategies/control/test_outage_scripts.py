@@ -5,7 +5,7 @@ import pytest
 from flwr_gossip.server_free.connectivity.outages import OUTAGE_S
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies.control.machine.actions import PackedMessage
-from flwr_gossip.strategies.control.machine.terms import LEASE_S, UNUSED_S
+from flwr_gossip.strategies.control.machine.lease_config import LEASE_S, UNUSED_S
 from simulated_nodes import Deployment
 
 

@@ -32,7 +32,8 @@ from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, GossipResult, serverless
 from flwr_gossip.strategies.control import leases
 from flwr_gossip.strategies.control.grid import Stopwatch, patch_of
-from flwr_gossip.strategies.control.machine import failure_detector, terms
+from flwr_gossip.strategies.control.machine import failure_detector
+from flwr_gossip.strategies.control.machine import lease_config as terms
 from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import TIMEOUT_S, Calls, first_of, initial, play, quadratic_app, to_vector

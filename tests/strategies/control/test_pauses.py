@@ -31,7 +31,7 @@ from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control.machine.terms import LeaseConfig
+from flwr_gossip.strategies.control.machine.lease_config import LeaseConfig
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.nodes.pause_watch import PauseWatch
 from support.apps import (

@@ -31,7 +31,7 @@ from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.control.machine import terms
+from flwr_gossip.strategies.control.machine import lease_config as terms
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import (

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import stop_text
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.local_peer import MIN_FILE_BYTES
+from flwr_gossip.server_free.peers.client.local_calls import MIN_FILE_BYTES
 from flwr_gossip.server_free.peers.client.stop import SegmentStop
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.own_keys import make_key, sign

@@ -8,9 +8,9 @@ import pytest
 from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.messages import JoinReply
 from flwr_gossip.server_free.messages.reports import Measured, Report, TrafficFacts
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
 from flwr_gossip.strategies.nodes.joining import Member
-from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
+from flwr_gossip.strategies.nodes.link_speeds import LinkSpeeds
 from flwr_gossip.strategies.nodes.relays import Relays
 
 

@@ -30,8 +30,8 @@ from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.control.channel import Channel, ContactTimes
 from flwr_gossip.strategies.control.machine.gate import Gate, GateStep
+from flwr_gossip.strategies.control.machine.lease_config import LeaseConfig
 from flwr_gossip.strategies.control.machine.outage import Outage
-from flwr_gossip.strategies.control.machine.terms import LeaseConfig
 from flwr_gossip.strategies.loop import minimum
 from flwr_gossip.strategies.nodes import interims, joining, messenger, pending_messages
 from flwr_gossip.strategies.nodes.roster import Roster

@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.peers.client.fetch import TrafficMeter
 from flwr_gossip.strategies import TeleportationSearch
-from flwr_gossip.strategies.bridge.traits import Setting, StrategyInfo
+from flwr_gossip.strategies.bridge.strategy_info import Setting, StrategyInfo
 
 from .test_average_every import (
     AVERAGE,

@@ -24,8 +24,8 @@ from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
-from flwr_gossip.strategies.nodes.line_speeds import LinkSpeeds
-from flwr_gossip.strategies.planning.cutting import GrowthWatch, next_cutting
+from flwr_gossip.strategies.nodes.link_speeds import LinkSpeeds
+from flwr_gossip.strategies.planning.partitioning import GrowthWatch, next_cutting
 from flwr_gossip.strategies.runtimes import deployment
 from support.apps import over_grpc, peers, play
 

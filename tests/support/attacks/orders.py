@@ -18,11 +18,11 @@ from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import peer_pb2_grpc as services
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.event_loop import LoopThread
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
+from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected
 from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
-from flwr_gossip.server_free.peers.orders.lines import OrderConnections
 from flwr_gossip.server_free.peers.orders.stream import Content, Stream, StreamMessage
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.connection import race

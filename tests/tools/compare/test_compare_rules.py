@@ -21,11 +21,11 @@ from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import serverless
-from flwr_gossip.strategies.bridge.traits import Setting
+from flwr_gossip.strategies.bridge.strategy_info import Setting
 from flwr_gossip.tools.compare.advice import KEEP, SWITCH
 from flwr_gossip.tools.compare.answer import answer_of
-from flwr_gossip.tools.compare.entrants import first_candidates
-from flwr_gossip.tools.compare.in_app.entrants import Project
+from flwr_gossip.tools.compare.candidates import first_candidates
+from flwr_gossip.tools.compare.in_app.candidates import Project
 from flwr_gossip.tools.compare.output import ProgressLine, print_answer
 from flwr_gossip.tools.compare.predictor import Predictor
 from flwr_gossip.tools.compare.tournament import Tournament

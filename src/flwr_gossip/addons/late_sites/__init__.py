@@ -1,6 +1,6 @@
 """The option ``wait_for``: rounds that go on without their slowest nodes.
 
-:mod:`.client.stand_in_link` has the formula, and :mod:`.server.late_sites` says how long an update
+:mod:`.client.stale_updates` has the formula, and :mod:`.server.late_sites` says how long an update
 is used. These rules hold too:
 
 - A node whose training fails, or begins when the others are two rounds ahead, is left out until its

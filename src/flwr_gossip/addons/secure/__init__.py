@@ -9,7 +9,7 @@ masks, and say so. The simulated clock and a rehearsal count the cost of the pro
 takes groups of up to 256.
 
 - :mod:`.protocol` is one secure sum, as a state machine without a transport.
-- :mod:`.keys` derives its keys, :mod:`.masks` its masks, and :mod:`.notes` parses its messages.
+- :mod:`.keys` derives its keys, :mod:`.masks` its masks, and :mod:`.messages` parses its messages.
 - :mod:`.updates` turns a model's update into integers, and :mod:`.metrics` its metrics.
 - :mod:`.pooling` joins the two, for nodes and simulations alike.
 - :mod:`.noise` adds clipped updates with shared noise instead, for central differential privacy.

@@ -24,7 +24,7 @@ import msgspec
 from flwr_gossip.server_free.messages import OLD_RESULT, PlainRecords
 
 from .masks import MODULUS, signed
-from .notes import MOST_ABOUT_BYTES, MOST_WORDS
+from .messages import MOST_ABOUT_BYTES, MOST_WORDS
 from .updates import LARGEST, ONE
 
 MAX_NUMBERS = MOST_WORDS // 2 - 8

@@ -56,7 +56,7 @@ from flwr_gossip.server_free.support.logs import format_count, node_list
 from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
-from .notes import Ack, Hello, Part, Release, Sum, SumMessage
+from .messages import Ack, Hello, Part, Release, Sum, SumMessage
 
 ATTEMPTS = 3
 

@@ -15,9 +15,9 @@ from flwr_gossip.server_free.arrays.serialization import encoded_bytes
 from flwr_gossip.server_free.sections.secure_sums import Secure
 
 from .masks import SECRET_BYTES, WORD_BYTES, Body
+from .messages import Ack, Hello, Note, Part, Release, Sum, SumMessage, to_model
 from .metrics import Reply
 from .noise import NoisyBodies
-from .notes import Ack, Hello, Note, Part, Release, Sum, SumMessage, to_model
 from .pooling import Heads, Input, group_of
 from .protocol import Step
 from .updates import StartModel

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from flwr_gossip.server_free.arrays.speeds import fastest_first
-from flwr_gossip.server_free.sections.ordered_models import MOST_HOLDERS
+from flwr_gossip.server_free.sections.model_orders import MOST_HOLDERS
 
 NUM_REPLICAS = 3
 """Nodes that keep the start of a training, for the case that the strategy discards the round."""

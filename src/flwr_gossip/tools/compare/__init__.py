@@ -2,9 +2,9 @@
 
 - :mod:`.command` has the flags, and :mod:`.steps` calls the rest in this order:
 - :mod:`.project` copies the project, so that none of its files change;
-- :mod:`.predictor` predicts times by theory and the clock, and :mod:`.entrants` chooses by them;
+- :mod:`.predictor` predicts times by theory and the clock, and :mod:`.candidates` chooses by them;
 - :mod:`.wrappers` asks the strategies whether they accept an entrant;
-- :mod:`.tournament` decides which trials run, and :mod:`.standings` ranks their results;
+- :mod:`.tournament` decides which trials run, and :mod:`.leaderboard` ranks their results;
 - :mod:`.trials` keeps their results, and has :mod:`.runners` and :mod:`.worker` run them;
 - :mod:`.advice` decides whether to switch, and :mod:`.turning` at which link that would change;
 - :mod:`.answer` collects the result, and :mod:`.output` prints it;

@@ -16,7 +16,7 @@ from msgspec import structs
 from flwr_gossip.server_free.support.logs import size_text, time_text
 from flwr_gossip.tools.report.judge import MARGIN, faster
 
-from .standings import Leaderboard
+from .leaderboard import Leaderboard
 from .trials import FinishedTrial
 from .turning import switching_mbits
 from .values import Candidate, Goal, StrategyFacts

@@ -12,8 +12,8 @@ from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.tools.report.judge import judge
 
 from .advice import advice_of
-from .entrants import PEER_TIMEOUT_S
-from .standings import NUM_DRAWS, Leaderboard
+from .candidates import PEER_TIMEOUT_S
+from .leaderboard import NUM_DRAWS, Leaderboard
 from .trials import FinishedTrial
 from .turning import turning_mbits
 from .values import OWN, Candidate, Goal, TrialResult

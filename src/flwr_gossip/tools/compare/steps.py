@@ -29,13 +29,13 @@ from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.cli.node_configs import node_configs
 from flwr_gossip.tools.deploy.programs import locked
 from flwr_gossip.tools.report import RunData, read_all, write_report
-from flwr_gossip.tools.report.reading import SERVED, plain
+from flwr_gossip.tools.report.run_data import SERVED, plain
 
 from .answer import Answer, answer_of
+from .leaderboard import Leaderboard
 from .output import ProgressLine, explanation, print_answer
 from .project import AppFlags, ProjectCopy, copy_project
 from .runners import LocalRunner, RayRunner, Runner, num_cores
-from .standings import Leaderboard
 from .tournament import Tournament
 from .trials import Trials
 from .values import Goal

@@ -5,8 +5,8 @@
 2. The favourite of each side, and the entrants without a server that keep all evaluations, run on
    the first draw.
 3. So do the other entrants, and then a variation of each side's leader, unless the forecast leaves
-   them no hope; the steps of :mod:`.entrants` always run. They are ended once they are well behind
-   the fastest that could be advised. A leader with a deadline also runs without it.
+   them no hope; the steps of :mod:`.candidates` always run. They are ended once they are well
+   behind the fastest that could be advised. A leader with a deadline also runs without it.
 4. The leader of each side runs on the second draw, and then on the third. So do the baseline and
    the two fastest entrants that are ahead of it and could be advised.
 5. The challenger is the fastest of these that has clearly beaten the baseline. If there is one,
@@ -36,9 +36,9 @@ from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.report.targets import default_target, parse_target, wrong_direction
 from flwr_gossip.tools.report.verdicts import as_text
 
-from .entrants import first_candidates, variation
+from .candidates import first_candidates, variation
+from .leaderboard import NUM_DRAWS, Leaderboard
 from .predictor import Predictor
-from .standings import NUM_DRAWS, Leaderboard
 from .trials import FinishedTrial, Trials
 from .values import CONVERTED, OWN, Candidate, Goal, Setup, Trial
 

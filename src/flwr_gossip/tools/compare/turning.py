@@ -13,7 +13,7 @@ from statistics import median
 from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT
 from flwr_gossip.tools.report.judge import MARGIN
 
-from .standings import NUM_DRAWS, Leaderboard
+from .leaderboard import NUM_DRAWS, Leaderboard
 from .values import Candidate
 
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0

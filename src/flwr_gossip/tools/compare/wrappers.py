@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import (
 
 from flwr_gossip.addons.serverless.function import serverless
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.strategies.bridge.traits import Setting
+from flwr_gossip.strategies.bridge.strategy_info import Setting
 from flwr_gossip.strategies.gossip import Gossip
 from flwr_gossip.strategies.teleportation import Teleportation
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from math import ceil
 from statistics import median
 
-from flwr_gossip.addons.late_sites.closing import GRACE, STABLE_DELAY, num_needed
+from flwr_gossip.addons.late_sites.early_cutoff import GRACE, STABLE_DELAY, num_needed
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import ChosenOptions, OptionScope, refuse
 from flwr_gossip.server_free.plans import Plan

@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from .page import page, write_pngs, write_report
-from .reading import RunData, read_all
+from .run_data import RunData, read_all
 
 __all__ = ["RunData", "page", "read_all", "write_pngs", "write_report"]

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.schedules import AllActive, Chosen
 from flwr_gossip.server_free.support.rng import sample
 
 from .faults import failures
-from .reading import RunData
+from .run_data import RunData
 
 STATES = ("trained", "idle", "failed", "absent")
 TRAINED, IDLE, FAILED, ABSENT = range(4)

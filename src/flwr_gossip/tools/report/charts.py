@@ -23,7 +23,7 @@ from flwr_gossip.server_free.support.pictures import (
 )
 
 from .race import Race
-from .reading import Evaluation, RunData, base_of, plain
+from .run_data import Evaluation, RunData, base_of, plain
 from .story import LABELS, Episode
 from .verdicts import axes_of
 

@@ -16,7 +16,7 @@ from flwr_gossip.server_free.runs.reader import Run
 from flwr_gossip.server_free.support.logs import node_list, rounds_text
 from flwr_gossip.server_free.support.names import capitalized, with_names
 
-from .reading import RunData, plain
+from .run_data import RunData, plain
 
 Blame = Literal["failed", "unreachable", "link"]
 """The node has failed; or it was gone, which may have been its network; or it went on working."""

@@ -19,7 +19,7 @@ from flwr_gossip.server_free.theory.plots import Edge, Points, positions
 from flwr_gossip.server_free.topologies import from_spec
 
 from .activity import MAX_ROWS, Activity, blocks
-from .reading import RunData
+from .run_data import RunData
 
 MAX_CIRCLES, MAX_EDGES = 200, 4000  # with more, each circle stands for several nodes
 MAX_PICTURES = 8

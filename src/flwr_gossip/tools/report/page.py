@@ -37,7 +37,7 @@ from .faults import link_text
 from .graph import graph_of
 from .judge import range_text
 from .race import Race, race_of
-from .reading import RunData, common_metrics, is_finite, plain, sign
+from .run_data import RunData, common_metrics, is_finite, plain, sign
 from .sites import baseline, overall, sites
 from .story import MAX_LISTED, Episode, Story, story_of
 

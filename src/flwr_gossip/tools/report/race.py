@@ -8,7 +8,7 @@ be compared with that one, or whose devices trained alone, count only if their s
 Runs without a simulated network are left out, with a warning.
 
 The verdict is that of :mod:`.judge`. If less than half as many devices took part in the winner as
-in the other, the headline says so. For "These runs cannot tell", see :mod:`.contestants`.
+in the other, the headline says so. For "These runs cannot tell", see :mod:`.competitors`.
 
 If another contestant got over 5 % further in the time that the first one ran, the answer says that
 too. The traffic to the target is that between clients and through the server together.
@@ -26,7 +26,7 @@ from flwr_gossip.server_free.runs.metric_names import is_loss, metric_kind
 from flwr_gossip.server_free.support.logs import format_list, time_text
 
 from . import judge
-from .contestants import (
+from .competitors import (
     Arrival,
     Draw,
     arrival,
@@ -37,7 +37,7 @@ from .contestants import (
     num_devices,
 )
 from .judge import Judgement
-from .reading import SERVED, RunData, common_metrics, sign
+from .run_data import SERVED, RunData, common_metrics, sign
 from .simulated_network import is_random, late_start
 from .targets import default_target, parse_target, target_text, wrong_direction
 from .verdicts import as_text

@@ -15,7 +15,7 @@ from typing import Any
 from flwr_gossip.server_free.runs.rows import DevicesRow, State
 from flwr_gossip.server_free.support.logs import BYTES_PER_MBIT, time_text
 
-from .reading import RunData, is_finite, plain
+from .run_data import RunData, is_finite, plain
 
 _DRAWN: tuple[State, ...] = ("training", "transfer", "absent")  # waiting is the background
 

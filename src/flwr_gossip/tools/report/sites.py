@@ -26,7 +26,7 @@ from flwr_gossip.server_free.runs.metric_names import is_loss
 from flwr_gossip.server_free.runs.reader import ALONE
 from flwr_gossip.server_free.support.logs import format_list
 
-from .reading import RunData, is_finite, measured, sign
+from .run_data import RunData, is_finite, measured, sign
 
 FEWEST = 10
 """Examples that a site needs for a verdict of its own."""

@@ -34,7 +34,7 @@ from flwr_gossip.server_free.support.logs import (
 from flwr_gossip.server_free.support.names import capitalized, naming, with_names
 
 from .faults import Failure, failures, link_ends, link_text
-from .reading import RunData, plain
+from .run_data import RunData, plain
 from .wall_clock import WallClock, events_of
 
 MAX_LANES = 24

@@ -10,7 +10,7 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs import metric_names
 from flwr_gossip.server_free.support.logs import format_list
 
-from . import reading
+from . import run_data as reading
 from .verdicts import as_text
 
 _PROGRESS = 0.95  # the default target lies before the plateau, where chance decides the time

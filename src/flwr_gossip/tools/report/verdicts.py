@@ -39,7 +39,7 @@ from flwr_gossip.server_free.support.logs import (
 from flwr_gossip.server_free.support.names import naming
 
 from .faults import failure_texts, failures
-from .reading import SERVED, Evaluation, RunData, is_finite, logs_weighted_means, plain, sign
+from .run_data import SERVED, Evaluation, RunData, is_finite, logs_weighted_means, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 

@@ -17,7 +17,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.client.fetch import Fetch
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
-from flwr_gossip.server_free.peers.client.spares import keep_connections
+from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, ModelId, RunContext
@@ -150,7 +150,7 @@ FORKING = """
 import multiprocessing, sys
 import numpy as np
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.client.spares import keep_connections
+from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.peers.types import RunContext, ModelId, FetchTimeouts, Kind
 def fork():
     with multiprocessing.get_context("fork").Pool(2) as pool:

@@ -18,10 +18,12 @@ from flwr_gossip.server_free.errors import (
 )
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client import stop
-from flwr_gossip.server_free.peers.orders import line, service, ways
+from flwr_gossip.server_free.peers.orders import channel_factory as ways
+from flwr_gossip.server_free.peers.orders import connection as line
+from flwr_gossip.server_free.peers.orders import service
+from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.peers.orders.invitation import MAX_INVITATION_BYTES, Invitation
-from flwr_gossip.server_free.peers.orders.lines import OrderConnections
 from flwr_gossip.server_free.peers.orders.stream import (
     Content,
     FrameHeader,

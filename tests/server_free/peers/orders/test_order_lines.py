@@ -24,12 +24,18 @@ from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
-from flwr_gossip.server_free.peers.orders import line, service, stream, stripes, ways
+from flwr_gossip.server_free.peers.orders import channel_factory as ways
+from flwr_gossip.server_free.peers.orders import connection as line
+from flwr_gossip.server_free.peers.orders import (
+    service,
+    stream,
+    stripes,
+)
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
+from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded, OrderInbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
-from flwr_gossip.server_free.peers.orders.lines import OrderConnections
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key, name_of, sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub, RelayStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -478,10 +484,10 @@ def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
 FORKING_SERVER = """
 import multiprocessing, sys
 from flwr_gossip.server_free.peers.orders.events import Connected, ClientReport
-from flwr_gossip.server_free.peers.orders.lines import Lines
-from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.peers.orders.connections import OrderConnections
+from flwr_gossip.server_free.peers.orders.channel_factory import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
-with Lines(make_key(), silence_s=100) as lines:
+with OrderConnections(make_key(), silence_s=100) as lines:
     print(lines.invite(0, PeerAddress(*sys.argv[1:])).hex(), flush=True)
     assert lines.receive(100) == Connected(0)
     for _ in range(5):

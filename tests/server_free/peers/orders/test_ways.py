@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from flwr_gossip.server_free.peers.orders import ways
+from flwr_gossip.server_free.peers.orders import channel_factory as ways
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from flwr_gossip.clients.exchange import ties
+from flwr_gossip.clients.exchange.metadata import ROUND, ModelMetadata
 from flwr_gossip.clients.exchange.model_parts import ModelParts
-from flwr_gossip.clients.exchange.notes import ROUND, ModelMetadata
 from flwr_gossip.server_free.arrays.models import (
     Model,
     Signature,

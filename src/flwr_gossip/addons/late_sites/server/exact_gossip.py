@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from flwr_gossip.addons.serverless.server.ordered_steps import Cohort, DirectedSteps
-from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.addons.serverless.server.directed_steps import Cohort, DirectedSteps
+from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.strategies.loop.contract import SegmentStrategy
 from flwr_gossip.strategies.loop.evaluating import add_evaluation, evaluate_at_server
 from flwr_gossip.strategies.loop.hooks import Hooks

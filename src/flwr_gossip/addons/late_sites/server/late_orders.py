@@ -14,12 +14,12 @@ from typing import Self
 
 from flwr.app import Message
 
-from flwr_gossip.addons.late_sites.closing import ReadyCount
+from flwr_gossip.addons.late_sites.early_cutoff import ReadyCount
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.flower_internals import unavailable
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkRequest
-from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
+from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWorking
 from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.strategies.control.grid import Stopwatch
 from flwr_gossip.strategies.nodes.client_errors import lacks_evaluate, reason_of

@@ -18,11 +18,11 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from math import isclose
 
-from flwr_gossip.addons.late_sites.closing import catch_up
+from flwr_gossip.addons.late_sites.early_cutoff import catch_up
 from flwr_gossip.server_free.arrays.roles import Role
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
-from flwr_gossip.server_free.sections.early_close import EarlyCutoff, StillWorking
-from flwr_gossip.server_free.sections.ordered_models import Update
+from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWorking
+from flwr_gossip.server_free.sections.model_orders import Update
 from flwr_gossip.server_free.support.logs import format_list, log, node_list, warn_once
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes.messenger import Answers

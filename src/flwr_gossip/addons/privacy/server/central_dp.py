@@ -19,7 +19,7 @@ from flwr_gossip.server_free.options.needs_server import NOT_EXTENDED
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.validation import check_number
-from flwr_gossip.strategies.bridge.traits import StrategyInfo, is_central_dp
+from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo, is_central_dp
 from flwr_gossip.strategies.settings import Options, Settings
 
 

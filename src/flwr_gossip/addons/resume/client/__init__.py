@@ -3,10 +3,10 @@
 Flower stores ``Context.state`` only when its message ends, and a new run starts with an empty one.
 So the client saves that state itself, and with it the outcomes of the rounds of its order.
 
-- :mod:`.shelf` and :mod:`.snapshot` are the stored form.
+- :mod:`.state_store` and :mod:`.snapshot` are the stored form.
 - :mod:`.valid_entries` tells which saved states still count after a crash or a resume.
 - :mod:`.state_keeper` decides which state is given back, and which ones are kept.
-- :mod:`.bookmark` tells whether the state in Flower's context is the saved one.
+- :mod:`.checkpoint_ref` tells whether the state in Flower's context is the saved one.
 - :mod:`.saved_rounds` saves the rounds of a segment, and replays them for a resumed run.
 - :mod:`.saved_state` is what ``gossip_mod`` calls. It saves the state around all other messages.
 

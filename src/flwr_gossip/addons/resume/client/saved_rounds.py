@@ -24,9 +24,9 @@ from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
 from flwr_gossip.server_free.support.versions import plugin_version
 
-from .bookmark import CheckpointRef
-from .shelf import RoundLog, page_slot
+from .checkpoint_ref import CheckpointRef
 from .state_keeper import StateKeeper
+from .state_store import RoundLog, page_slot
 
 PAGE_BYTES = 32 << 10
 """The index is written in each round, so its rounds move to a page once they are this large."""

@@ -26,7 +26,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
-from .bookmark import CheckpointRef, put_checkpoint_ref, take_checkpoint_ref
+from .checkpoint_ref import CheckpointRef, put_checkpoint_ref, take_checkpoint_ref
 from .saved_rounds import SavedRounds
 from .snapshot import Snapshot
 from .state_keeper import StateKeeper

@@ -27,9 +27,9 @@ from flwr_gossip.server_free.peers.types import Kind, ModelId
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
-from .bookmark import CheckpointRef
-from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, StateStore, free_slot
+from .checkpoint_ref import CheckpointRef
 from .snapshot import Snapshot
+from .state_store import INDEX, NOWHERE, Entry, Index, RoundLog, StateStore, free_slot
 from .valid_entries import has_gone_back, valid_entries
 
 _NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.peers.types import RunContext
 
-from .bookmark import CheckpointRef
-from .shelf import Entry, Index, StateStore
+from .checkpoint_ref import CheckpointRef
+from .state_store import Entry, Index, StateStore
 
 
 def valid_entries(

@@ -27,7 +27,7 @@ from flwr_gossip.server_free.rules import NodeStatus
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.schedules import Batches, Turns
-from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes, Update
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes, Update
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.strategies.results import (
     METRICS,

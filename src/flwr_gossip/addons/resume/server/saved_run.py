@@ -43,7 +43,6 @@ from flwr_gossip.strategies.values.outcome import (
 )
 from flwr_gossip.strategies.values.state import RunState
 
-from .earlier_order import ending_order
 from .journal import (
     LATER_SETTINGS,
     Abandoned,
@@ -56,6 +55,7 @@ from .journal import (
     SavedSegment,
     run_identity,
 )
+from .previous_order import ending_order
 from .weights import lacks_most, missing_text, weights_of
 
 INITIAL = "initial.model"

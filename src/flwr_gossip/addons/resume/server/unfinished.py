@@ -10,7 +10,7 @@ from flwr.app import ArrayRecord, RecordDict
 
 from flwr_gossip.addons.resume.section import SiteProgress
 from flwr_gossip.server_free.plans import VACANT, Plan
-from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.server_free.support.logs import node_list
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords

@@ -15,7 +15,7 @@ from flwr_gossip.clients.exchange.fallback import (
     report_dead_nodes,
 )
 from flwr_gossip.clients.exchange.fetcher import Fetcher
-from flwr_gossip.clients.exchange.notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
+from flwr_gossip.clients.exchange.metadata import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
 from flwr_gossip.clients.exchange.validator import ValidModel, received_metadata_in
 from flwr_gossip.server_free.arrays.models import Model

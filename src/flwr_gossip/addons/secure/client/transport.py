@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from logging import DEBUG
 
-from flwr_gossip.addons.secure.notes import PASS, SumMessage, from_model, to_model
+from flwr_gossip.addons.secure.messages import PASS, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Opened, Skipped, Step, StepMessages
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.server_free.errors import WireError

@@ -21,7 +21,7 @@ from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.clients.exchange.averaging import Mixed, MixingScope, SentModel
 from flwr_gossip.clients.exchange.fallback import NotArrived, missing_models
 from flwr_gossip.clients.exchange.fetcher import Fetcher, initial_arrays
-from flwr_gossip.clients.exchange.notes import ModelMetadata, ReceivedMetadata
+from flwr_gossip.clients.exchange.metadata import ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.omissions import OmittingPeerClient
 from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
 from flwr_gossip.clients.exchange.validator import ValidModel, not_trained, received_metadata_in

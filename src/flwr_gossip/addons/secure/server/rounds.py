@@ -23,7 +23,7 @@ from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
 from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights
 from flwr_gossip.strategies.bridge.refusals import Refusals
 from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent
-from flwr_gossip.strategies.bridge.traits import StrategyInfo
+from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 from .conduct import offence_in

@@ -10,7 +10,7 @@ from flwr_gossip.server_free.schedules import Batches, batch_size, batches_text,
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.bridge.refusals import Refusals
 from flwr_gossip.strategies.bridge.rounds import Sent
-from flwr_gossip.strategies.bridge.traits import StrategyInfo
+from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 _WHY = "Comparing secure sums over changing sets of nodes can reveal single nodes."

@@ -9,7 +9,7 @@ from typing import Any
 
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.flower_internals import content_of
-from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.bridge.arrays.deferred import (
     Deferred,
     content_in,

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.compression.changes import unpack_mean
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.server_free.support.logs import warn_once
 from flwr_gossip.strategies.values.spec import RunSpec
 

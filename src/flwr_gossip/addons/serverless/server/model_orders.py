@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from flwr_gossip.addons.serverless.holders import NUM_REPLICAS, passing_tree
 from flwr_gossip.server_free.plans import VACANT, has_repeats
-from flwr_gossip.server_free.sections.ordered_models import COPIES, ModelAtNodes, ModelOrder
+from flwr_gossip.server_free.sections.model_orders import COPIES, ModelAtNodes, ModelOrder
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 

@@ -23,9 +23,9 @@ from flwr_gossip.server_free.algorithms.server_optimizers import (
 )
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies.bridge.arrays.deferred import deferred, is_unread
-from flwr_gossip.strategies.bridge.arrays.stand_ins import own_methods
+from flwr_gossip.strategies.bridge.arrays.patches import own_methods
 from flwr_gossip.strategies.bridge.refusals import Refusals
-from flwr_gossip.strategies.bridge.traits import StrategyInfo
+from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo
 
 _BY_NAME = {kind.__name__: kind for kind in (FedAvgM, FedAdam, FedYogi, FedAdagrad)}
 

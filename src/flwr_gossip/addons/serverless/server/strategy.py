@@ -21,14 +21,19 @@ from flwr_gossip.server_free.topologies import Topology, from_spec
 from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.strategies.bridge.refusals import Refusals
 from flwr_gossip.strategies.bridge.rounds import Rounds
-from flwr_gossip.strategies.bridge.traits import Setting, StrategyInfo, is_central_dp, unwrapped
+from flwr_gossip.strategies.bridge.strategy_info import (
+    Setting,
+    StrategyInfo,
+    is_central_dp,
+    unwrapped,
+)
 from flwr_gossip.strategies.gossip import Gossip
 from flwr_gossip.strategies.loop.segments import SegmentLoop
 from flwr_gossip.strategies.settings import Options, Settings
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.teleportation import Teleportation
 
-from .ordered_rounds import DirectedRounds
+from .directed_rounds import DirectedRounds
 from .server_steps import (
     STEPS_AT_NODES,
     check_no_moments,

@@ -27,7 +27,7 @@ from flwr_gossip.server_free.flower_internals import (
 )
 from flwr_gossip.server_free.support.aggregation import aggregate
 from flwr_gossip.strategies.bridge.message_api import takes_flowers_arguments
-from flwr_gossip.strategies.bridge.traits import unwrapped
+from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 
 PANEL_SIZE = 24
 

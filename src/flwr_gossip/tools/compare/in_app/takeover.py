@@ -17,7 +17,7 @@ from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.support.patching import wrapped
 from flwr_gossip.strategies.bridge.facade import Facade
 from flwr_gossip.strategies.bridge.message_api import MessageApiStrategy, start_arguments
-from flwr_gossip.strategies.bridge.traits import unwrapped
+from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 from flwr_gossip.strategies.strategy import Decentralized
 
 _FLOWERS = [*signature(Strategy.start).parameters][1:]

@@ -27,14 +27,14 @@ from flwr_gossip.server_free.simulation.baselines.timing import timing_of
 from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.support.generators import global_generators
-from flwr_gossip.strategies.bridge.traits import unwrapped
+from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.compare.values import Trial, TrialResult
 from flwr_gossip.tools.report import read_all
-from flwr_gossip.tools.report.contestants import how_isolated
+from flwr_gossip.tools.report.competitors import how_isolated
 
+from .candidates import Project
 from .curves import curve_of, replace_evaluations
-from .entrants import Project
 from .evaluators import Evaluator, Evaluators, Metrics
 from .probe import Probe
 from .takeover import Start, taking_over

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.plans import Source
 
 from .fallback import NotArrived
-from .notes import ModelMetadata, ReceivedMetadata
+from .metadata import ModelMetadata, ReceivedMetadata
 from .validator import Unusable, ValidModel
 
 AnyMixture = Mixture | RobustMixture | WeightedMixture

@@ -26,8 +26,8 @@ from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.auth import fingerprint
 from flwr_gossip.server_free.peers.event_loop import in_thread
-from flwr_gossip.server_free.peers.lasting import PersistentCalls, take_turn
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
+from flwr_gossip.server_free.peers.persistent_calls import PersistentCalls, take_turn
 from flwr_gossip.server_free.peers.shared_memory import FileWriter
 from flwr_gossip.server_free.peers.stored_means import MeanMatcher
 from flwr_gossip.server_free.peers.types import MAX_HOLD_S, PeerInfo, RunContext, Unregistered

@@ -37,8 +37,8 @@ from msgspec.structs import replace
 from flwr_gossip.clients.exchange import ties
 from flwr_gossip.clients.exchange.averaging import Mixed
 from flwr_gossip.clients.exchange.fetcher import initial_arrays, without_waiting
+from flwr_gossip.clients.exchange.metadata import ModelMetadata
 from flwr_gossip.clients.exchange.model_parts import ModelParts
-from flwr_gossip.clients.exchange.notes import ModelMetadata
 from flwr_gossip.clients.exchange.validator import ModelValidator, ValidModel
 from flwr_gossip.server_free.arrays.models import Model, raw_metadata_of, with_metadata
 from flwr_gossip.server_free.arrays.roles import Array
@@ -47,7 +47,7 @@ from flwr_gossip.server_free.messages import Finding
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import NO_DESTINATIONS, Destinations
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
-from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.server_free.support.logs import node_list
 
 from .stored_updates import (

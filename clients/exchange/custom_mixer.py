@@ -36,7 +36,7 @@ from flwr_gossip.server_free.support.tracebacks import location_of
 
 from .averaging import Averaging, Mixed, MixingScope, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
-from .notes import NOTHING_RECEIVED, ModelMetadata
+from .metadata import NOTHING_RECEIVED, ModelMetadata
 from .validator import ModelValidator, ValidModel, received_metadata_in
 from .whole_models import WholeModels
 

@@ -20,10 +20,10 @@ from flwr_gossip.server_free.peers.server.local_service import CRASHED
 from flwr_gossip.server_free.peers.tunnel.connection import race
 from flwr_gossip.server_free.peers.types import WIRE_VERSION
 
+from .channel_factory import RETRY_S, ChannelFactory, PeerAddress, reason_of
 from .events import ClientReport, Connected, Event, Gone, Unanswered
 from .invitation import Invitation, call_text
 from .stream import Content, Pieces, Stream, StreamMessage
-from .ways import RETRY_S, ChannelFactory, PeerAddress, reason_of
 
 TICK_S = 0.5
 """Silence is counted in ticks, so that a pause of this process is not held against a node."""

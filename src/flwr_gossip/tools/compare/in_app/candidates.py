@@ -15,7 +15,12 @@ from flwr_gossip.server_free.algorithms.server_optimizers import FedAdagrad
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.strategies.bridge.choice import adapt
-from flwr_gossip.strategies.bridge.traits import Setting, StrategyInfo, is_central_dp, unwrapped
+from flwr_gossip.strategies.bridge.strategy_info import (
+    Setting,
+    StrategyInfo,
+    is_central_dp,
+    unwrapped,
+)
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.compare.values import (
     PLAIN,

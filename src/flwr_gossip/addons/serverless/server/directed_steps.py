@@ -15,7 +15,7 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import ReplyForm
 from flwr_gossip.server_free.plans import VACANT, with_turn
-from flwr_gossip.server_free.sections.ordered_models import ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop

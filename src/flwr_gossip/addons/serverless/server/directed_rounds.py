@@ -25,9 +25,9 @@ from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
 from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 
+from .directed_steps import Cohort, DirectedSteps, Silent
 from .known_models import KnownModels
 from .model_store import ModelRef
-from .ordered_steps import Cohort, DirectedSteps, Silent
 from .server_steps import STEPS_AT_NODES, check_stepped
 from .step_watch import comment_on_codec, is_optimizer_step
 from .summed_models import SummedModels

@@ -54,7 +54,7 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     start: ModelAtNodes | None = None
     """With ``stand_ins``: the model from which ``round`` began, to which these are added."""
     catch_up: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
-    """With ``stand_ins``: the factor c of :mod:`.stand_in_link`. Below 1, it needs their models."""
+    """With ``stand_ins``: the factor c of :mod:`.stale_updates`. Below 1, it needs their models."""
 
     @property
     def included_slots(self) -> set[int]:

@@ -40,7 +40,7 @@ def ending_order(
     # Not at the top: runs in one process need no gRPC.
     from flwr_gossip.server_free.peers.client.stop import Recall, SegmentStop
     from flwr_gossip.server_free.peers.event_loop import LoopThread
-    from flwr_gossip.server_free.peers.orders.ways import NO_NODE, PeerAddress
+    from flwr_gossip.server_free.peers.orders.channel_factory import NO_NODE, PeerAddress
 
     order = order or SegmentOrder.after(0, {})
     identity = caller.key.encode(), caller.certificate.encode()

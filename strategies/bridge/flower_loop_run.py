@@ -28,7 +28,7 @@ from flwr_gossip.strategies.results import GossipResult
 from flwr_gossip.strategies.values.outcome import MetricChange, ProgressChange
 
 from .arrays.deferred import content_in
-from .arrays.stand_ins import Method, own_methods, sealed_arrays_in_flower
+from .arrays.patches import Method, own_methods, sealed_arrays_in_flower
 from .planned_rounds import PlannedRounds, policy_for
 from .project_strategy import ProjectStrategy
 from .refusals import Refusals

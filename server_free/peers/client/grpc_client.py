@@ -39,13 +39,13 @@ from flwr_gossip.server_free.reachability import Unreachable
 from .channels import open_channel
 from .fetch import FetchState, RequestedModel
 from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient, Publication
-from .local_peer import CLOSE_S, LocalPeerClient
+from .local_calls import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .node_peers import NodeConnections, NodePeers
 from .own_peer import LocalConnection, LocalPeer, Registration
 from .published import PublishedMessages
 from .receive import ReceiveWindow
-from .spares import ResourceCache
+from .resource_cache import ResourceCache
 
 T = TypeVar("T")
 SHORT_WAIT_S, LONG_WAIT_S = 0.1, 1.0

@@ -33,7 +33,7 @@ from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.teleportation import Teleportation
 
 from .project_strategy import ProjectStrategy
-from .traits import Setting, StrategyInfo, is_central_dp, unwrapped
+from .strategy_info import Setting, StrategyInfo, is_central_dp, unwrapped
 
 _INSTEAD = "Use serverless(strategy) in its place."
 _FURTHER_MEANS = (

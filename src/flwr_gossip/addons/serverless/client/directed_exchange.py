@@ -10,7 +10,7 @@ from flwr_gossip.addons.serverless.holders import Holders
 from flwr_gossip.clients.exchange.averaging import Mixed, MixingScope
 from flwr_gossip.clients.exchange.fetcher import Fetcher, without_waiting
 from flwr_gossip.clients.exchange.mean import Compute, ReceivedModelOrder
-from flwr_gossip.clients.exchange.notes import ModelMetadata
+from flwr_gossip.clients.exchange.metadata import ModelMetadata
 from flwr_gossip.clients.user.records import travels_alone
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PeerError
@@ -18,7 +18,7 @@ from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.sections.ordered_models import INITIAL_NUMBER, MOST_HOLDERS
+from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, MOST_HOLDERS
 from flwr_gossip.server_free.support.logs import RateLimitedLog, node_list, sanitize
 
 

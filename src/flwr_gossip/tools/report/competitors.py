@@ -17,7 +17,7 @@ from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.server_free.support.logs import size_text
 
 from .judge import Competitor, Finish
-from .reading import Evaluation, RunData, sign
+from .run_data import Evaluation, RunData, sign
 from .simulated_network import differences, is_random
 
 Draw = tuple[object, int]

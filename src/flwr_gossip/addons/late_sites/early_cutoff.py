@@ -13,7 +13,7 @@ STABLE_DELAY = 0.5
 
 
 def catch_up(delay: float) -> float:
-    """Return the factor c of :mod:`.stand_in_link` for models with this weighted mean delay."""
+    """Return the factor c of :mod:`.stale_updates` for models with this weighted mean delay."""
     return STABLE_DELAY / max(STABLE_DELAY, delay)
 
 

@@ -16,12 +16,12 @@ from flwr_gossip.server_free.peers.server.mailbox import DEFAULT_MAX_BYTES
 from flwr_gossip.server_free.peers.tunnel.tickets import Ticket, Token
 from flwr_gossip.server_free.peers.types import KEY_BYTES
 
+from .channel_factory import NO_NODE, ChannelFactory, PeerAddress
+from .connection import OrderConnection
 from .events import Event
 from .invitation import DESK_BYTES, Invitation
-from .line import OrderConnection
 from .stream import Content, Pieces, cut
 from .stripes import encode_stripes, stripe_bytes
-from .ways import NO_NODE, ChannelFactory, PeerAddress
 
 FAREWELL_S = 2.0
 """How long :meth:`OrderConnections.close` waits for clients to hear of the end."""

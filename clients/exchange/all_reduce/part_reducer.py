@@ -14,16 +14,16 @@ from statistics import mode
 from msgspec import structs
 
 from flwr_gossip.clients.exchange import ties
-from flwr_gossip.clients.exchange.fallback import report_dead_nodes
-from flwr_gossip.clients.exchange.fetched_sum import (
+from flwr_gossip.clients.exchange.accumulator import (
     Accumulator,
     mean_examples,
     mean_late_share,
     new_mixture,
 )
+from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.exchange.metadata import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.model_parts import ModelParts, ReduceGroup
-from flwr_gossip.clients.exchange.notes import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.validator import ValidModel, received_metadata_in
 from flwr_gossip.server_free.arrays.models import Model, Signature
 from flwr_gossip.server_free.arrays.trees import Subgroup

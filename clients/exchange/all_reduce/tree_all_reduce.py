@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from flwr_gossip.clients.exchange import ties
+from flwr_gossip.clients.exchange.metadata import ModelMetadata
 from flwr_gossip.clients.exchange.model_parts import ReduceGroup
-from flwr_gossip.clients.exchange.notes import ModelMetadata
 from flwr_gossip.clients.exchange.validator import ValidModel
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.arrays.models import Model, Signature
@@ -33,7 +33,7 @@ from flwr_gossip.server_free.compression.changes import Average
 from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.server_free.plans import VACANT
 
-from .part_sums import Attempt, PartReducer
+from .part_reducer import Attempt, PartReducer
 
 
 @dataclass(slots=True)

@@ -52,7 +52,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     examples: float | None = None
     """The weight of the model in a run that weights models; None if there is no valid one."""
     late_share: float = 0.0
-    """The share of that weight which stand-ins for late nodes have; see :mod:`.stand_in_link`."""
+    """The share of that weight which stand-ins for late nodes have; see :mod:`.stale_updates`."""
     is_trained: bool = True
     """False if the holder only passes the model on."""
     failure: str | None = None
