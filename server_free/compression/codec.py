@@ -25,7 +25,6 @@ from .choco import Choco
 from .compressor import Compressor
 from .direct import Direct
 from .encoding import coded_bytes
-from .half import BFloat16, Float16
 from .quantizers import FOR_MODELS, TAPERED_INT4, TAPERED_INT8, Quantizer
 from .updates import Updates
 
@@ -34,19 +33,24 @@ FEEDBACK, ACCEPTED = "choco:", ":lossy"
 UPDATES = {"update:int8": TAPERED_INT8, "update:int4": TAPERED_INT4}
 """The codecs that send updates, with their quantizers."""
 
-_MOST_EXACT = 64
-"""Arrays of up to this many numbers are not rounded to 16 bits, unless errors are fed back.
 
-That would save at most 128 bytes of float32, and ruin a regression on a column such as the year.
-"""
+def _direct_name(name: str) -> str:
+    """Return the name of the codec that rounds whole models to this format of ``FOR_MODELS``."""
+    return name + ACCEPTED if FOR_MODELS[name].quantizer.has_error_floor else name
+
 
 _CODECS: dict[str, tuple[type[Compressor], Quantizer | None]] = {
     NONE: (Direct, None),
-    "fp16": (Direct, Float16(_MOST_EXACT)),
-    "bf16": (Direct, BFloat16(_MOST_EXACT)),
-    f"block-int8{ACCEPTED}": (Direct, TAPERED_INT8),
-    **{FEEDBACK + name: (Choco, one) for name, one in FOR_MODELS.items()},
-    **{name: (Updates, one) for name, one in UPDATES.items()},
+    **{
+        _direct_name(name): (Direct, entry.without_feedback or entry.quantizer)
+        for name, entry in FOR_MODELS.items()
+    },
+    **{
+        FEEDBACK + name: (Choco, entry.quantizer)
+        for name, entry in FOR_MODELS.items()
+        if entry.works_with_choco
+    },
+    **{name: (Updates, quantizer) for name, quantizer in UPDATES.items()},
     AUTO: (Direct, None),
 }
 """The kind of compressor and the quantizer for each value of the argument."""
@@ -54,7 +58,7 @@ _CODECS: dict[str, tuple[type[Compressor], Quantizer | None]] = {
 CODECS = tuple(_CODECS)
 """All allowed values of the argument."""
 
-CHOICE = (NONE, "bf16", f"block-int8{ACCEPTED}")
+CHOICE = (NONE, "bf16", _direct_name("block-int8"))
 """The codecs that "auto" may choose, from the most exact one to the smallest."""
 
 EXACT_CHOICE = (NONE, "bf16", *UPDATES)
@@ -94,15 +98,20 @@ class Codec(OldCodec):
     text: str = NONE
 
     def __post_init__(self) -> None:
-        if self.text in FOR_MODELS and FOR_MODELS[self.text].has_error_floor:
-            raise PlanError(
-                f"codec is {self.text!r}: {FOR_MODELS[self.text].description} in every "
-                "exchange, so that training ends at an error floor (see benchmarks/README.md). "
-                f"Write codec={FEEDBACK + self.text!r} for Gossip over a fixed topology, which has "
-                f"no error floor, or accept it with codec={self.text + ACCEPTED!r}."
-            )
-        if self.text not in CODECS:
-            raise PlanError(f"codec is {self.text!r}, allowed are {', '.join(CODECS)}.")
+        if self.text in CODECS:
+            return
+        if self.text not in FOR_MODELS:
+            raise PlanError(f"codec must be one of {', '.join(CODECS)}, got {self.text!r}.")
+        entry = FOR_MODELS[self.text]
+        alternative = (
+            f" For Gossip over a fixed topology, codec={FEEDBACK + self.text!r} has no error floor."
+        )
+        raise PlanError(
+            f"codec is {self.text!r}: {entry.quantizer.description} in every exchange, so that "
+            "training ends at an error floor (see benchmarks/README.md)."
+            f"{alternative if entry.works_with_choco else ''} "
+            f"To accept the error floor, write codec={_direct_name(self.text)!r}."
+        )
 
     @property
     def feeds_back(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Protocol
+from typing import ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
@@ -31,7 +31,7 @@ class Quantizer(Protocol):
         must accept this explicitly.
     description : str
         The size of the rounding errors, as part of a sentence.
-    most_exact : int
+    max_exact : int
         Arrays of up to so many numbers are sent as they are.
     """
 
@@ -70,23 +70,45 @@ class Quantizer(Protocol):
         """Return the (count,) numbers in a floating ``dtype``. Raises only ``WireError``."""
 
 
+class ModelFormat(NamedTuple):
+    """An entry of ``FOR_MODELS``, from which :mod:`.codec` derives the names of the codecs."""
+
+    quantizer: Quantizer
+    works_with_choco: bool = False
+    """Whether CHOCO converges with this quantizer at a step size of 1. Top-k would diverge."""
+    without_feedback: Quantizer | None = None
+    """The variant that rounds whole models directly, if it is not ``quantizer`` itself."""
+
+
+_MAX_EXACT = 64
+"""Arrays of up to this many numbers are not rounded to 16 bits, unless errors are fed back.
+
+That would save at most 128 bytes of float32, and ruin a regression on a column such as the year.
+"""
+
 TAPERED_INT8 = Tapered("tapered-int8", refinements=1)
 TAPERED_INT4 = Tapered("tapered-int4", refinements=0)
 
-FOR_MODELS: dict[str, Quantizer] = {
-    "fp16": Float16(),
-    "bf16": BFloat16(),
-    "block-int8": TAPERED_INT8,
+FOR_MODELS = {
+    "fp16": ModelFormat(Float16(), works_with_choco=True, without_feedback=Float16(_MAX_EXACT)),
+    "bf16": ModelFormat(BFloat16(), works_with_choco=True, without_feedback=BFloat16(_MAX_EXACT)),
+    "block-int8": ModelFormat(TAPERED_INT8, works_with_choco=True),
 }
 """The quantizers that are precise enough for whole models, by their names in the option codec."""
 
 _ALL: dict[str, Quantizer] = {
-    one.name: one for one in (*FOR_MODELS.values(), TAPERED_INT4, BlockInt8(), BlockInt4())
+    quantizer.name: quantizer
+    for quantizer in (
+        *(entry.quantizer for entry in FOR_MODELS.values()),
+        TAPERED_INT4,
+        BlockInt8(),
+        BlockInt4(),
+    )
 }
 
 
 def get_quantizer(name: str) -> Quantizer:
     """Return the quantizer with this name; raises ``WireError`` if there is none."""
     if name not in _ALL:
-        raise WireError(f"the quantizer is {name!r}, allowed are {[*_ALL]}")
+        raise WireError(f"the quantizer must be one of {[*_ALL]}, got {name!r}")
     return _ALL[name]
