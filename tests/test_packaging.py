@@ -24,6 +24,9 @@ from support.source_tree import ROOT, module_name, package_dirs, package_folders
 # Builds the sdist, then the wheel from the sdist, with the setuptools that is installed here.
 BUILD = [sys.executable, "-m", "uv", "build", "--offline", "--no-build-isolation"]
 INITS = sorted(f"{folder}/__init__.py" for folder in package_dirs().values())
+# These hold code instead of re-exports. They were released as modules without ``__all__``, and a
+# list would take names away from ``import *``.
+FORMER_MODULES = {f"server_free/{name}/__init__.py" for name in ("messages", "options", "plans")}
 
 needs_git = pytest.mark.skipif(
     not (ROOT / ".git").exists() or shutil.which("git") is None,
@@ -313,7 +316,7 @@ def test_a_release_is_refused_until_it_is_ready(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", INITS)
+@pytest.mark.parametrize("path", sorted(set(INITS) - FORMER_MODULES))
 def test_all_names_what_a_package_binds(path: str) -> None:
     package = importlib.import_module(module_name(path))
     public = bound_names(ast.parse((ROOT / path).read_text()))
