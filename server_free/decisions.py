@@ -78,7 +78,9 @@ def checked_row(row: Any, slot: int, slots: Sequence[int] | set[int], where: str
     """Return the positive weights of a row; raise ``PlanError`` unless they are those of a mean."""
     what = f"{where}: slot {slot} has"
     if not isinstance(row, Mapping):
-        raise PlanError(f"{what} the weights {row!r:.80}, allowed is a dict of slot to weight.")
+        raise PlanError(
+            f"{what} the weights {row!r:.80}, but they must be a dict of slot to weight."
+        )
     for other, weight in row.items():
         if as_int(other) not in slots:
             raise PlanError(
@@ -87,12 +89,13 @@ def checked_row(row: Any, slot: int, slots: Sequence[int] | set[int], where: str
             )
         if not (isinstance(weight, Real) and isfinite(weight) and float(weight) >= 0):
             raise PlanError(
-                f"{what} the weight {weight!r} for slot {other}, allowed is a finite number from 0."
+                f"{what} the weight {weight!r} for slot {other}, but weights must be finite "
+                "numbers of at least 0."
             )
     total = fsum(row.values())
     if abs(total - 1.0) > _TOLERANCE:
         raise PlanError(
-            f"{what} weights that sum to {total:.12g}, allowed is 1: divide them by their sum."
+            f"{what} weights that sum to {total:.12g} instead of 1: divide them by their sum."
         )
     scale = total if abs(total - 1.0) > _ROUNDING else 1.0
     return {int(other): float(weight) / scale for other, weight in sorted(row.items()) if weight}

@@ -110,7 +110,7 @@ def _read_bytes(path: str | os.PathLike[str], most: int) -> bytes:
         reason = getattr(error, "strerror", None) or error
         raise PlanError(f"{Path(path)} cannot be read: {reason}.") from error
     if max(size, len(content)) > most:
-        raise PlanError(f"{path} is too large, allowed are {most:,} bytes.")
+        raise PlanError(f"{path} is too large: the limit is {most:,} bytes.")
     return content
 
 

@@ -130,7 +130,7 @@ class Unreachable:
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
-            raise PlanError(f"Unreachable.kind is {self.kind!r}, allowed is one of {KINDS}.")
+            raise PlanError(f"Unreachable.kind must be one of {KINDS}, got {self.kind!r}.")
 
     def __str__(self) -> str:
         reader, holder = node_name(self.reader), node_name(self.holder)
@@ -154,7 +154,8 @@ class Probed:
         others = [*self.reached, *(one.holder for one in self.unreachable)]
         if reader in others or not all(0 <= node < num_nodes for node in others):
             raise ValueError(
-                f"it probed nodes {others!r:.100}, allowed are others of 0..{num_nodes - 1}"
+                f"it probed nodes {others!r:.100}, but may only probe other nodes between 0 and "
+                f"{num_nodes - 1}"
             )
         if any(one.reader != reader for one in self.unreachable):
             raise ValueError("it reports the probes of another node")

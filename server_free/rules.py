@@ -169,12 +169,15 @@ class MixerSpec(msgspec.Struct, frozen=True):
         """Return the description of a mixer; raise ``PlanError`` unless nodes get an equal one."""
         if not isinstance(mixer, Mixer) or type(mixer).mix is Mixer.mix:
             raise PlanError(
-                f"mixer is {mixer!r}, allowed is an object of a subclass of flwr_gossip.Mixer with "
-                "a method mix: mixer=Mine()."
+                "mixer must be an instance of a subclass of flwr_gossip.Mixer with a mix method, "
+                f"as in mixer=Mine(), got {mixer!r}."
             )
         kind, shares = type(mixer), mixer.shares
         if not (isinstance(shares, tuple | list) and all(isinstance(one, str) for one in shares)):
-            raise PlanError(f"{kind.__name__}.shares is {shares!r}, allowed are names: ('loss',).")
+            raise PlanError(
+                f"{kind.__name__}.shares must be a tuple of names, such as ('loss',), "
+                f"got {shares!r}."
+            )
         fields: dict[str, Any] = asdict(mixer) if is_dataclass(mixer) else {}
         options = msgspec.json.decode(to_json(fields))
         spec = MixerSpec(f"{kind.__module__}:{kind.__qualname__}", options, tuple(shares))

@@ -258,8 +258,9 @@ class Chosen:
             is_known = all(-1 <= node < self.num_nodes for node in nodes)
             if first <= before or len(nodes) > self.num_slots or not is_known:
                 raise PlanError(
-                    f"the nodes from round {first} on are {nodes!r:.100}, allowed are up to "
-                    f"{self.num_slots} of 0..{self.num_nodes - 1}, after round {before}."
+                    f"the nodes from round {first} on are {nodes!r:.100}, but there must be at "
+                    f"most {self.num_slots}, each between 0 and {self.num_nodes - 1}, starting "
+                    f"after round {before}."
                 )
             before = first
 
@@ -288,15 +289,15 @@ class Listed:
 def checked_active(active: Any, num_nodes: int, num_slots: int, where: str) -> tuple[int, ...]:
     """Return a user's active nodes, one for each slot; raise ``PlanError`` if they are wrong."""
     if not hasattr(active, "__getitem__") or hasattr(active, "keys"):
-        raise PlanError(f"{where}: active is {active!r:.80}, allowed is a list of nodes.")
+        raise PlanError(f"{where}: active must be a list of nodes, got {active!r:.80}.")
     nodes: list[int] = []
     seen = set()
     for given in active:
         node = as_int(given)
         if node is None or not VACANT <= node < num_nodes:
             raise PlanError(
-                f"{where}: active has {given!r:.80}, allowed are the nodes 0..{num_nodes - 1}, and "
-                "-1 for a slot without a node."
+                f"{where}: active must contain nodes between 0 and {num_nodes - 1}, or -1 for a "
+                f"slot without a node, got {given!r:.80}."
             )
         if node in seen and node != VACANT:
             raise PlanError(f"{where}: active has node {node} twice; give it only one slot.")

@@ -184,12 +184,12 @@ def _with_dtypes(arrays: Mapping[str, Any], like: Model) -> dict[str, np.ndarray
 def _numbers(metrics: Mapping[Any, Any], whose: str) -> dict[str, float]:
     if len(metrics) > MOST_MIXER_METRICS:
         raise ModelError(
-            f"{whose} returns {len(metrics)} metrics, allowed are {MOST_MIXER_METRICS}."
+            f"{whose} must return at most {MOST_MIXER_METRICS} metrics, got {len(metrics)}."
         )
     for name, value in metrics.items():
         if not (isinstance(name, str) and len(name) <= MAX_METRIC_NAME and isinstance(value, Real)):
             raise ModelError(
-                f"{whose} returns the metric {name!r:.80} with {value!r:.40}, allowed is a short "
-                "name with a float."
+                f"{whose} must return metrics with short names and float values, "
+                f"got {name!r:.80} with {value!r:.40}."
             )
     return {name: float(value) for name, value in metrics.items()}

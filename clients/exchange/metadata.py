@@ -300,4 +300,6 @@ def _ties(text: str, signature: Signature) -> Ties:
 
 def _check_length(text: str, subject: str) -> None:
     if len(text) > MAX_NOTE:
-        raise WireError(f"its note of {subject} has {len(text)} characters, allowed are {MAX_NOTE}")
+        raise WireError(
+            f"its note of {subject} has {len(text)} characters, above the limit of {MAX_NOTE}"
+        )

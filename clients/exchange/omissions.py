@@ -264,7 +264,7 @@ class OmittingPeerClient:
     def _completed(self, message: ReadOnlyModel) -> ReadOnlyModel:
         note, limit = message.metadata[OMITTED], _ENTRY_LENGTH * len(self._names)
         if len(note) > limit:
-            raise WireError(f"it has {len(note)} characters, allowed are {limit}")
+            raise WireError(f"it has {len(note)} characters, above the limit of {limit}")
         items, earliest, names = list(message.items()), 0, set(message)
         for entry in msgspec.json.decode(note, type=list[_Omitted]):
             if not (earliest <= entry.place <= len(items) and 0 <= entry.number < len(self._names)):

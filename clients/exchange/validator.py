@@ -105,7 +105,10 @@ class ModelValidator(Struct, frozen=True):
             return Missing(id, "damaged", f"{whose}: {error}")
         if self.is_weighted and id.kind in (Kind.HALF_STEP, Kind.MIXED) and notes.examples is None:
             text = sanitize(models.raw_metadata_of(answer).get(EXAMPLES, ""), 32)
-            reason = f"node {id.node} claims {text} examples, allowed are 0 to {MAX_EXAMPLES:g}"
+            reason = (
+                f"node {id.node} claims {text} examples, but the number must be between 0 and "
+                f"{MAX_EXAMPLES:g}"
+            )
             return Missing(id, "refused", reason)
         if self.mean and (id.round, id.kind) == (self.mean.round, Kind.HALF_STEP):
             notes = replace(notes, examples=self.mean.weights.get(id.slot, 0.0))

@@ -88,8 +88,8 @@ class MessageApiAdapter(Struct, frozen=True):
         found = {key: record for key, record in records.items() if key not in self.travelling}
         if len(found) != 1:
             raise ModError(
-                f"the train function returned {len(found)} ArrayRecords "
-                f"({sorted(found)}), allowed is exactly one, with the trained model: "
+                f"the train function must return exactly one ArrayRecord, got {len(found)} "
+                f"({sorted(found)}). Return the trained model as "
                 f'Message(RecordDict({{"{self.arrays_key}": ArrayRecord(...), ...}}), '
                 "reply_to=msg). Name other records in the strategy's option travelling, which is "
                 f"{list(self.travelling)}."
@@ -97,8 +97,8 @@ class MessageApiAdapter(Struct, frozen=True):
         trained = from_record(next(iter(found.values())))
         if not trained and given:
             raise ModError(
-                "the train function returned an ArrayRecord without arrays, allowed is the trained "
-                "model: ArrayRecord(model.state_dict())."
+                "the train function returned an ArrayRecord without arrays. It must return the "
+                "trained model: ArrayRecord(model.state_dict())."
             )
         beside = {name: from_record(records[name]) for name in self.travelling if name in records}
         return Returned(*completed(trained, given, layout, self.growing), dict(beside))
@@ -221,8 +221,8 @@ def checked_reply(reply: object, kind: str) -> Message:
     if isinstance(reply, Message):
         return screened(reply)
     raise ModError(
-        f"the {kind} function returned {type(reply).__name__}, allowed is a Message: "
-        "return Message(content, reply_to=msg)."
+        f"the {kind} function must return a Message, got {type(reply).__name__}: return "
+        "Message(content, reply_to=msg)."
     )
 
 

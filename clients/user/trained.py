@@ -193,8 +193,8 @@ def _misfit(returned: Model, given: Model, growing: Collection[str]) -> str:
     """Describe how arrays without a place differ from the ``given`` ones."""
     if _is_list(returned) and len(returned) != len(given):
         return (
-            f"its trained model does not fit: the training returned {len(returned)} arrays, "
-            f"allowed are the {len(given)} initial ones, or some of them, with the same shapes. "
+            f"its trained model does not fit: the training returned {len(returned)} arrays, but "
+            f"must return the {len(given)} initial ones, or some of them, with the same shapes. "
             "Every node must use the same model."
         )
     shared = [name for name in returned if name in given]

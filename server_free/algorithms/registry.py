@@ -36,13 +36,13 @@ def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Alg
     there is no such algorithm.
     """
     if isinstance(name, type) and issubclass(name, Algorithm):
-        raise PlanError(f"algorithm is a class, allowed is an object: {name.__name__}().")
+        raise PlanError(f"algorithm must be an instance, got a class: write {name.__name__}().")
     kind = ALGORITHMS.get(str(name))
     if kind is None:
         if ":" not in str(name):
             raise PlanError(
-                f"algorithm is {name!r}, allowed are {', '.join(ALGORITHMS)} and an object of your "
-                "own subclass of flwr_gossip.server_free.algorithms.Algorithm."
+                f"algorithm must be one of {', '.join(ALGORITHMS)} or an instance of your own "
+                f"subclass of flwr_gossip.server_free.algorithms.Algorithm, got {name!r}."
             )
         kind = imported("algorithm", str(name))
     if not (isinstance(kind, type) and issubclass(kind, Algorithm)):
@@ -73,8 +73,9 @@ def check_algorithm(algorithm: Algorithm, model: Vector) -> None:
         begun = algorithm.before_training(state)
         if not isinstance(begun, tuple) or len(begun) != 2:
             raise PlanError(
-                f"algorithm {name}: before_training returned a {type(begun).__name__}, allowed are "
-                "two values: the model to train, and what after_training needs (or None)."
+                f"algorithm {name}: before_training must return two values, got a "
+                f"{type(begun).__name__}. Return the model to train and what after_training needs "
+                "(or None)."
             )
         _checked(algorithm, "after_training", algorithm.after_training(*begun))
     except PlanError:
@@ -87,7 +88,7 @@ def _checked(algorithm: Algorithm, function: str, state: Any) -> State:
     """Return the state that a function has returned; raise ``PlanError`` if it is not complete."""
     where = f"algorithm {type(algorithm).__name__}: {function} returned"
     if not isinstance(state, State):
-        raise PlanError(f"{where} a {type(state).__name__}, allowed is a State(model).")
+        raise PlanError(f"{where} a {type(state).__name__}, but must return a State(model).")
     for kind in ("mixed", "own", "local"):
         found, declared = tuple(getattr(state, kind)), getattr(algorithm, kind)
         if set(found) != set(declared):
@@ -103,7 +104,7 @@ def _number(value: Any) -> Any:
     if isinstance(value, np.generic):
         return value.item()
     raise TypeError(
-        f"a parameter is a {type(value).__name__}, allowed are numbers, text, lists and dicts"
+        f"a parameter must be a number, a string, a list or a dict, got a {type(value).__name__}"
     )
 
 

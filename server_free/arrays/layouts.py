@@ -137,7 +137,7 @@ def widened(array: Array) -> Array | None:
 def check_shapes(shapes: Signature, max_bytes: int) -> None:
     """Raise ``ValueError`` unless a model of at most ``max_bytes`` can have this signature."""
     if len(shapes) > _MAX_ARRAYS:
-        raise ValueError(f"it has {len(shapes)} arrays, allowed are {_MAX_ARRAYS}")
+        raise ValueError(f"it has {len(shapes)} arrays, above the limit of {_MAX_ARRAYS}")
     for spec in shapes:
         name = sanitize(spec.name)
         if spec.dtype not in DTYPES:
@@ -147,7 +147,7 @@ def check_shapes(shapes: Signature, max_bytes: int) -> None:
             raise ValueError(f"{name!r} has the impossible shape {sanitize(str(spec.shape))}")
     check_names(tuple((spec.name, spec.name) for spec in shapes), shapes)
     if signature_bytes(shapes) > max_bytes:
-        raise ValueError(f"it has {signature_bytes(shapes)} bytes, allowed are {max_bytes}")
+        raise ValueError(f"it has {signature_bytes(shapes)} bytes, above the limit of {max_bytes}")
 
 
 def check_names(names: Names, whole: Signature) -> None:

@@ -182,8 +182,8 @@ def difference(model: Model, expected: Signature, whose: str) -> str:
         odd = sorted(set(names) ^ set(allowed)) or names
         return (
             f"{whose} has other tensors than the initial model, which differ in {odd[:5]}: it has "
-            f"{len(names)} tensors, expected are {len(allowed)} ({allowed[:5]}...). "
-            "Every node must use the same model, and the initial arrays need all of its tensors."
+            f"{len(names)} tensors instead of {len(allowed)} ({allowed[:5]}...). Every node must "
+            "use the same model, and the initial arrays need all of its tensors."
         )
     for spec in expected:
         array = model[spec.name]
@@ -199,7 +199,7 @@ def difference(model: Model, expected: Signature, whose: str) -> str:
                 )
             return (
                 f"{whose} has {spec.name!r} of shape {array.shape} and dtype {array.dtype.name}, "
-                f"expected is shape {spec.shape} and dtype {spec.dtype}. {advice}"
+                f"expected shape {spec.shape} and dtype {spec.dtype}. {advice}"
             )
     return ""
 
@@ -209,8 +209,8 @@ def check_dtypes(model: Model, whose: str) -> None:
     for name, array in model.items():
         if array.dtype.kind not in "biufc":
             raise ModelError(
-                f"{whose} has {name!r} of dtype {array.dtype}, allowed are bool, integer, float "
-                "and complex dtypes."
+                f"{whose} has {name!r} of dtype {array.dtype}, but only bool, integer, float and "
+                "complex dtypes are supported."
             )
 
 

@@ -296,8 +296,8 @@ def check_option(roles: object) -> dict[str, str]:
         isinstance(pattern, str) and role in allowed for pattern, role in roles.items()
     ):
         raise PlanError(
-            f"roles is {roles!r}, allowed is a dict from names or patterns to one of "
-            f"{', '.join(allowed)}: {{'*.sigma': 'statistics'}}."
+            f"roles must be a dict that maps names or patterns to one of {', '.join(allowed)}, "
+            f"such as {{'*.sigma': 'statistics'}}, got {roles!r}."
         )
     return {pattern: str(role) for pattern, role in roles.items()}
 

@@ -143,9 +143,9 @@ def encoded_bytes(tensors: tuple[TensorSpec, ...]) -> int:
     for spec in tensors:
         if spec.dtype not in DTYPES or len(spec.shape) > MAX_DIMENSIONS:
             raise ModelError(
-                f"tensor {spec.name!r} has dtype {spec.dtype} and {len(spec.shape)} dimensions; "
-                f"allowed are the dtypes {[*DTYPES]} and up to {MAX_DIMENSIONS} dimensions. "
-                "Convert the tensor before you return it."
+                f"tensor {spec.name!r} must have one of the dtypes {[*DTYPES]} and at most "
+                f"{MAX_DIMENSIONS} dimensions, got dtype {spec.dtype} and {len(spec.shape)} "
+                "dimensions. Convert the tensor before you return it."
             )
         try:
             spec.name.encode()
@@ -283,7 +283,9 @@ def check_specs(tensors: Sequence[TensorSpec], nbytes: int, max_bytes: int) -> N
         raise WireError("two tensors of the model have the same name")
     for spec in tensors:
         if spec.dtype not in DTYPES:
-            raise WireError(f"tensor {spec.name!r} has dtype {spec.dtype!r}; allowed: {[*DTYPES]}")
+            raise WireError(
+                f"tensor {spec.name!r} must have one of the dtypes {[*DTYPES]}, got {spec.dtype!r}"
+            )
         if len(spec.shape) > MAX_DIMENSIONS or any(not 0 <= size < 2**63 for size in spec.shape):
             raise WireError(f"tensor {spec.name!r} has the impossible shape {spec.shape}")
     if (stated := tensor_offsets(tensors)[-1]) != nbytes:

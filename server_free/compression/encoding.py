@@ -276,7 +276,7 @@ def _described(model: Model) -> list[tuple[str, Array, _Entry | None]]:
         if entry and not entry.fits(array):
             raise WireError(
                 f"tensor {name!r} of shape {entry.shape}, compressed by {entry.quantizer.name}, "
-                f"has shape {array.shape} and dtype {array.dtype}, expected are about "
+                f"has shape {array.shape} and dtype {array.dtype}, expected about "
                 f"{entry.quantizer.size(entry.count)} numbers of dtype {entry.quantizer.dtype}"
             )
     return described
@@ -358,7 +358,7 @@ def _parsed(text: str) -> tuple[_Entry | None, ...]:
 def _entry(stated: _Stated) -> _Entry:
     label, dtype, shape, mask_bytes = msgspec.structs.astuple(stated)
     if dtype not in FLOATS:
-        raise WireError(f"a compressed tensor has dtype {dtype!r}, allowed are {FLOATS}")
+        raise WireError(f"a compressed tensor must have one of the dtypes {FLOATS}, got {dtype!r}")
     if len(shape) > MAX_DIMENSIONS or not all(0 < size < 2**63 for size in shape):
         raise WireError(f"a compressed tensor has the impossible shape {shape!r:.100}")
     if mask_bytes < 0:

@@ -21,7 +21,7 @@ def flatten_dict(table: Mapping[str, Any], prefix: str = "") -> UserConfig:
             flat[prefix + key] = value
         else:
             raise ValueError(
-                f"{prefix}{key} is {value!r:.80}, allowed is a number, a text, true or false."
+                f"{prefix}{key} must be a number, a string, true or false, got {value!r:.80}."
             )
     return flat
 

@@ -614,7 +614,7 @@ def read(kind: type[T], values: Mapping[str, Any], sender: str) -> T:
         text = mixed_versions(sender, values.get("version"), theirs, kind.READER, PROTOCOL)
         raise PlanMismatch(f"{text}.")
     if values.get("kind") != kind.KIND:
-        raise PlanError(f"{sender} sent a {values.get('kind')!r}, expected is {kind.KIND!r}.")
+        raise PlanError(f"{sender} sent a {values.get('kind')!r}, expected {kind.KIND!r}.")
     try:
         builtin_types = None if issubclass(kind, _Plain) else (bytes,)
         return msgspec.convert(kind._fields_in(values), kind, builtin_types=builtin_types)

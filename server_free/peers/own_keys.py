@@ -105,7 +105,7 @@ def name_of(pem: str) -> str:
     CA, and has no other name.
     """
     if len(pem) > MAX_CERTIFICATE:
-        raise ValueError(f"it has {len(pem)} characters, allowed are {MAX_CERTIFICATE}")
+        raise ValueError(f"it has {len(pem)} characters, above the limit of {MAX_CERTIFICATE}")
     return _checked_name(pem)
 
 

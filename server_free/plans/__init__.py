@@ -102,20 +102,20 @@ class Plan(BasePlan):
         firsts = [first for first, _ in self.live]
         if firsts and (firsts[0] != 1 or firsts != sorted(set(firsts))):
             raise PlanError(
-                f"live lists start at rounds {firsts}, allowed are increasing rounds from 1."
+                f"live lists must start at increasing rounds, beginning with 1, got {firsts}."
             )
         is_valid = firsts and len(self.joined) < self.num_nodes
         if self.joined and not (is_valid and list(self.joined) == sorted(self.joined)):
             raise PlanError(
-                f"nodes joined in rounds {self.joined}, allowed are fewer than {self.num_nodes} "
-                "sorted rounds, in a plan with live lists."
+                f"the rounds in which nodes joined must be sorted, fewer than {self.num_nodes}, "
+                f"and in a plan with live lists, got {self.joined}."
             )
         for first, nodes in self.live:
             rising, count = all(map(lt, nodes, nodes[1:])), self._num_admitted(first)
             if not rising or (nodes and not 0 <= nodes[0] <= nodes[-1] < count):
                 raise PlanError(
-                    f"the live nodes from round {first} on are {nodes}, allowed are distinct "
-                    f"nodes of 0..{count - 1}, sorted."
+                    f"the live nodes from round {first} on must be distinct, sorted and between 0 "
+                    f"and {count - 1}, got {nodes}."
                 )
 
     # Changes during a run.

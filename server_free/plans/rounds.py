@@ -108,7 +108,7 @@ class BasePlan:
     def slot(self, node: int, round: int) -> int | None:
         """Return the slot that ``node`` holds in ``round``, or None if the node is not active."""
         if not 0 <= node < self.schedule.num_nodes:
-            raise PlanError(f"node is {node}, allowed is 0..{self.num_nodes - 1}.")
+            raise PlanError(f"node must be between 0 and {self.num_nodes - 1}, got {node}.")
         key = self._active_key(round)
         if (slots := self._cache.slots.get(key)) is None:
             held = {node: slot for slot, node in enumerate(self.active(round))}

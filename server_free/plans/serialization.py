@@ -173,7 +173,9 @@ def plan_to_json(plan: BasePlan) -> str:
 def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
     """Return all nodes except ``nodes``."""
     if nodes and not 0 <= min(nodes) <= max(nodes) < num_nodes:
-        raise PlanError(f"nodes that are not live are {nodes}, allowed are 0..{num_nodes - 1}.")
+        raise PlanError(
+            f"nodes that are not live must be between 0 and {num_nodes - 1}, got {nodes}."
+        )
     left_out = set(nodes)
     return [node for node in range(num_nodes) if node not in left_out]
 

@@ -520,8 +520,8 @@ def _num_shards(wanted: int | None, num_nodes: int, cpus: float, gpus: float) ->
         wanted = min(most, num_nodes)
     if not 1 <= wanted <= min(most, num_nodes):
         raise PlanError(
-            f"shards is {wanted}, allowed is 1..{min(most, num_nodes)}: there are {num_nodes} "
-            f"nodes, and Ray has {has.get('CPU', 0):g} cores and {has.get('GPU', 0):g} GPUs, of "
-            f"which each shard takes {cpus:g} and {gpus:g}."
+            f"shards must be between 1 and {min(most, num_nodes)}, got {wanted}: there are "
+            f"{num_nodes} nodes, and Ray has {has.get('CPU', 0):g} cores and {has.get('GPU', 0):g} "
+            f"GPUs, of which each shard takes {cpus:g} and {gpus:g}."
         )
     return wanted

@@ -89,5 +89,5 @@ def check_seed(seed: int) -> int:
     """Return the seed; raises ``PlanError`` unless it is an integer from 0 to 2^63 - 1."""
     given = as_int(seed)
     if given is None or not 0 <= given < 1 << 63:
-        raise PlanError(f"seed is {seed!r}, allowed is a whole number from 0 to 2^63 - 1.")
+        raise PlanError(f"seed must be an integer between 0 and 2^63 - 1, got {seed!r}.")
     return given

@@ -105,8 +105,8 @@ class Row:
         text = self.text(column)
         cause = " (a spreadsheet's error)" if ERROR_CELL.fullmatch(text) else ""
         return PlanError(
-            f"{self.table.path}, line {self.line}, column {column}: {text[:40]!r}{cause}, "
-            f"allowed: {allowed}."
+            f"{self.table.path}, line {self.line}, column {column}: got {text[:40]!r}{cause}, "
+            f"expected {allowed}."
         )
 
 
@@ -176,7 +176,7 @@ class Table:
                 ),
                 default=(1, "(none)"),
             )
-            needed = f"needed is a header with {','.join(self.places)}"
+            needed = f"expected a header with {','.join(self.places)}"
             raise self.error(number, f"the columns are {sanitize(line, 200)}; {needed}")
         if next(iter(self), None) is None:
             raise PlanError(f"{self.path} has no lines below its header.")
@@ -286,7 +286,7 @@ class Table:
         if moved and self._tolerant and "." in cells[needed - 1] and is_number(cells[needed - 1]):
             moved = self.separator != "," and moved  # with a point, the number is complete
         if moved or len(cells) < (width if self.separator == " " else needed):
-            cause = f"{len(cells)} values, allowed are {sum(map(bool, self.header))}, one for each"
+            cause = f"got {len(cells)} values, expected {sum(map(bool, self.header))}, one for each"
             cause += f" of {sanitize(','.join(self.header), 200)}"
             if moved and self.separator == ",":
                 cause += ". Write decimal points, or put values with a comma in quotes"

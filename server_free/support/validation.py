@@ -49,12 +49,12 @@ def check_int(
     """Return ``value`` as an ``int`` if it is an integer from ``least`` to ``most`` (if given).
 
     Raises ``PlanError`` for anything else. The message has the name, the value, the allowed range
-    and the advice.
+    and the advice, which directly follows the range.
     """
     count = as_int(value)
     if count is None or count < least or (most is not None and count > most):
-        allowed = f"a whole number from {least}" if most is None else f"{least}..{most}"
-        raise PlanError(f"{name} is {value!r}, allowed is {allowed}{advice}.")
+        allowed = f"of at least {least}" if most is None else f"between {least} and {most}"
+        raise PlanError(f"{name} must be an integer {allowed}{advice}, got {value!r}.")
     return count
 
 
@@ -84,7 +84,12 @@ def check_number(
             number = inf
     if least <= number <= most and above < number and (infinite or number < below):
         return
-    limit = f"above {above:g}" if above > -inf else f"from {least:g}"
-    upper = f", below {below:g}" if below < inf else f" to {most:g}" if most < inf else ""
+    limit = f"above {above:g}" if above > -inf else f"of at least {least:g}"
+    upper = (
+        f" and below {below:g}" if below < inf else f" and at most {most:g}" if most < inf else ""
+    )
     size = "" if infinite or upper else "finite "
-    raise PlanError(f"{name} is {value!r}, allowed is a {size}number {limit}{upper}.")
+    allowed = f"a {size}number {limit}{upper}"
+    if above < least and most < below:
+        allowed = f"between {least:g} and {most:g}"
+    raise PlanError(f"{name} must be {allowed}, got {value!r}.")

@@ -158,15 +158,17 @@ def recommend(
     budget = max_degree, max_bytes, model_bytes
     scenario = Scenario(num_nodes, heterogeneity, target, *budget, train_s, latency_s, bytes_per_s)
     if isinstance(candidates, str) or not all(isinstance(one, str) for one in candidates or ()):
-        raise PlanError(f"candidates is {candidates!r}, allowed is a list of specs: ['ring'].")
+        raise PlanError(
+            f"candidates must be a list of specs, such as ['ring'], got {candidates!r}."
+        )
     decay, notes = _choose_gamma(num_nodes, gamma, complete_losses, losses)
     if isinstance(num_active, int):
         raise PlanError(
-            f"num_active is {num_active}, allowed is a list of numbers: [{num_active}]."
+            f"num_active must be a list of numbers, got {num_active}: write [{num_active}]."
         )
     if num_active is None:
         num_active = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
-    advice = ", the number of nodes"
+    advice = " (the number of nodes)"
     actives = {check_int("num_active", k, most=num_nodes, advice=advice) for k in num_active}
 
     found: list[Candidate] = []
@@ -225,7 +227,7 @@ def _choose_gamma(
                 f"gamma = {DEFAULT_GAMMA} is assumed; fit it to your own losses if you have any."
             ]
         if not 0.0 <= gamma <= MAX_GAMMA:
-            raise PlanError(f"gamma is {gamma}, allowed is 0 <= gamma < 1, at most 1 - 1e-9.")
+            raise PlanError(f"gamma must be between 0 and 1 - 1e-9, got {gamma}.")
         return float(gamma), []
     if gamma is not None or complete_losses is None or losses is None:
         raise PlanError("give both complete_losses and losses, or only gamma, or none of them.")

@@ -160,17 +160,17 @@ def fit_gamma(
 def _check(complete_losses: Mapping[int, float], pairs: Sequence[tuple[Topology, float]]) -> None:
     if len(complete_losses) < 2:
         raise PlanError(
-            f"complete_losses has {len(complete_losses)} entries, allowed are two or more "
-            "numbers of workers, preferably 1, 2, 4, ... up to that of the topologies."
+            f"complete_losses must have at least two entries, got {len(complete_losses)}. "
+            "Preferably use 1, 2, 4, ... workers, up to the size of the topologies."
         )
     for n, loss in complete_losses.items():
         if n < 1 or not isfinite(n) or not isfinite(loss):
             raise PlanError(
-                f"complete_losses has loss {loss} for {n} workers, allowed are finite losses of "
-                "1 worker or more."
+                "complete_losses must have finite losses for 1 or more workers, "
+                f"got loss {loss} for {n} workers."
             )
     if not pairs:
-        raise PlanError("losses is empty, allowed are one or more topologies with their loss.")
+        raise PlanError("losses is empty; pass at least one topology with its loss.")
     for topology, loss in pairs:
         if not isfinite(loss):
-            raise PlanError(f"the loss of {topology.spec!r} is {loss}, allowed are finite numbers.")
+            raise PlanError(f"the loss of {topology.spec!r} must be a finite number, got {loss}.")

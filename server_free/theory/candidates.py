@@ -100,7 +100,8 @@ class Scenario:
         check_number("heterogeneity", self.heterogeneity)
         if not 0.0 < self.target < START:
             raise PlanError(
-                f"target is {self.target}, allowed is above 0 and below {START:g}, the start."
+                f"target must be above 0 and below the starting value of {START:g}, "
+                f"got {self.target}."
             )
         for name, least in (("max_degree", 0), ("max_bytes", 0), ("model_bytes", 1)):
             if getattr(self, name) is not None:

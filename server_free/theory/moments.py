@@ -79,8 +79,8 @@ class Problem:
         slots = self.topology.num_nodes
         if self.num_nodes is not None and check_int("num_nodes", self.num_nodes) < slots:
             raise PlanError(
-                f"the topology has {slots} slots, allowed are 1..{self.num_nodes}: no more than "
-                f"there are nodes (num_nodes is {self.num_nodes})."
+                f"the topology must have between 1 and {self.num_nodes} slots, got {slots}: there "
+                f"cannot be more slots than nodes (num_nodes is {self.num_nodes})."
             )
 
     def mean_errors(self, rounds: Counts, rates: Vector) -> Vector:
@@ -117,8 +117,8 @@ def check_learning_rate(learning_rate: float) -> None:
     """Raise ``PlanError`` unless the iteration converges with this rate."""
     if not 0.0 < learning_rate < 2.0:
         raise PlanError(
-            f"learning_rate is {learning_rate}, allowed is 0 < learning_rate < 2: beyond, the "
-            "iteration diverges on f(x) = 1/2 |x - b|^2."
+            f"learning_rate must be above 0 and below 2, got {learning_rate}: outside this range, "
+            "the iteration diverges on f(x) = 1/2 |x - b|^2."
         )
 
 

@@ -71,7 +71,7 @@ def effective_neighbors_limit(topology: str, gamma: float) -> float:
     """
     check_gamma(gamma)
     if topology not in ("ring", "torus"):
-        raise PlanError(f"topology is {topology!r}, allowed are only 'ring' and 'torus'.")
+        raise PlanError(f"topology must be 'ring' or 'torus', got {topology!r}.")
     root = sqrt(gamma)
     degree, rest = 3, np.array([1.0])
     if topology == "torus":  # trapezoidal sum over b, which converges exponentially

@@ -25,7 +25,7 @@ def noise_variance(topology: Topology, mode: Mode, method: str, seed: int) -> Va
     """Return the variance as ``method`` computes it; ``PlanError`` if it does not apply."""
     variances.check_mode(mode)
     if method not in _METHODS:
-        raise PlanError(f"method is {method!r}, allowed are {', '.join(_METHODS)}.")
+        raise PlanError(f"method must be one of {', '.join(_METHODS)}, got {method!r}.")
     is_dense = topology.period is not None and topology.num_nodes <= DENSE_LIMIT
     if method == "auto":
         return variances.choose_variance(topology, mode, seed)
@@ -77,7 +77,7 @@ def quadratic_rate(
         return quadratics.quadratic_rate(_in_mode(topology, mode), noise_ratio, learning_rate)
     if method != "covariance" or not isinstance(topology, Topology):
         raise PlanError(
-            f"method is {method!r}, allowed are 'fixed-point' and, given a topology, 'covariance'."
+            f"method must be 'fixed-point' or, given a topology, 'covariance', got {method!r}."
         )
     check_number("noise_ratio", noise_ratio, 1.0)
     check_number("learning_rate", learning_rate, above=0.0)

@@ -40,7 +40,7 @@ def noise_ratio(dimension: int, batch_size: int) -> float:
     """
     if dimension < 1 or batch_size < 1:
         raise PlanError(
-            f"dimension is {dimension} and batch_size is {batch_size}, allowed are 1 or more."
+            f"dimension and batch_size must be at least 1, got {dimension} and {batch_size}."
         )
     return (1 + batch_size + dimension) / batch_size
 

@@ -113,7 +113,7 @@ def _rate(
     check_int("num_nodes", num_nodes)
     p = consensus_rate
     if not 0.0 <= p <= 1.0:
-        raise PlanError(f"consensus_rate is {p}, allowed is 0..1.")
+        raise PlanError(f"consensus_rate must be between 0 and 1, got {p}.")
     values = {"sigma2": sigma2, "zeta2": zeta2, "smoothness": smoothness, "start_gap": start_gap}
     for name, value in values.items():
         check_number(name, value)

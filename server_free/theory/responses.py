@@ -81,8 +81,8 @@ def response(topology: Topology, num_rounds: int) -> Response:
         return product_response(topology, num_rounds)
     if topology.num_nodes > _DENSE:
         raise PlanError(
-            f"topology {topology.spec!r} has {topology.num_nodes} nodes and no closed form, "
-            f"allowed are up to {_DENSE}, whose eigenvalues can be computed."
+            f"topology {topology.spec!r} has {topology.num_nodes} nodes and no closed form, but "
+            f"eigenvalues can only be computed for up to {_DENSE} nodes."
         )
     # Subtracting J gives the constant vector the eigenvalue 0, so one eigenvalue 0 is removed.
     values = np.linalg.eigvalsh(topology.sparse(1).toarray() - 1.0 / topology.num_nodes)

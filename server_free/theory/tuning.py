@@ -87,7 +87,7 @@ def rounds_to_reach(
     allowed = None if learning_rates is None else np.array(learning_rates, np.float64, ndmin=1)
     if allowed is not None:
         if not allowed.size:
-            raise PlanError("learning_rates is empty, allowed is one or more; or leave it out.")
+            raise PlanError("learning_rates is empty; pass at least one, or leave it out.")
         for rate in allowed:
             check_learning_rate(rate)
     if problem.start < target:
@@ -181,7 +181,7 @@ def candidate_topologies(
     fitting: list[Topology] = []
     refused: PlanError | None = None
     for size in sorted(set(sizes)):
-        check_int("num_active", size, most=num_nodes, advice=": no more than there are nodes")
+        check_int("num_active", size, most=num_nodes, advice=" (the number of nodes)")
         try:
             fitting.append(make(size))
         except PlanError as error:

@@ -121,8 +121,9 @@ def choose_variance(topology: Topology, mode: Mode, seed: int = 0) -> Variance:
             return probed_variance(topology, seed=seed)
         raise PlanError(
             f"mode 'worst' needs the variance of each of the {topology.num_nodes} nodes of "
-            f"{topology.spec!r}, and thus an (n, n) matrix. Allowed are periodic topologies of up "
-            f"to {DENSE_LIMIT} nodes. Use mode='mean', which gives the same number or a larger one."
+            f"{topology.spec!r}, and thus an (n, n) matrix. It only supports periodic topologies "
+            f"of up to {DENSE_LIMIT} nodes. Use mode='mean', which gives the same number or a "
+            "larger one."
         )
     if topology.period > 1 or not topology.symmetric:
         return product_variance(topology, mode)
@@ -158,14 +159,14 @@ def symmetric_variance(topology: Topology, mode: Mode) -> Variance:
 def check_mode(mode: str) -> None:
     """Raise ``PlanError`` for an unknown mode."""
     if mode not in ("mean", "worst"):
-        raise PlanError(f"mode is {mode!r}, allowed are 'mean' and 'worst'.")
+        raise PlanError(f"mode must be 'mean' or 'worst', got {mode!r}.")
 
 
 def check_gamma(gamma: float) -> None:
     """Raise ``PlanError`` unless 0 <= gamma < 1: at 1 the walk has no stationary state."""
     if not 0.0 <= gamma < 1.0:
         raise PlanError(
-            f"gamma is {gamma}, allowed is 0 <= gamma < 1 (as gamma goes to 1, the effective "
+            f"gamma must be at least 0 and below 1, got {gamma} (as gamma goes to 1, the effective "
             "number of neighbors goes to the number of nodes that are connected)."
         )
 
@@ -200,8 +201,8 @@ def matrices(topology: Topology) -> list[csr_array | Matrix]:
         if weights > _MOST_WEIGHTS:
             raise PlanError(
                 f"topology {topology.spec!r} has about {weights:.1g} weights in {num_rounds} "
-                f"rounds, allowed are {_MOST_WEIGHTS:.0g} if there is no closed form. Ask for "
-                "fewer nodes."
+                f"rounds, above the limit of {_MOST_WEIGHTS:.0g} for a topology without a closed "
+                "form. Ask for fewer nodes."
             )
     sparse = [topology.sparse(round) for round in range(1, num_rounds + 1)]
     return [w.toarray() if w.nnz * 10 > n**2 else w for w in sparse]

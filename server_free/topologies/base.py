@@ -129,7 +129,7 @@ class Topology:
     def __post_init__(self) -> None:
         object.__setattr__(self, "num_nodes", check_num_nodes(self.spec, self.num_nodes))
         if self.period is not None and self.period < 1:
-            raise PlanError(f"{self.spec}: period is {self.period}, allowed is 1 or more.")
+            raise PlanError(f"{self.spec}: period must be at least 1, got {self.period}.")
 
     def __copy__(self) -> Topology:
         # Without these two methods, a copy would be rebuilt from the spec, as a pickle is.
@@ -188,7 +188,8 @@ class Topology:
     def _checked(self, node: int) -> int:
         if not 0 <= node < self.num_nodes:
             raise PlanError(
-                f"node is {node}, allowed is 0..{self.num_nodes - 1} for topology {self.spec!r}."
+                f"node must be between 0 and {self.num_nodes - 1} for topology {self.spec!r}, "
+                f"got {node}."
             )
         return node
 
@@ -346,7 +347,7 @@ def check_graph_size(spec: str, num_nodes: int, degree: float) -> None:
 def check_doubly_stochastic(matrix: NDArray[np.float64], name: str) -> None:
     """Raise ``PlanError`` unless ``matrix`` is square and doubly stochastic."""
     if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1] or matrix.shape[0] < 1:
-        raise PlanError(f"{name} has shape {matrix.shape}, allowed is (n, n) with n >= 1.")
+        raise PlanError(f"{name} must have shape (n, n) with n >= 1, got {matrix.shape}.")
     rows, columns = matrix.sum(axis=1, dtype=float), matrix.sum(axis=0, dtype=float)
     tolerance = tolerance_of(matrix)
     check_entries(matrix, name)
@@ -366,7 +367,7 @@ def check_entries(weights: NDArray[np.float64], name: str) -> None:
     """Raise ``PlanError`` unless all weights are finite and not negative."""
     bad = weights[~(np.isfinite(weights) & (weights >= 0))]
     if bad.size:
-        raise PlanError(f"{name} has an entry of {bad[0]}, allowed are finite values >= 0.")
+        raise PlanError(f"{name} must have finite entries of at least 0, got {bad[0]}.")
 
 
 def wrong_sum(sums: NDArray[np.float64], what: str, name: str, tolerance: float) -> str:
@@ -374,4 +375,4 @@ def wrong_sum(sums: NDArray[np.float64], what: str, name: str, tolerance: float)
     worst = int(np.abs(sums - 1.0).argmax())
     if abs(sums[worst] - 1.0) <= tolerance:
         return ""
-    return f"{what} {worst} of {name} sums to {sums[worst]:.12g}, allowed is 1"
+    return f"{what} {worst} of {name} sums to {sums[worst]:.12g} instead of 1"

@@ -263,8 +263,8 @@ def _num_bits(form: str, num_nodes: int) -> int:
     num_nodes = check_num_nodes(form, num_nodes)
     if num_nodes & (num_nodes - 1):
         raise PlanError(
-            f"{form}: num_nodes is {num_nodes}, allowed are powers of two; "
-            "base-graph:1 and one-peer-exponential allow any number of nodes."
+            f"{form}: num_nodes must be a power of two, got {num_nodes}; base-graph:1 and "
+            "one-peer-exponential allow any number of nodes."
         )
     return _num_doublings(num_nodes)
 

@@ -116,7 +116,7 @@ def _parsed(row: Row, known: dict[str, DeviceId]) -> tuple[float, DeviceId, Devi
         raise row.table.error(row.line, f"a link goes down here, but {_ONE_MOMENT}")
     time = row.number("time")
     if not 0 <= time < inf:
-        raise row.error("time", "seconds from 0")
+        raise row.error("time", "0 or more seconds")
     for column in _COLUMNS[1:]:
         if row.text(column) not in known:
             known[row.text(column)] = _device_id(row, column)

@@ -64,7 +64,7 @@ def from_networkx(graph: nx.Graph[Any]) -> Topology:
 
     if not isinstance(graph, networkx.Graph):
         raise PlanError(
-            f"from_networkx: graph is of type {type(graph).__name__}, allowed is a networkx.Graph."
+            f"from_networkx: graph must be a networkx.Graph, got {type(graph).__name__}."
         )
     nodes = in_order(graph, prefix="")
     return replace(_from_graph("<networkx>", graph, nodes), _names=tuple(map(str, nodes)))
@@ -108,7 +108,7 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
         If the file cannot be read, or a line is no edge.
     """
     if not isinstance(path, str | os.PathLike):
-        raise PlanError(f"edges: path is {path!r}, allowed is the path of a text file.")
+        raise PlanError(f"edges: path must be the path of a text file, got {path!r}.")
     name = os.fsdecode(path)
     spec = f"edges:{name}"
     num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
@@ -197,13 +197,13 @@ def from_matrix(matrix: ArrayLike) -> Topology:
         raise PlanError(f"the matrix is not an array of numbers: {error}") from error
     if given.dtype.kind not in "biuf":
         raise PlanError(
-            f"the matrix is of type {type(matrix).__name__} with entries of type {given.dtype}, "
-            "allowed is an array of real numbers; for a sparse matrix, pass .toarray()."
+            f"the matrix must be an array of real numbers, got {type(matrix).__name__} with "
+            f"entries of type {given.dtype}. For a sparse matrix, pass .toarray()."
         )
     if given.ndim not in (2, 3) or given.shape[-1] != given.shape[-2] or not given.size:
         raise PlanError(
-            f"the matrix has shape {given.shape}, allowed is (n, n) with n >= 1, or "
-            "(period, n, n) with one matrix per phase."
+            "the matrix must have shape (n, n) with n >= 1, or (period, n, n) with one matrix per "
+            f"phase, got {given.shape}."
         )
     stack = given.reshape(-1, *given.shape[-2:]).astype(np.float64)
     phases = [_rows_of(dense) for dense in stack]
@@ -306,7 +306,9 @@ def _sums_of(name: str, phases: Sequence[list[Weights]], tolerance: float = TOLE
         for i, row in enumerate(rows):
             for j, weight in row.items():
                 if not 0 <= j < len(rows):
-                    raise PlanError(f"row {i} has sender {j}, allowed is 0..{len(rows) - 1}.")
+                    raise PlanError(
+                        f"the senders in row {i} must be between 0 and {len(rows) - 1}, got {j}."
+                    )
                 row_sums[i] += weight
                 column_sums[j] += weight
         where = name if len(phases) == 1 else f"{name} of phase {phase}"

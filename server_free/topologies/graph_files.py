@@ -116,8 +116,8 @@ def _matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     # scipy and networkx allocate what the header announces.
     if not rows == columns == num_nodes or max(rows, entries) > len(content):
         raise PlanError(
-            f"{path}: its header has {rows:,} x {columns:,} nodes and {entries:,} entries; allowed "
-            f"are {num_nodes:,} x {num_nodes:,} nodes, all connected by the entries below it."
+            f"{path}: its header has {rows:,} x {columns:,} nodes and {entries:,} entries, but it "
+            f"must have {num_nodes:,} x {num_nodes:,} nodes, all connected by the entries below it."
         )
     matrix = coo_array(mmread(io.BytesIO(content)))
     matrix.eliminate_zeros()

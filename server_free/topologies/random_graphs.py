@@ -60,20 +60,20 @@ def random_regular(num_nodes: int, degree: int, seed: int = 0) -> Topology:
     Raises ``PlanError`` unless 1 <= D < n, n D is even and the seed is in 0..2^63-1.
     """
     spec = _spec("random-regular", seed, degree)
-    alone = ": a single node has no neighbour; use 'alone'"
+    alone = " (a single node has no neighbour; use 'alone')"
     num_nodes = check_int(f"{spec}: num_nodes", num_nodes, 2, advice=alone)
     given = as_int(degree)
     if given is None or not 1 <= given < num_nodes:
         hint = "" if degree else "; for no edges use 'alone'"
         raise PlanError(
-            f"{spec}: degree is {degree!r}, allowed is a whole number from 1 to "
-            f"{num_nodes - 1} for {num_nodes} nodes{hint}."
+            f"{spec}: degree must be an integer between 1 and {num_nodes - 1} for {num_nodes} "
+            f"nodes, got {degree!r}{hint}."
         )
     degree = given
     if num_nodes * degree % 2:
         raise PlanError(
-            f"{spec}: degree is {degree} for {num_nodes} nodes, allowed are even degrees if "
-            "the number of nodes is odd, since each edge has two ends."
+            f"{spec}: degree must be even if the number of nodes is odd, since each edge has two "
+            f"ends, got {degree} for {num_nodes} nodes."
         )
     check_graph_size(spec, num_nodes, degree)
     neighbors = _rounds(num_nodes, degree, seed)
@@ -106,8 +106,8 @@ def erdos_renyi(num_nodes: int, probability: float, seed: int = 0) -> Topology:
     num_nodes = check_int(f"{spec}: num_nodes", num_nodes)
     if not _is_probability(probability) or probability == 0:
         raise PlanError(
-            f"{spec}: probability is {probability!r}, allowed is a number above 0 and up to 1; "
-            "for no edges use 'alone'."
+            f"{spec}: probability must be a number above 0 and at most 1, "
+            f"got {probability!r}; for no edges use 'alone'."
         )
     check_graph_size(spec, num_nodes, probability * (num_nodes - 1))
     advice = (
@@ -130,16 +130,18 @@ def small_world(num_nodes: int, neighbors: int, probability: float, seed: int = 
     graphs is connected.
     """
     spec = _spec("small-world", seed, neighbors, probability)
-    smallest = ": in the smallest ring, each node has two neighbours"
+    smallest = " (in the smallest ring, each node has two neighbours)"
     num_nodes = check_int(f"{spec}: num_nodes", num_nodes, 3, advice=smallest)
     given = as_int(neighbors)
     if given is None or not 2 <= given < num_nodes or given % 2:
         raise PlanError(
-            f"{spec}: neighbors is {neighbors!r}, allowed is an even number from 2 to "
-            f"{num_nodes - 1} for {num_nodes} nodes: half of them lie on either side."
+            f"{spec}: neighbors must be an even number between 2 and {num_nodes - 1} for "
+            f"{num_nodes} nodes, got {neighbors!r}: half of them lie on either side."
         )
     if not _is_probability(probability):
-        raise PlanError(f"{spec}: probability is {probability!r}, allowed is a number from 0 to 1.")
+        raise PlanError(
+            f"{spec}: probability must be a number between 0 and 1, got {probability!r}."
+        )
     check_graph_size(spec, num_nodes, given)
     advice = (
         f"n = {num_nodes} nodes with {neighbors} neighbours each are often not connected if edges "

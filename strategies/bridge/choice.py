@@ -63,5 +63,6 @@ def facade_for(
             "own, let it inherit from Strategy."
         )
     raise PlanError(
-        f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: {call}."
+        "strategy must be an instance of one of Flower's strategies, "
+        f"got {strategy!r:.80}: write {call}."
     )

@@ -118,7 +118,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             )
         if not isinstance(initial_arrays, ArrayRecord | None):
             raise PlanError(
-                f"initial_arrays is a {type(initial_arrays).__name__}, allowed is an ArrayRecord: "
+                f"initial_arrays must be an ArrayRecord, got a {type(initial_arrays).__name__}: "
                 "write ArrayRecord(list_of_arrays), or leave it out."
             )
         initial = _parameters(initial_arrays) if initial_arrays else None
@@ -282,7 +282,7 @@ def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
             "If that step does secure aggregation, write serverless(strategy, secure=True)."
         )
     if caller.config.num_rounds < 1:  # only a step of the workflow can end the run
-        raise PlanError(f"num_rounds is {caller.config.num_rounds}, allowed is 1 or more.")
+        raise PlanError(f"num_rounds must be at least 1, got {caller.config.num_rounds}.")
     if caller.server.strategy is not facade:
         raise PlanError(
             f"the strategy of the LegacyContext is a {type(caller.server.strategy).__name__} "

@@ -65,8 +65,8 @@ class Steering:
         where = f"configure_round in round {round}"
         if not isinstance(given, Round):
             raise PlanError(
-                f"{where} returned {given!r:.80}, allowed is a Round: planned, or "
-                "Round(active, weights)."
+                f"{where} must return a Round, "
+                f"got {given!r:.80}: return planned, or Round(active, weights)."
             )
         if given is planned:
             return plan
@@ -176,12 +176,12 @@ def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> 
     if weights is planned.weights and has_same_slots:
         return ()
     if not isinstance(weights, Mapping):
-        raise PlanError(f"{where}: weights is {weights!r:.80}, allowed is a dict of slot to dict.")
+        raise PlanError(f"{where}: weights must be a dict of slot to dict, got {weights!r:.80}.")
     for slot in weights:
         if as_int(slot) not in slots:
             raise PlanError(
-                f"{where}: weights has the key {slot!r}, allowed are the slots 0..{slots[-1]}. "
-                "These are places in active, not nodes."
+                f"{where}: the keys of weights must be slots between 0 and {slots[-1]}, "
+                f"got {slot!r}. These are places in active, not nodes."
             )
     given = {
         slot: checked_row(weights.get(slot, {}), slot, slots, where)

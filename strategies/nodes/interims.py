@@ -249,8 +249,8 @@ class Interims:
         rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
         if report.reached not in turns or not all(round in turns for round in rounds):
             raise PlanError(
-                f"{node_name(node)} reports rounds {rounds!r:.100} up to {report.reached}, "
-                f"allowed are those after {before} and before {request.last}"
+                f"{node_name(node)} reports rounds {rounds!r:.100} up to {report.reached}, but "
+                f"they must be after {before} and before {request.last}"
             )
         return reported
 

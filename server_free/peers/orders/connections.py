@@ -96,7 +96,7 @@ class OrderConnections:
         """Queue the order in ``pieces``, and return its number: 1 for an invitation's first."""
         size = sum(map(len, pieces))
         if size > self._max_bytes:
-            raise MailboxFull(f"a message has {size} bytes, allowed are {self._max_bytes}")
+            raise MailboxFull(f"a message has {size} bytes, above the limit of {self._max_bytes}")
         with self._changed:
             if node not in self._current:
                 raise PeerError(f"there is no line to node {node}; invite it first")

@@ -45,7 +45,7 @@ class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Return the invitation in a message; raises ``WireError``."""
         if len(data) > MAX_INVITATION_BYTES:
             raise WireError(
-                f"the invitation has {len(data)} bytes, allowed are {MAX_INVITATION_BYTES}"
+                f"the invitation has {len(data)} bytes, above the limit of {MAX_INVITATION_BYTES}"
             )
         try:
             return msgspec.msgpack.decode(data, type=cls)

@@ -187,12 +187,12 @@ class Stream:
         """Like :meth:`put`, for a message whose data are in pieces."""
         size = sum(map(len, pieces))
         if size > self._max_bytes:
-            raise MailboxFull(f"a message has {size} bytes, allowed are {self._max_bytes}")
+            raise MailboxFull(f"a message has {size} bytes, above the limit of {self._max_bytes}")
         with self._lock:
             if size and self._unacknowledged_bytes > self._max_bytes:
                 raise MailboxFull(
                     f"{self._unacknowledged_bytes} bytes of earlier messages have not been "
-                    f"delivered, allowed are {self._max_bytes}"
+                    f"delivered, above the limit of {self._max_bytes}"
                 )
             for part in cut(pieces, self._chunk_bytes):
                 self._unacknowledged.append(_Chunk(content, number, size, part))
@@ -293,8 +293,8 @@ class Stream:
         if self._begun is None:
             if header.content > self._max_content or header.size > self._max_bytes:
                 raise WireError(
-                    f"it sent a message of kind {header.content} with {header.size} bytes, "
-                    f"allowed are {self._max_bytes}"
+                    f"it sent a message of kind {header.content} with {header.size} bytes, and the "
+                    f"limit is {self._max_bytes}"
                 )
             if self._waiting >= MAX_WAITING or self._waiting_bytes > self._max_bytes:
                 return None  # the next frame shows a gap, so it comes again

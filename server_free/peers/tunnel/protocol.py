@@ -131,7 +131,7 @@ async def receive(connection: Connection, *expected: type[M]) -> M:
     """Return the next message; raises ``WireError`` unless it has one of the expected types."""
     size = int.from_bytes(await connection.receive_exactly(2))
     if size > MAX_MESSAGE_BYTES:
-        raise WireError(f"a message has {size} bytes, allowed are {MAX_MESSAGE_BYTES}")
+        raise WireError(f"a message has {size} bytes, above the limit of {MAX_MESSAGE_BYTES}")
     try:
         message = _DECODER.decode(await connection.receive_exactly(size))
     except (msgspec.DecodeError, ValueError, RecursionError):

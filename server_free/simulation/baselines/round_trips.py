@@ -174,8 +174,8 @@ class RoundTrips:
         if self.clock.is_out_of_time:
             if needs_round and not self.seconds:
                 raise NoRoundFits(
-                    f"max_seconds is {self._max_seconds!r}, but the first round takes longer; "
-                    "allowed is at least the time of one round."
+                    "max_seconds must cover at least one round, "
+                    f"got {self._max_seconds!r}: the first round takes longer."
                 )
             text = "The next round does not fit into %g simulated seconds, so the run ends here."
             log(INFO if self.seconds else WARNING, text, self._max_seconds)

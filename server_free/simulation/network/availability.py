@@ -58,11 +58,13 @@ class OnOff:
 
     def __post_init__(self) -> None:
         if not self.mean_on_s > 0:
-            raise PlanError(f"OnOff: mean_on_s is {self.mean_on_s!r}, allowed are seconds above 0.")
+            raise PlanError(
+                f"OnOff: mean_on_s must be a number of seconds above 0, got {self.mean_on_s!r}."
+            )
         if not 0 < self.mean_off_s < inf:
             raise PlanError(
-                f"OnOff: mean_off_s is {self.mean_off_s!r}, allowed are finite seconds above 0; "
-                "if nodes never go offline, leave the availability out."
+                "OnOff: mean_off_s must be a finite number of seconds above 0, "
+                f"got {self.mean_off_s!r}. If nodes never go offline, leave the availability out."
             )
 
     @property
@@ -185,12 +187,13 @@ def _edges(node: int, given: Iterable[tuple[float, float]]) -> tuple[float, ...]
     for start, end in sorted(given):
         if not 0 <= start <= end or start == inf:
             raise PlanError(
-                f"node {node} is online from {start} s to {end} s; allowed are 0 <= from <= to."
+                f"node {node} is online from {start} s to {end} s, but an interval must have 0 <= "
+                "from <= to."
             )
         if edges and start < edges[-1]:
             raise PlanError(
                 f"node {node} has an interval from {start} s, but an earlier one lasts until "
-                f"{edges[-1]} s; allowed are intervals that do not overlap."
+                f"{edges[-1]} s. Intervals must not overlap."
             )
         if start == end:
             continue

@@ -101,8 +101,8 @@ class Choice:
         object.__setattr__(self, "weights", tuple(self.weights) or (1.0,) * len(self.values))
         if not self.values or len(self.values) != len(self.weights):
             raise PlanError(
-                f"Choice has {len(self.values)} values and {len(self.weights)} weights; "
-                "allowed are one value or more, and one weight for each."
+                f"Choice needs at least one value and one weight for each, got {len(self.values)} "
+                f"values and {len(self.weights)} weights."
             )
         for value in self.values:
             check_number("Choice: values", value, infinite=True)

@@ -79,7 +79,7 @@ _PAIR_COLUMNS = re.compile(
     r"(from|src|source|sender)\b.*,(to|dst|dest|destination|target|receiver)\b"
 )
 _NEEDED = (
-    "needed is a matrix with one row and one column for each node, not JSON or a list of pairs "
+    "expected a matrix with one row and one column for each node, not JSON or a list of pairs "
     "(pivot_table of pandas makes one from pairs)"
 )
 _IMPLAUSIBLE_S = 5.0
@@ -127,7 +127,9 @@ def read_latencies(path: str | PathLike[str], unit: str | None = None) -> Floats
         If the file is invalid, or if the unit is unknown or contradicts the file.
     """
     if unit is not None and unit not in UNITS:
-        raise PlanError(f"the unit of the latencies is {unit!r}, allowed are {', '.join(UNITS)}.")
+        raise PlanError(
+            f"the unit of the latencies must be one of {', '.join(UNITS)}, got {unit!r}."
+        )
     layout = _layout(path, read_saved_text(path, MAX_BYTES))
     unit = _unit(path, layout.heading, unit)
     seconds = _values(path, layout, unit.rpartition("-")[2]) * _STATED_UNITS[unit]
@@ -207,7 +209,7 @@ def _values(path: str | PathLike[str], layout: _Layout, time: str) -> Floats:
             if allowed:
                 raise PlanError(
                     f"{path}, line {row.number}, latency to node {receiver}: "
-                    f"{row.cells[receiver][:40]!r}, allowed: {allowed}."
+                    f"got {row.cells[receiver][:40]!r}, expected {allowed}."
                 )
             values[sender, receiver] = value if value > 0 else nan
     return values

@@ -55,7 +55,7 @@ class Stragglers:
 
     def __post_init__(self) -> None:
         if not 0 <= self.share <= 1:
-            raise PlanError(f"Stragglers: share is {self.share!r}, allowed is 0 to 1.")
+            raise PlanError(f"Stragglers: share must be between 0 and 1, got {self.share!r}.")
         check_number("Stragglers: factor", self.factor, 1.0)
 
     def factors(self, nodes: Ints, round: int, seed: int) -> Floats:
@@ -144,14 +144,14 @@ class Network:
                 check_number(name, getattr(self, name), above=0.0, infinite=True)
         if self.compute_per not in COMPUTE_PER:
             allowed = ", ".join(map(repr, COMPUTE_PER))
-            raise PlanError(f"compute_per is {self.compute_per!r}, allowed are {allowed}.")
+            raise PlanError(f"compute_per must be one of {allowed}, got {self.compute_per!r}.")
         for name in QUANTITIES:
             object.__setattr__(self, name, _as_quantity(name, getattr(self, name)))
         for name in _JITTERS:
             if getattr(self, name) is not None and not _is_distribution(getattr(self, name)):
                 raise PlanError(
-                    f"{name} is {getattr(self, name)!r}, allowed is a distribution of factors, "
-                    "for instance LogNormal(1, 0.2)."
+                    f"{name} must be a distribution of factors, such as LogNormal(1, 0.2), "
+                    f"got {getattr(self, name)!r}."
                 )
 
     @property
@@ -340,13 +340,13 @@ def _as_quantity(name: str, given: Any) -> Latency:
     if not values.ndim:
         if not isinstance(given, int | float | np.integer | np.floating):
             raise PlanError(
-                f"{name} is {given!r}, allowed are a number, one for each node, or a distribution."
+                f"{name} must be a number, one number per node, or a distribution, got {given!r}."
             )
         return float(_checked(name, values[None])[0])
     square = values.ndim == 2 and values.shape[0] == values.shape[1] and name == "latency_s"
     if not (values.ndim == 1 or square) or not values.size:
         also = " or (n, n)" if name == "latency_s" else ""
-        raise PlanError(f"{name} has shape {values.shape}, allowed is (n,){also}, n >= 1.")
+        raise PlanError(f"{name} must have shape (n,){also} with n >= 1, got {values.shape}.")
     _checked(name, values)
     return read_only(values)
 
@@ -358,6 +358,6 @@ def _checked(name: str, values: Floats, nodes: Ints | None = None) -> Floats:
         place = tuple(int(index) for index in np.argwhere(~good)[0])
         whose = place[0] if nodes is None else int(nodes[place[0]])
         where = f" of node {whose}" if values.size > 1 or nodes is not None else ""
-        allowed = "bytes per second above 0" if name in RATES else "a finite number from 0"
-        raise PlanError(f"{name}{where} is {float(values[place])!r}, allowed is {allowed}.")
+        allowed = "above 0 bytes per second" if name in RATES else "a finite number of at least 0"
+        raise PlanError(f"{name}{where} must be {allowed}, got {float(values[place])!r}.")
     return values

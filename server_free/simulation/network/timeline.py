@@ -230,7 +230,9 @@ class Timeline:
         check_int("local_steps", local_steps)
         for name, seconds in (("timeout_s", timeout_s), ("segment_s", segment_s)):
             if not 0 <= seconds < inf:
-                raise PlanError(f"{name} is {seconds!r}, allowed are finite seconds from 0.")
+                raise PlanError(
+                    f"{name} must be a finite number of at least 0 seconds, got {seconds!r}."
+                )
         if replan_every is not None:
             check_int("replan_every", replan_every)
             if plan.live:

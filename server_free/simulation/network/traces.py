@@ -65,7 +65,8 @@ def read_network(path: str | PathLike[str], **settings: Any) -> Network:
     for node in range(len(nodes)):
         if node not in nodes:
             raise PlanError(
-                f"{path} has no line for node {node}; allowed are nodes 0 to n - 1, each once."
+                f"{path} has no line for node {node}; it must list each of the nodes 0 to n - 1 "
+                "once."
             )
     table: dict[str, Any] = {name: [nodes[n][name] for n in sorted(nodes)] for name in QUANTITIES}
     return Network(**table, **settings)
@@ -82,7 +83,7 @@ def read_availability(path: str | PathLike[str]) -> OnlineTrace:
     for row in table.rows():
         start, end = _number(row, "from_s"), _number(row, "to_s", infinite=True)
         if end < start:
-            raise row.error("to_s", f"seconds from from_s, {start:g}, on")
+            raise row.error("to_s", f"a time no earlier than from_s, which is {start:g}")
         intervals.setdefault(_node(row), []).append((start, end))
     try:
         return OnlineTrace(intervals)
@@ -100,7 +101,7 @@ def _table(path: str | PathLike[str], columns: tuple[str, ...]) -> Table:
 def _node(row: Row) -> int:
     node = row.whole("node")
     if node is None or node >= MAX_NODES:
-        raise row.error("node", f"a whole number from 0, below {MAX_NODES:,}")
+        raise row.error("node", f"an integer of at least 0 and below {MAX_NODES:,}")
     return node
 
 
@@ -109,6 +110,6 @@ def _number(row: Row, column: str, *, infinite: bool = False) -> float:
     rate = column in RATES
     allowed = value > 0 if rate else value >= 0 and (infinite or value < inf)
     if not allowed:
-        unit = "bytes per second above 0" if rate else "seconds from 0"
-        raise row.error(column, unit if rate or infinite else f"finite {unit}")
+        unit = "more than 0 bytes per second" if rate else "0 or more seconds"
+        raise row.error(column, unit if rate or infinite else f"a finite time of {unit}")
     return value

@@ -200,8 +200,8 @@ def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     for name, parameter in parameters.items():
         if not parameter.is_floating_point():
             raise ModelError(
-                f"parameter {name!r} is {parameter.dtype}, allowed are float32 and float64: "
-                "register tensors that are not trained as buffers."
+                f"parameter {name!r} must be float32 or float64, got {parameter.dtype}: register "
+                "tensors that are not trained as buffers."
             )
     trained = {name: p for name, p in parameters.items() if p.requires_grad}
     if not trained:
@@ -213,8 +213,8 @@ def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     if len(dtypes) > 1 or not dtypes <= {torch.float32, torch.float64}:
         found = ", ".join(sorted(map(str, dtypes)))
         raise ModelError(
-            f"the model's parameters are {found}; allowed are float32 for all or float64 for all: "
-            "use model.float() or model.double()."
+            f"the model's parameters must be all float32 or all float64, got {found}: use "
+            "model.float() or model.double()."
         )
     return trained
 
@@ -421,9 +421,11 @@ def _check_types(model: object, loss: object) -> None:
     for name, value, example in (("model", model, "Net()"), ("loss", loss, "cross_entropy")):
         if isinstance(value, type) or not callable(value):
             found = f"the class {value.__name__}" if isinstance(value, type) else repr(value)
-            raise ModelError(f"{name} is {found}, allowed is an instance or function: {example}.")
+            raise ModelError(
+                f"{name} must be an instance or a function, such as {example}, got {found}."
+            )
     if not isinstance(model, nn.Module):
-        raise ModelError(f"model is {model!r}, allowed is a torch.nn.Module.")
+        raise ModelError(f"model must be a torch.nn.Module, got {model!r}.")
     for name, parameter in model.named_parameters():
         if is_lazy(parameter) or parameter.is_meta:
             raise ModelError(
@@ -441,8 +443,8 @@ def _device(model: nn.Module, device: str | torch.device | None) -> torch.device
         torch.zeros(1, device=place).item()
     except Exception as error:  # torch raises various types here, even AssertionError
         raise PlanError(
-            f"device is {str(device)!r}, which cannot be used here; allowed are 'cpu', and 'cuda' "
-            f"where torch finds a GPU: {one_line(error)}"
+            f"device {str(device)!r} cannot be used here; use 'cpu', or 'cuda' where torch finds a "
+            f"GPU: {one_line(error)}"
         ) from error
     return place
 
@@ -451,8 +453,8 @@ def _check_loss(value: Any) -> None:
     if not isinstance(value, Tensor) or value.ndim != 0 or not value.is_floating_point():
         found = tuple(value.shape) if isinstance(value, Tensor) else type(value).__name__
         raise ModelError(
-            f"the loss of a batch is {found}, allowed is a float tensor without dimensions: the "
-            'mean over the batch, as torch.nn.functional.cross_entropy(reduction="mean") returns.'
+            f"the loss of a batch must be a scalar float tensor, got {found}. Return the mean over "
+            'the batch, as torch.nn.functional.cross_entropy(reduction="mean") does.'
         )
     if not value.requires_grad:
         raise ModelError(

@@ -48,8 +48,8 @@ class Evaluator:
                 metrics["accuracy"] = accuracy
         if not isinstance(metrics, Mapping):
             raise PlanError(
-                f"metrics is {type(metrics).__name__}, allowed is name -> function, as in "
-                "{'accuracy': accuracy}."
+                f"metrics must map names to functions, as in {{'accuracy': accuracy}}, "
+                f"got {type(metrics).__name__}."
             )
         about = f"{name} with inputs of shape {tuple(self.inputs.shape)}"
         try:
@@ -62,8 +62,8 @@ class Evaluator:
         for title, metric in metrics.items():
             if not isinstance(title, str) or not callable(metric):
                 raise PlanError(
-                    f"metrics has {title!r}: {metric!r}, allowed are names with functions "
-                    "(outputs, targets) -> number."
+                    "metrics must map names to functions (outputs, targets) -> number, "
+                    f"got {title!r}: {metric!r}."
                 )
             try:
                 self._measure(model.start[None], {title: metric})

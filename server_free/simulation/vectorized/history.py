@@ -218,7 +218,7 @@ class SimulationResult:
     def state_dict(self, slot: int) -> dict[str, Tensor]:
         """Return a slot's model for ``load_state_dict``, with buffers and untrained parameters."""
         if not 0 <= slot < len(self.models):
-            raise PlanError(f"slot is {slot}, allowed is 0..{len(self.models) - 1}.")
+            raise PlanError(f"slot must be between 0 and {len(self.models) - 1}, got {slot}.")
         return self._state_dict(self.models[slot])
 
     def mean_state_dict(self) -> dict[str, Tensor]:

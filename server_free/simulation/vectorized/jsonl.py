@@ -56,11 +56,11 @@ def read_jsonl(path: str | os.PathLike[str]) -> list[Record]:
         if isinstance(record, dict):
             record = HISTORY.upgrade(record, record.pop("format", None), os.fspath(path))
         if not isinstance(record, dict) or "round" not in record:
-            raise PlanError(f'{place} is {line[:60]!r}, allowed is a JSON object with a "round".')
+            raise PlanError(f'{place} must be a JSON object with a "round", got {line[:60]!r}.')
         for name, value in record.items():
             if value is None:
                 record[name] = math.nan
             elif isinstance(value, bool) or not isinstance(value, int | float):
-                raise PlanError(f"{place}: {name} is {value!r}, allowed is a number or null.")
+                raise PlanError(f"{place}: {name} must be a number or null, got {value!r}.")
         history.append(record)
     return history

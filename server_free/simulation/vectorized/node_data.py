@@ -43,17 +43,18 @@ class NodeData:
     def __post_init__(self) -> None:
         _check_samples("the data", self.inputs, self.targets)
         if len(self.starts) < 2:
-            raise PlanError("the data are of 0 nodes, allowed is 1 or more.")
+            raise PlanError("the data must cover at least 1 node, got 0 nodes.")
         empty = np.flatnonzero(np.diff(self.starts) < 1)
         if len(empty):
             raise PlanError(
-                f"node {empty[0]} has no samples ({len(empty)} nodes have none), allowed is 1 or "
-                "more: leave such nodes out, or partition the data differently."
+                f"node {empty[0]} has no samples ({len(empty)} nodes have none), but every node "
+                "needs at least 1: leave such nodes out, or partition the data differently."
             )
         for extreme in (self.indices.min(), self.indices.max()):  # needs no temporary array
             if not 0 <= extreme < len(self.inputs):
                 raise PlanError(
-                    f"the partition names sample {extreme}, allowed are 0..{len(self.inputs) - 1}."
+                    f"the partition must name samples between 0 and {len(self.inputs) - 1}, "
+                    f"got {extreme}."
                 )
 
     @staticmethod
@@ -61,12 +62,12 @@ class NodeData:
         """Return the data from one pair (inputs, targets) of tensors or arrays for each node."""
         if isinstance(pairs, Mapping | str) or not isinstance(pairs, Iterable):
             raise PlanError(
-                f"data is {type(pairs).__name__}, allowed is NodeData, or one pair "
-                "(inputs, targets) for each node in a list."
+                "data must be NodeData or a list with one pair (inputs, targets) for each node, "
+                f"got {type(pairs).__name__}."
             )
         tensors = [checked_pair(f"the data of node {n}", pair) for n, pair in enumerate(pairs)]
         if not tensors:
-            raise PlanError("the data are of 0 nodes, allowed is one (inputs, targets) or more.")
+            raise PlanError("the data must have at least one pair (inputs, targets), got 0 nodes.")
         for node, pair in enumerate(tensors):
             for what, values, first in zip(("inputs", "targets"), pair, tensors[0], strict=True):
                 if values.shape[1:] != first.shape[1:] or values.dtype != first.dtype:
@@ -176,8 +177,8 @@ def as_tensor(values: ArrayOrTensor) -> Tensor:
         return torch.from_numpy(np.asarray(values, order="C"))
     except (TypeError, ValueError) as error:
         raise PlanError(
-            f"{type(values).__name__} cannot be converted to a tensor; allowed are tensors and "
-            f"numpy arrays of numbers, all samples of one shape: {error}"
+            f"{type(values).__name__} cannot be converted to a tensor; pass tensors or numpy "
+            f"arrays of numbers, with all samples of one shape: {error}"
         ) from error
 
 
@@ -185,8 +186,8 @@ def checked_pair(what: str, pair: Pair) -> tuple[Tensor, Tensor]:
     """Return inputs and targets as tensors; raise ``PlanError``, which calls them ``what``."""
     if not isinstance(pair, Sequence) or isinstance(pair, str) or len(pair) != 2:
         raise PlanError(
-            f"{what} are {type(pair).__name__}, allowed is a pair (inputs, targets) of tensors or "
-            "numpy arrays."
+            f"{what} must be a pair (inputs, targets) of tensors or numpy arrays, "
+            f"got {type(pair).__name__}."
         )
     inputs, targets = as_tensor(pair[0]), as_tensor(pair[1])
     _check_samples(what, inputs, targets)
@@ -197,18 +198,18 @@ def _check_samples(what: str, inputs: Tensor, targets: Tensor) -> None:
     shapes = f"inputs of shape {tuple(inputs.shape)} and targets of {tuple(targets.shape)}"
     if inputs.ndim < 1 or targets.ndim < 1 or len(inputs) != len(targets):
         raise PlanError(
-            f"{what} have {shapes}, allowed are as many targets as inputs, samples along the "
-            "first axis."
+            f"{what} must have as many targets as inputs, with samples along the first axis, "
+            f"got {shapes}."
         )
     if len(inputs) == 0:
-        raise PlanError(f"{what} have {shapes}, allowed is 1 sample or more.")
+        raise PlanError(f"{what} must have at least 1 sample, got {shapes}.")
 
 
 def _checked_indices(node: int, row: ArrayLike) -> Ints:
     indices = np.asarray(row)
     if indices.ndim != 1 or (indices.size and not np.issubdtype(indices.dtype, np.integer)):
         raise PlanError(
-            f"the partition gives node {node} {indices.dtype} values of shape {indices.shape}, "
-            "allowed is a list of sample indices."
+            f"the partition must give node {node} a list of sample indices, got {indices.dtype} "
+            f"values of shape {indices.shape}."
         )
     return indices.astype(np.int64, copy=False)

@@ -136,8 +136,8 @@ def plan_of(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
         given: object = strategy
         found = f"the class {given.__name__}" if isinstance(given, type) else type(given).__name__
         raise PlanError(
-            f"strategy is {found}, allowed are Gossip(...), Teleportation(...), another object "
-            "whose plan(num_nodes, num_rounds) returns a Plan, or a Plan."
+            "strategy must be Gossip(...), Teleportation(...), another object whose "
+            f"plan(num_nodes, num_rounds) returns a Plan, or a Plan, got {found}."
         )
     if plan.num_nodes != num_nodes:
         raise PlanError(f"the plan is for {plan.num_nodes} nodes, but the data are of {num_nodes}.")

@@ -38,7 +38,7 @@ class SGD:
         check_number("momentum", self.momentum, below=1.0)
         check_number("weight_decay", self.weight_decay)
         if not isinstance(travels := self.momentum_travels, bool):
-            raise PlanError(f"momentum_travels is {travels!r}, allowed are True and False.")
+            raise PlanError(f"momentum_travels must be True or False, got {travels!r}.")
 
     def rate(self, round: int) -> float:
         """Return the learning rate of a round."""

@@ -269,8 +269,8 @@ def simulate(
         timeline.states = DeviceStates(plan.num_nodes, network.online) if folder else None
     elif network is not None:
         raise PlanError(
-            f"network is {network!r}, allowed is a Network: Network.lan(), Network.home(), "
-            "read_network(path) or Network(...)."
+            "network must be a Network, such as Network.lan(), Network.home(), read_network(path) "
+            f"or Network(...), got {network!r}."
         )
     elif replan_every is not None:
         raise PlanError(
@@ -394,6 +394,6 @@ def _rounds_within(max_seconds: float, plan: Plan, new_timeline: Callable[[Plan]
     if num_rounds:
         return num_rounds
     raise PlanError(
-        f"max_seconds is {max_seconds!r}, but the first round takes longer; allowed is the time of "
-        "a round or more."
+        "max_seconds must cover at least one round, "
+        f"got {max_seconds!r}: the first round takes longer."
     )

@@ -117,12 +117,12 @@ def simulate_search(
         learning_rates = getattr(strategy, "learning_rates", ())
     if not isinstance(learning_rates, Iterable):
         raise PlanError(
-            f"learning_rates is {learning_rates!r}, allowed is a list of numbers: "
-            f"[{learning_rates!r}]."
+            "learning_rates must be a list of numbers, "
+            f"got {learning_rates!r}: write [{learning_rates!r}]."
         )
     rates = tuple(learning_rates)
     if not rates:
-        raise PlanError("there are 0 learning_rates, allowed is 1 or more.")
+        raise PlanError("learning_rates must have at least 1 entry, got 0.")
     for rate in rates:
         check_number("each of learning_rates", rate)
     if maximize is None:
@@ -173,8 +173,8 @@ def _search(strategy: Searcher | Search, num_nodes: int) -> Search:
     found = strategy if isinstance(strategy, Search) else search_of(strategy, num_nodes)
     if found is None:
         raise PlanError(
-            f"strategy is {strategy!r}, allowed are TeleportationSearch, Teleportation('auto') or "
-            "a Search; run other strategies with simulate()."
+            "strategy must be TeleportationSearch, Teleportation('auto') or a Search, "
+            f"got {strategy!r}. Run other strategies with simulate()."
         )
     if found.num_nodes != num_nodes:
         raise PlanError(f"the search is over {found.num_nodes} nodes, the data are of {num_nodes}.")

@@ -102,7 +102,9 @@ def from_model(model: Model) -> SumMessage:
         if array.ndim != 1 or array.dtype not in _RINGS:
             raise WireError(f"its array {name!r} is not a vector of unsigned integers")
     if model[_NOTE].nbytes > _MOST_NOTE_BYTES:
-        raise WireError(f"its note has {model[_NOTE].nbytes} bytes, allowed are {_MOST_NOTE_BYTES}")
+        raise WireError(
+            f"its note has {model[_NOTE].nbytes} bytes, above the limit of {_MOST_NOTE_BYTES}"
+        )
     try:
         note = _DECODER.decode(model[_NOTE].tobytes())
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

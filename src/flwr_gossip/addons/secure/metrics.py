@@ -77,7 +77,7 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
 
     def __post_init__(self) -> None:
         if (size := sum(entry.size for entry in self.entries)) > MAX_NUMBERS:
-            raise ValueError(f"a layout has {size} numbers, allowed are {MAX_NUMBERS}")
+            raise ValueError(f"a layout has {size} numbers, above the limit of {MAX_NUMBERS}")
 
     @staticmethod
     def of(reply: Reply) -> MetricLayout:

@@ -295,13 +295,13 @@ class TopologyOptions:
 
     def __post_init__(self) -> None:
         if self.gamma is not None and not 0 <= self.gamma <= 1 - 1e-9:
-            raise PlanError(f"--gamma is {self.gamma}, allowed is 0 <= gamma < 1, at most 1-1e-9.")
+            raise PlanError(f"--gamma must be between 0 and 1 - 1e-9, got {self.gamma}.")
         if self.node_mbits is not None:
             check_number("--node-mbits", self.node_mbits, above=0.0)
         for name in ("nodes", "top"):
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise PlanError(f"--{name} is {value}, allowed is 1 or more.")
+                raise PlanError(f"--{name} must be at least 1, got {value}.")
         if self.matrix and self.spec is None:
             raise PlanError("--matrix draws one topology; name it: flwr-gossip topology ring ...")
         if self.losses is not None and self.gamma is not None:

@@ -183,7 +183,9 @@ class NetworkFlags:
         if name in PRESETS:
             return getattr(Network, name)(**settings)
         if not (file := Path(name).expanduser()).is_file():
-            raise PlanError(f"--network is {name!r}, allowed are {', '.join(PRESETS)} or a file.")
+            raise PlanError(
+                f"--network must be one of {', '.join(PRESETS)} or a file, got {name!r}."
+            )
         return read_network(file, **settings)
 
 

@@ -57,8 +57,8 @@ def new_app(
 
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"NAME is {name!r}, allowed are up to 32 letters, digits, hyphens and underscores, "
-            "with a letter first and a letter or digit last, such as my-app."
+            "NAME must have at most 32 letters, digits, hyphens and underscores, start with a "
+            f"letter and end with a letter or digit, such as my-app, got {name!r}."
         )
     folder = Path(name)
     if folder.exists() or folder.is_symlink():

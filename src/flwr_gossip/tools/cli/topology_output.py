@@ -56,12 +56,14 @@ def read_losses(path: Path, num_nodes: int) -> tuple[dict[int, float], dict[str,
         except ValueError:
             value = nan
         if isinstance(loss, bool) or not isfinite(value):
-            raise PlanError(f"{where}: the loss is {loss!r}, allowed is a finite number.")
+            raise PlanError(f"{where}: the loss must be a finite number, got {loss!r}.")
         size = nodes.strip() or ("" if name == "complete" else str(num_nodes))
         if not (size.isascii() and size.isdigit() and len(size) <= 18 and int(size) > 0):
-            raise PlanError(f"{where}: the number of nodes is {nodes!r}, allowed is 1 or more.")
+            raise PlanError(
+                f"{where}: the number of nodes must be an integer of at least 1, got {nodes!r}."
+            )
         if name != "complete" and int(size) != num_nodes:
-            raise PlanError(f"{where}: {name} has {nodes} nodes, allowed are all {num_nodes}.")
+            raise PlanError(f"{where}: {name} must have all {num_nodes} nodes, got {nodes}.")
         runs.setdefault((name, int(size)), []).append(value)
     return (
         {count: fmean(values) for (name, count), values in runs.items() if name == "complete"},

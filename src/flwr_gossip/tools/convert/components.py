@@ -31,7 +31,7 @@ def why_stale(folder: Path, components: Mapping[str, Any], key: str) -> str:
     reference = components.get(key)
     text = f"{key} in [tool.flwr.app.components] of {folder / 'pyproject.toml'} is {reference!r}"
     if not re.fullmatch(r"[\w.-]+:[\w.]+", str(reference)):
-        return f"{text}, allowed is 'module:attribute'."
+        return f"{text}, but must have the form 'module:attribute'."
     module, _, name = str(reference).partition(":")
     files = component_files(folder, reference)
     if files:

@@ -83,8 +83,9 @@ class Approval(msgspec.Struct, frozen=True):
                 )
             if key not in config:
                 raise PlanError(
-                    f"--allow-config has {key!r}, allowed are the keys of [tool.flwr.app.config] "
-                    f"in {folder / PROJECT}: {', '.join(config) or 'it has none'}."
+                    f"--allow-config has {key!r}, but only takes the keys of "
+                    f"[tool.flwr.app.config] in {folder / PROJECT}: "
+                    f"{', '.join(config) or 'it has none'}."
                 )
         app_id = f"{table['publisher']}/{project['project']['name']}"
         return Approval(

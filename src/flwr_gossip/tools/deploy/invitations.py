@@ -53,8 +53,8 @@ def check_name(name: str) -> str:
     unmarked = "".join("_" if unicodedata.category(char)[0] == "M" else char for char in name)
     if not _NAME.fullmatch(unmarked):
         raise ValueError(
-            f"a site's name is {sanitize(name)!r}; allowed are up to 40 letters, digits, dots, "
-            "hyphens and underscores, with a letter or digit first."
+            "a site's name must have at most 40 letters, digits, dots, hyphens and underscores, "
+            f"and start with a letter or digit, got {sanitize(name)!r}."
         )
     return name
 

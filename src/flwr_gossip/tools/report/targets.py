@@ -73,7 +73,7 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     if metric_names.is_loss(metric):
         if is_percent or not math.isfinite(value):
             raise RunError(
-                f"--target is {text!r}, allowed for the {metric} is a number, such as 0.3."
+                f"--target for the {metric} must be a number, such as 0.3, got {text!r}."
             )
         return metric, value
     is_share = all(0 <= seen <= 1 for seen in values[metric] if math.isfinite(seen))

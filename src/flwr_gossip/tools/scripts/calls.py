@@ -158,8 +158,8 @@ class StartCall:
             client = client_fn(context)
         if not hasattr(client, "to_client"):
             raise PlanError(
-                f"the client of {self.name} is a {type(client).__name__}, allowed is a Client or "
-                "a NumPyClient."
+                f"the client of {self.name} must be a Client or a NumPyClient, "
+                f"got a {type(client).__name__}."
             )
         client = client.to_client()
         _accept_config(getattr(client, "numpy_client", client))
@@ -215,7 +215,7 @@ class StartCall:
                 'code into client_fn, or into actor_kwargs={"on_actor_init_fn": ...}.'
             )
         if unknown := sorted(given.get("actor_kwargs", {}).keys() - {"on_actor_init_fn"}):
-            raise PlanError(f"actor_kwargs has {unknown[0]}, allowed is only on_actor_init_fn.")
+            raise PlanError(f"actor_kwargs may only contain on_actor_init_fn, got {unknown[0]}.")
         if ("server" in given or "strategy" in given) and not needs_no_server(self.strategy):
             _check_strategy(self.strategy)
 

@@ -110,8 +110,8 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
 def _checked(partition: object, count: int, node: str) -> int:
     if type(partition) is not int or not 0 <= partition < count:
         raise PlanError(
-            f"the partition-id of {node} is {sanitize(repr(partition))}, allowed is 0 to "
-            f"{count - 1}. "
-            'Start each SuperNode with --node-config "partition-id=...".'
+            f"the partition-id of {node} must be between 0 and {count - 1}, "
+            f"got {sanitize(repr(partition))}. Start each SuperNode with --node-config "
+            '"partition-id=...".'
         )
     return partition

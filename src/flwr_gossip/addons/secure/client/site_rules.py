@@ -31,9 +31,9 @@ def min_group(node_config: Mapping[str, object]) -> int:
     value = node_config[MIN_GROUP_KEY]
     if type(value) is not int or value < SMALLEST_GROUP:
         raise ModError(
-            f"{MIN_GROUP_KEY} in node-config is {sanitize(repr(value))}, allowed is a whole number "
-            f"from {SMALLEST_GROUP}, without quotes. With only two sites, each could work out the "
-            "other's update from their sum."
+            f"{MIN_GROUP_KEY} in node-config must be an integer of at least {SMALLEST_GROUP}, "
+            f"without quotes, got {sanitize(repr(value))}. With only two sites, each could work "
+            "out the other's update from their sum."
         )
     return value
 

@@ -22,7 +22,7 @@ def read_poetry(table: Mapping[str, Any]) -> Declared:
     for key, kind in (("dependencies", Mapping), ("extras", Mapping), ("source", list)):
         if key in table and not isinstance(table[key], kind):
             form = "a list of tables" if kind is list else "a table"
-            raise ValueError(f"{key} in [tool.poetry] is {table[key]!r}, allowed is {form}")
+            raise ValueError(f"{key} in [tool.poetry] must be {form}, got {table[key]!r}")
     declared = Declared("[tool.poetry]", str(table.get("name", "")), str(table.get("version", "")))
     required = []
     optional: dict[str, list[str]] = {}
