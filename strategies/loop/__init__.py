@@ -1,1 +1,1 @@
-"""The ServerApp's loop: assembles a run, and drives it from one order to the next."""
+"""The ServerApp's main loop: sends orders to the nodes, and applies their outcomes to the run."""

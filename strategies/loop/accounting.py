@@ -1,4 +1,8 @@
-"""Turns the nodes' answers to an order into its outcome."""
+"""Turns the nodes' answers to an order into an outcome: a list of changes to the run's state.
+
+At the ServerApp, :class:`.TrainingRun` calls this module after each order. The changes cover
+progress, traffic, failed nodes, and the models that were missing, stale or clipped in mixing.
+"""
 
 from __future__ import annotations
 
@@ -39,15 +43,15 @@ from .observed_arrays import ObservedArrays
 
 @dataclass(slots=True)
 class Accounting:
-    """Reads the reports of one run."""
+    """Converts the reports of one run into changes, and warns of problems that they reveal."""
 
     roster: Roster
     runtime: Runtime
     addons: Sequence[AddOn]
     warned: set[str]
-    """The warnings about arrays so far, also those of earlier runs of the same ``start``."""
+    """The warnings logged so far, shared by all runs of one ``start`` call."""
     entered: set[MissingModel]
-    """The missing models in the outcomes so far, as :func:`without_reason` returns them."""
+    """The missing models recorded so far, keyed by :func:`without_reason`."""
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return what the answers change in a run with this ``state``."""
@@ -59,15 +63,16 @@ class Accounting:
         last_read = partial(_last_read, spec, state.plan, order, answers)
         events = absences(self.roster, failures, answers.missing, state.last + 1, last_read)
         outcome.append(NewEvents(events))
-        if answers.shapes:  # the segment begins again
+        if answers.shapes:  # the training returned other shapes, so the segment restarts
             return outcome
-        reports = {node: one.report for node, one in answers.reports.items()}
+        reports = {node: reported.report for node, reported in answers.reports.items()}
         warn_of_large_records(answers, spec.model_bytes, self.warned)
         if isinstance(order, SegmentOrder) and order.has_rounds:
-            # Nodes that have died since are only in the count of the rounds that were reached.
+            # Skip the rounds counted from interim reports, which include nodes that died later.
             rounds = range(max(order.first, state.reached + 1), answers.last + 1)
-            new = Counter(round for report in reports.values() for round in report.rounds)
-            counts = {t: state.num_trained.get(t, 0) + new[t] for t in rounds}  # of all its orders
+            new_counts = Counter(round for report in reports.values() for round in report.rounds)
+            # Add to the earlier counts, since a round may have several orders.
+            counts = {t: state.num_trained.get(t, 0) + new_counts[t] for t in rounds}
             outcome += [ProgressChange(last=answers.last), NodeChange(num_trained=counts)]
         outcome.append(ModelChange(names=self._new_names(spec, state, reports)))
         costs = CostChange(
@@ -86,7 +91,7 @@ class Accounting:
         mixing = MixingChange(
             missing_models=self._new_missing(missing),
             stale_models=tuple(
-                one for report in reports.values() for one in report.mixings.stale_models
+                stale for report in reports.values() for stale in report.mixings.stale_models
             ),
             clipped=_clipped(state.plan, state.result.clipped, reports),
             mixer_metrics=_mixer_metrics(reports),
@@ -95,9 +100,9 @@ class Accounting:
         return [*outcome, costs, mixing]
 
     def costs(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return all that counts of an order that is repeated: traffic, privacy and lost nodes."""
+        """Return only the traffic, privacy cost and lost nodes of an order that is discarded."""
         failures = self.roster.take_failures()
-        lost = tuple((node, why) for node, why in failures if node not in self.roster.live)
+        lost = tuple((node, reason) for node, reason in failures if node not in self.roster.live)
         outcome = [*self.runtime.add_answers(state, order, answers), NodeChange(failures=lost)]
         for addon in self.addons:
             outcome += addon.read_discarded(order, answers)
@@ -106,31 +111,32 @@ class Accounting:
     def _new_names(
         self, spec: RunSpec, state: RunState, reports: dict[int, Report]
     ) -> Names | None:
-        """Return the names of the layout, if the replies have changed them."""
+        """Return the array names that the clients return, or None if they are unchanged."""
         initial = spec.initial
         layout = state.layout(spec)
-        tells = spec.settings.unreturned is None or spec.drops_by_default
-        if layout.keeps_all and not spec.resumed:  # the run has said why
-            tells = False
+        warns = spec.settings.unreturned is None or spec.drops_by_default
+        # Such a run has already logged why it keeps all arrays.
+        if layout.keeps_all and not spec.resumed:
+            warns = False
         closes_early = spec.settings.wait_for < 1
         arrays = ObservedArrays(
-            spec.signature, initial.roles, layout, tells, self.warned, closes_early
+            spec.signature, initial.roles, layout, warns, self.warned, closes_early
         )
         names = arrays.read(reports)
         return None if names == state.names else names
 
     def _new_missing(self, reported: Iterable[MissingModel]) -> tuple[MissingModel, ...]:
-        new = []
-        for one in reported:
-            key = without_reason(one)
+        unseen = []
+        for missing in reported:
+            key = without_reason(missing)
             if key not in self.entered:
                 self.entered.add(key)
-                new.append(one)
-        return tuple(new)
+                unseen.append(missing)
+        return tuple(unseen)
 
 
 def without_reason(missing: MissingModel) -> MissingModel:
-    """Return the part of an entry that stays if a node mixes a round again, as to evaluate it."""
+    """Return a key for deduplication: a node may mix a round twice, such as to evaluate it."""
     return replace(missing, kind="", reason="")
 
 
@@ -143,8 +149,8 @@ def _mixer_metrics(reports: dict[int, Report]) -> dict[int, dict[int, Metrics]]:
 
 
 def _last_read(spec: RunSpec, plan: Plan, order: Order, answers: Answers, holder: int) -> int:
-    """Return the last round for which a node has mixed a row with ``holder``; 0 if unknown."""
-    # In these runs, a mix can do without a model that nobody reports as missing.
+    """Return the last round whose model another node has read from ``holder``; 0 if unknown."""
+    # In these runs, a node can mix without a model and not report it as missing.
     is_unknown = spec.orders_models or spec.settings.max_staleness or spec.settings.secure
     if is_unknown or not isinstance(order, SegmentOrder):
         return 0
@@ -165,13 +171,13 @@ def _last_read(spec: RunSpec, plan: Plan, order: Order, answers: Answers, holder
     return 0
 
 
-def _clipped(plan: Plan, before: Counter[int], reports: dict[int, Report]) -> dict[int, int]:
-    """Return the new totals of the nodes whose models were clipped."""
-    new: Counter[int] = Counter()
+def _clipped(plan: Plan, totals: Counter[int], reports: dict[int, Report]) -> dict[int, int]:
+    """Return node -> how often its models were clipped in total, for the newly clipped nodes."""
+    added: Counter[int] = Counter()
     for node, report in reports.items():
         if report.mixings.clipped and plan.robust:
-            # A node can only speak of the models that it has read. In Gossip, slots are nodes.
+            # Cap each claim at the number of models read. In Gossip, slots are nodes.
             rounds = (round - 1 for round in report.rounds if round > 1)
-            read = Counter(one.node for round in rounds for one in plan.row(node, round))
-            new += Counter(report.mixings.clipped) & read
-    return {node: before[node] + count for node, count in new.items()}
+            num_read = Counter(source.node for round in rounds for source in plan.row(node, round))
+            added += Counter(report.mixings.clipped) & num_read
+    return {node: totals[node] + count for node, count in added.items()}

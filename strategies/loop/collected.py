@@ -1,4 +1,8 @@
-"""The models and sketches that the nodes have sent to the ServerApp after the current segment."""
+"""Holds the models and sketches that the nodes have sent to the ServerApp for the current segment.
+
+The ServerApp computes the global model from the models. From the count sketches, which are small
+random projections of the mixed models, it estimates the consensus distance.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +34,9 @@ class Collected:
     models: Mapping[tuple[int, ...], Model] = field(default_factory=dict)
     """Slots -> the mean of their mixed models."""
     holder: int | None = None
-    """The node that has computed that mean."""
+    """The node that has computed the mean, if any."""
     offered: tuple[int, ...] = ()
-    """The slots whose mixed models their holders have stored for others."""
+    """The slots whose mixed models are stored at their holders' peers, for others to fetch."""
     sketches: Mapping[int, Mapping[int, NDArray[Any]]] = field(default_factory=dict)
     """Round -> node -> the sketch of its mixed model."""
     mean_parts: MeanParts = ()
@@ -71,10 +75,11 @@ class Collected:
     def served(
         self, round: int, initial: InitialModel, layout: ArrayLayout, is_robust: bool
     ) -> ServedModel | None:
-        """Return the mean of the models, with the initial private layers; None without any.
+        """Return the global model: the models' mean plus the initial private layers, or None.
 
-        If some may be false, each number is their median. Bools and whole counters are those of the
-        lowest slot.
+        With ``is_robust``, models may be Byzantine, so this takes the coordinate-wise median. Bools
+        and integer counters come from the lowest slot. The result is None if no model was
+        collected.
         """
         if not self.models:
             return None
@@ -83,8 +88,8 @@ class Collected:
         mean = mix(models, dict.fromkeys(models, 1.0 / len(models)), 0, roles)
         for name, array in mean.items() if is_robust else ():
             if roles.is_averaged(name, array) and not roles.is_unchanged(name, array):
-                middle = np.median([model[name] for model in models.values()], axis=0)
-                mean[name] = np.asarray(middle, array.dtype)
+                median = np.median([model[name] for model in models.values()], axis=0)
+                mean[name] = np.asarray(median, array.dtype)
         return ServedModel(
             round=round,
             slots=tuple(sorted(chain(*self.models))),

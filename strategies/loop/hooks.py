@@ -1,8 +1,8 @@
-"""Calls the ``configure_train`` and ``configure_evaluate`` of a subclass, as Flower's loop does.
+"""Calls a user's ``configure_train`` and ``configure_evaluate`` overrides, as Flower's loop does.
 
-Each is called once per round, and may change the config, edit the messages, leave some out or write
-its own. Only the records are taken from the messages. An active node without one rests; see
-:mod:`..planning.resting`.
+The ServerApp's loop gets the user's records for each order from these hooks. Each is called once
+per round, and may change the config, or edit, omit or add messages. Only the records are taken from
+the messages. An active node without a message skips the round; see :mod:`..planning.resting`.
 
 ``configure_train`` is called before each round, which costs a round trip on real machines, or a
 Flower message if the ServerApp cannot call the peers. ``configure_evaluate`` is called for each
@@ -72,7 +72,7 @@ _UNSENT = (
 
 @dataclass(slots=True)
 class Hooks:
-    """Supplies the records of one run's orders, as the strategy's class writes them."""
+    """Gets the user's records for each order of a run, and warns of hooks that have no effect."""
 
     strategy: SegmentStrategy
     run: TrainingRun
@@ -136,22 +136,22 @@ class Hooks:
             }
             self._evaluation = self._call("configure_evaluate", order.round, config, types)
             self._evaluated = order.round
-        elif (other := next(iter(self._evaluation.values()), None)) is not None:
+        elif (template := next(iter(self._evaluation.values()), None)) is not None:
             # The run ends early, so the round is evaluated again, perhaps by further nodes.
-            self._evaluation = dict.fromkeys(order.tasks, other) | self._evaluation
+            self._evaluation = dict.fromkeys(order.tasks, template) | self._evaluation
         return UserRecords(config, self._evaluation)
 
     def close(self) -> None:
-        """Restore the configs if another training follows, which must start from the same ones."""
+        """Restore the configs, which the hooks may have changed, if another training follows."""
         settings, arguments = self.strategy.settings, self.arguments
         if settings.rehearsal or settings.compare != "none" or self.strategy.metrics_at_end:
             configs = (arguments.train, arguments.evaluate)
-            for config, first in zip(configs, self._first_configs, strict=True):
+            for config, original in zip(configs, self._first_configs, strict=True):
                 config.clear()
-                config.update(first)
+                config.update(original)
 
     def _catch_up(self, last: int) -> None:
-        """Call ``configure_evaluate`` for the rounds without an evaluation: it may have a state."""
+        """Call ``configure_evaluate`` for rounds without an evaluation, in case it is stateful."""
         if overrides(self.strategy, "configure_evaluate"):
             for round in range(self._evaluated + 1, last + 1):
                 self._call("configure_evaluate", round, self.arguments.evaluate, {})
@@ -160,31 +160,34 @@ class Hooks:
     def _call(
         self, name: str, round: int, config: ConfigRecord, types: Mapping[int, str]
     ) -> dict[int, RecordDict]:
-        """Return a hook's records by node; its ``super()`` writes to the nodes of ``types``."""
-        roster, given = self.run.roster, self.run.state.result.arrays
+        """Call the hook ``name``, and return its records by node.
+
+        ``types`` maps each node that ``super()`` addresses to its message type.
+        """
+        roster, arrays = self.run.roster, self.run.state.result.arrays
         addressees = [(roster.members[n].node_id, types[n]) for n in types if n in roster.live]
         hook = getattr(self.strategy, name)
         with self.strategy._addressing(addressees):
-            messages = list(hook(round, ArrayRecord(dict(given)), config, roster.grid))
+            messages = list(hook(round, ArrayRecord(dict(arrays)), config, roster.grid))
         for addon in self.run.addons:
             if fault := addon.check_messages(messages, round, name == "configure_evaluate"):
                 raise PlanError(f"{type(self.strategy).__name__} {fault}")
-        written = {roster.node_of(one.metadata.dst_node_id): one.content for one in messages}
-        kinds = {one.metadata.message_type.removesuffix(".default") for one in messages}
+        by_node = {roster.node_of(m.metadata.dst_node_id): m.content for m in messages}
+        kinds = {m.metadata.message_type.removesuffix(".default") for m in messages}
         has_actions = not kinds <= {MessageType.TRAIN, MessageType.EVALUATE}
-        unasked = (written.keys() & roster.live) - types.keys()
-        if unasked and name == "configure_train":
-            unasked -= set(refilled(self.run.state.plan, round, written.keys()))
-        if has_actions or unasked or len(written) < len(messages):
+        unplanned = (by_node.keys() & roster.live) - types.keys()
+        if unplanned and name == "configure_train":
+            unplanned -= set(refilled(self.run.state.plan, round, by_node.keys()))
+        if has_actions or unplanned or len(by_node) < len(messages):
             self._warn(f"%s.{name} {_UNSENT}")
         key = self.strategy.settings.arrayrecord_key
-        sent = {id(content[key]): content[key] for content in written.values() if key in content}
-        if any(record != given for record in sent.values()):
+        sent = {id(content[key]): content[key] for content in by_node.values() if key in content}
+        if any(record != arrays for record in sent.values()):
             self._warn(
                 f"%s.{name} changes the arrays, which has no effect: the nodes get their models "
                 "from each other. Change them in the ClientApp."
             )
-        return written
+        return by_node
 
     def _warn(self, text: str) -> None:
         warn_once(self.strategy._warnings, text, text, type(self.strategy).__name__)

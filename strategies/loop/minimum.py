@@ -1,11 +1,12 @@
-"""Lets a deployment wait before a segment until it has the strategy's minimum of nodes.
+"""Before a segment, makes the ServerApp wait until the strategy's minimum of nodes is available.
 
-Flower's strategies wait without end. This wait ends after ``join_timeout``, so that a site that is
-gone for good does not cost the run; an outage does not count. It begins again only after the
-minimum was reached once more. There is no wait if removals have put the minimum out of reach.
+This applies only to deployments. Flower's strategies wait forever, but this wait times out after
+``join_timeout``, not counting outages, so that a site that is gone for good cannot block the run.
+The run then waits again only after it has regained the minimum. It does not wait if removals have
+put the minimum out of reach.
 
-Rounds that were ordered before a node was missed are still trained, and a warning names them. With
-a standing order, these are a few.
+Rounds that were ordered before a node's loss was noticed are still trained, and a warning names
+them. These are only a few if the ServerApp can end the segment early.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from flwr_gossip.strategies.values.outcome import NewEvents
 from .preparation import readmit
 from .training_run import TrainingRun
 
-_LOOK_S = 0.25
+_POLL_INTERVAL_S = 0.25
 
 _WAITING = (
     "Round %d waits for up to %s (join_timeout): the strategy's minimum is %d nodes, and the run "
@@ -48,26 +49,26 @@ _ORDERED_BEFORE = (
 
 @dataclass(slots=True)
 class Minimum:
-    """Follows the number of nodes in one run."""
+    """Waits for the minimum of nodes in one run, and warns while the run has fewer."""
 
     run: TrainingRun
     _has_waited: bool = field(init=False)
-    _announced: int | None = None  # the number of nodes in the latest warning of going on
+    _announced: int | None = None  # the number of nodes in the latest warning
 
     def __post_init__(self) -> None:
-        self._has_waited = self._is_short()  # a resumed run has done so when it met its nodes
+        self._has_waited = self._is_short()  # a resumed run has already waited for its nodes
         self._warn_of_going_on()
 
     def await_nodes(self, save_models: Callable[[], None], is_stopped: Callable[[], bool]) -> bool:
         """Wait if there are too few nodes; return False if the user has stopped the run meanwhile.
 
-        The nodes that are left may leave during the wait, so ``save_models`` is called before it.
+        The remaining nodes may leave during the wait, so ``save_models`` is called before it.
         """
         run = self.run
         if self._can_grow() and self._is_short() and not self._has_waited:
             save_models()
             self._wait(is_stopped)
-            # As after any stop at its very beginning, a run trains one segment first.
+            # A run that is stopped at its very beginning always trains one segment first.
             if is_stopped() and run.state.last > run.spec.resumed:
                 return False
         self._has_waited = self._is_short()
@@ -75,46 +76,51 @@ class Minimum:
         return True
 
     def check_segment(self, first: int, answers: Answers) -> None:
-        """Warn if rounds of the segment from ``first`` on began after too many nodes had left."""
+        """Warn if the segment from round ``first`` on trained rounds with too few nodes."""
         run = self.run
         if self._has_waited or not self._is_short():
             return
-        missing = [one for one in answers.missing if one.round >= first]
-        holders = {one.holder for one in missing}.intersection(answers.recipients)
+        missing = [entry for entry in answers.missing if entry.round >= first]
+        holders = {entry.holder for entry in missing}.intersection(answers.recipients)
         events = absences(run.roster, [(node, "") for node in holders], missing, first)
-        left = sorted((event.round, node) for event in events for node in event.nodes)
+        losses = sorted((event.round, node) for event in events for node in event.nodes)
         planned = run.state.plan.live_in(first) or range(run.state.plan.num_nodes)
         num_spare = max(0, len(planned) - run.spec.min_nodes)
-        if len(left) <= num_spare:
+        if len(losses) <= num_spare:
             return
-        # With a server too, the round in which a node leaves lacks its reply.
-        since = left[num_spare][0] + 1
+        # The round in which a node leaves does not count: Flower would lack its reply too.
+        since = losses[num_spare][0] + 1
         if since <= answers.last:
-            rounds, nodes = rounds_text(since, answers.last), node_list(node for _, node in left)
+            rounds, nodes = rounds_text(since, answers.last), node_list(node for _, node in losses)
             log(WARNING, _ORDERED_BEFORE, rounds, run.spec.min_nodes, nodes)
 
     def _wait(self, is_stopped: Callable[[], bool]) -> None:
-        run, present, least = self.run, self._present(), self.run.spec.min_nodes
+        run, present, minimum = self.run, self._present(), self.run.spec.min_nodes
         round, timeout_s = run.state.last + 1, run.spec.settings.join_timeout
         absent = node_list(set(range(len(run.roster.members))) - present)
-        log(WARNING, _WAITING, round, time_text(timeout_s), least, len(present), absent)
-        pause = Event.now("pause", round, present, f"the strategy's minimum is {least} nodes")
+        log(WARNING, _WAITING, round, time_text(timeout_s), minimum, len(present), absent)
+        pause = Event.now("pause", round, present, f"the strategy's minimum is {minimum} nodes")
         run.apply(NewEvents((pause,)))
-        began, stopwatch, waiting = time.monotonic(), Stopwatch(run.roster.grid), WaitLog()
-        while stopwatch.now() - began < timeout_s and self._can_grow() and not is_stopped():
+        started_at, stopwatch, waiting = time.monotonic(), Stopwatch(run.roster.grid), WaitLog()
+        while stopwatch.now() - started_at < timeout_s and self._can_grow() and not is_stopped():
             run.runtime.keep_leases()
             run.record_outages()
             if not run.follow_outage() and run.planner.arrivals.has_changes():
                 readmit(run)
             if not self._is_short():
-                log(INFO, "Round %d begins after %s.", round, time_text(time.monotonic() - began))
+                log(
+                    INFO,
+                    "Round %d begins after %s.",
+                    round,
+                    time_text(time.monotonic() - started_at),
+                )
                 break
-            waiting.update(f"round {round} still waits for {least} nodes")
-            time.sleep(_LOOK_S)
+            waiting.update(f"round {round} still waits for {minimum} nodes")
+            time.sleep(_POLL_INTERVAL_S)
         run.apply(NewEvents((pause.over(),)))
 
     def _warn_of_going_on(self) -> None:
-        """Say that the run has too few nodes, and again whenever it has still fewer."""
+        """Warn that the run has too few nodes, and again whenever their number drops further."""
         if not self._is_short():
             self._announced = None
             return

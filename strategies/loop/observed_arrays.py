@@ -1,11 +1,11 @@
-"""Follows the form of the nodes' replies, and warns when a guess about an array changes a number.
+"""Tracks which arrays the clients return, and warns if an array's guessed role affects training.
 
-The roles of arrays are guessed before the first round. Only the reports show whether that matters.
+An array's *role* (weights, statistics, counters, ...) determines how it is averaged and updated.
+Roles are guessed before round 1, and the ServerApp checks the guesses against the reports on each
+order. It warns once per array in the following cases. Setting ``roles`` silences all but the last:
 
-The run warns once, with the array's name. Giving the role ends each warning but the last:
-
-- An algorithm's step or a late node's update was left out, since it would take a number to zero or
-  below. Weights that begin as ones, or as eight or more numbers of which none is negative, may be a
+- An algorithm's step or a late node's update was skipped, since it would make a presumed variance
+  zero or negative. Weights that begin as ones, or as eight or more non-negative numbers, may be a
   variance, unless they are named like a weight or bias.
 - The training changes an array that gets no such step or update. It looks like a statistic, but no
   library's name confirms that. In a list, LayerNorm can look like BatchNorm.
@@ -99,59 +99,61 @@ _DROPPED = (
 
 @dataclass(frozen=True, slots=True)
 class ObservedArrays:
-    """Reads what the reports of one run say about arrays."""
+    """Checks what the reports of one run say about the model's arrays."""
 
     signature: Signature
     roles: Roles
     layout: ArrayLayout
     tells_of_unreturned: bool
-    """True if the user has left the option ``unreturned`` open."""
+    """True if the user has not set the option ``unreturned``."""
     warned: set[str]
-    """The warnings that were given, also in earlier runs of the same ``start``."""
+    """The warnings logged so far, shared by all runs of one ``start`` call."""
     closes_early: bool = False
     """True with ``wait_for``, which allows no algorithm."""
 
     def read(self, reports: Mapping[int, Report]) -> Names | None:
-        """Return the layout's names after the reports to one order; None if no node has trained."""
+        """Warn of the reports' findings; return the new array names, or None if nobody trained."""
         for report in reports.values():
             for finding, names in report.mixings.findings.items():
                 self._warn(_FINDINGS[finding], names, is_once=finding == "rounded to float16")
-        trained = {
-            n: one for n, one in reports.items() if one.rounds and one.model.returned is not None
-        }
+        trained = {n: r for n, r in reports.items() if r.rounds and r.model.returned is not None}
         if not trained:
             return None
-        last = max(one.rounds[-1] for one in trained.values())
+        last = max(report.rounds[-1] for report in trained.values())
         newest = {n: trained[n] for n in sorted(trained) if trained[n].rounds[-1] == last}
-        common = self._most_common({node: one.model.returned or () for node, one in newest.items()})
+        common = self._most_common({node: r.model.returned or () for node, r in newest.items()})
         self._check_guesses(trained.values(), newest.values())
         return self.layout.after(common, self.signature).names
 
     def _most_common(self, returned: Mapping[int, Names]) -> Names:
-        """Return the form that most nodes have returned, and warn of its consequences."""
+        """Return the array names that most nodes have returned, and warn of omitted arrays."""
         common, _ = Counter(returned.values()).most_common(1)[0]
         if self.tells_of_unreturned:
             text = _DROPPED if self.layout.drops else _HANDED_OUT
             self._warn(text, omitted_arrays(common, self.signature), is_once=True)
-        handed = self._handed(common)
-        odd = [n for n, one in returned.items() if one != common and self._handed(one) != handed]
-        if odd and "other arrays" not in self.warned:
+        expected = self._handed(common)
+        outliers = [
+            n
+            for n, names in returned.items()
+            if names != common and self._handed(names) != expected
+        ]
+        if outliers and "other arrays" not in self.warned:
             self.warned.add("other arrays")
             text = (
                 "The training of %s returns other arrays than that of the other nodes. The run "
                 "follows the others. Return the same names in the same order at every node%s."
             )
             keep = ", or write unreturned='keep' to hand out all" if self.layout.drops else ""
-            log(WARNING, text, node_list(odd), keep)
+            log(WARNING, text, node_list(outliers), keep)
         return common
 
     def _handed(self, returned: Names) -> set[tuple[str, str]]:
-        """Return the arrays that are handed out after such a reply, in no order."""
+        """Return the names of the arrays that user code gets after a reply with these names."""
         names = self.layout.after(returned, self.signature).names
         return set(names or ((spec.name, spec.name) for spec in self.signature))
 
     def _check_guesses(self, trained: Iterable[Report], newest: Collection[Report]) -> None:
-        """Warn of the watched arrays that a training has changed."""
+        """Warn if training has changed an array whose guessed role matters (``roles.watched``)."""
         roles = self.roles
         changed = {
             name
@@ -161,15 +163,15 @@ class ObservedArrays:
         }
         integers = {spec.name for spec in self.signature if "int" in spec.dtype}
         counters = {name for name in changed & integers if roles.found[name] == Role.COUNTERS}
-        differing = (n for n in counters if len({one.model.checksums.get(n) for one in newest}) > 1)
+        differing = (n for n in counters if len({r.model.checksums.get(n) for r in newest}) > 1)
         self._warn(_NOT_AVERAGED, differing)
         self._warn(_ROUNDED, changed & integers - counters)
         self._warn(_WITHOUT_UPDATES if self.closes_early else _NOT_MOVED, changed - integers)
 
     def _warn(self, text: str, names: Iterable[str], is_once: bool = False) -> None:
-        """Warn of those arrays of the model that this ``text`` has not named yet."""
-        given = {name for name in names if text + name not in self.warned}
-        new = [spec.name for spec in self.signature if spec.name in given] if given else []
-        if new and text not in self.warned:
-            self.warned.update([text] if is_once else (text + name for name in new))
-            log(WARNING, "%s", text.format(names=format_list(new), first=new[0]))
+        """Log ``text`` for the arrays that it has not named yet; with ``is_once``, once in all."""
+        unnamed = {name for name in names if text + name not in self.warned}
+        arrays = [spec.name for spec in self.signature if spec.name in unnamed] if unnamed else []
+        if arrays and text not in self.warned:
+            self.warned.update([text] if is_once else (text + name for name in arrays))
+            log(WARNING, "%s", text.format(names=format_list(arrays), first=arrays[0]))

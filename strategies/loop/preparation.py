@@ -1,4 +1,9 @@
-"""The steps before a segment: nodes register with their peers, return, join and leave."""
+"""Updates the run's membership at the ServerApp before a segment.
+
+The main loop calls these steps to test the connections of a new run, to admit joining and returning
+nodes, and to drop removed or unreachable ones. An order of empty tasks trains nothing: it makes the
+nodes register the run with their peers, and probe other peers.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +20,8 @@ def connect(run: TrainingRun, policy: Policy) -> None:
     Otherwise they do so with their first segment. Raises ``PeerUnreachable`` if some pairs cannot
     connect and the settings say ``unreachable="refuse"``.
 
-    Nodes that pass the initial model on do that now too. It shows the speeds of their lines, by
-    which the first segment divides its averages.
+    Nodes that broadcast the initial model also do that here. The broadcast measures their
+    bandwidths, by which the first segment divides the work of its all-reduces.
     """
     roster = run.roster
     if run.runtime.deployed and roster.connections.mode != "report":
@@ -29,7 +34,7 @@ def connect(run: TrainingRun, policy: Policy) -> None:
 
 
 def readmit(run: TrainingRun) -> None:
-    """Let nodes return, join and leave, and tell the peers before any model is read."""
+    """Let nodes return, join and leave, and notify the peers before any model is read."""
     roster, state = run.roster, run.state
     change = run.planner.arrivals.poll(state.plan, None if state.is_over else state.last + 1)
     if not (change.removed or change.returned or change.relocated):
@@ -43,17 +48,17 @@ def readmit(run: TrainingRun) -> None:
     events = roster_changes(change, state.plan.num_nodes, state.last + 1)
     nodes = NodeChange(members=members, returned=tuple(change.returned))
     run.apply(ProgressChange(plan=change.plan), nodes, NewEvents(events))
-    run.carrier.start_anew(change.returned)  # their peers may be other ones, or be empty
+    run.carrier.start_anew(change.returned)  # their peers may be new or empty
     if run.runtime.deployed and (change.removed or change.relocated):
-        _tell_peers(run, change.removed, change.relocated)
+        _notify_peers(run, change.removed, change.relocated)
     if change.removed:
         roster.check_alive()
 
 
 def leave_out_unreached(run: TrainingRun) -> None:
-    """Let idle nodes that the ServerApp has lost become absent, so that a plan draws only others.
+    """Mark the nodes that the ServerApp cannot reach as absent, so that they are not sampled.
 
-    Without idle nodes, the next order shows that anyway.
+    Without idle nodes this is unnecessary, since the next order reveals them anyway.
     """
     unreached = run.runtime.unreached()
     if run.state.plan.has_idle_nodes and not run.spec.orders_models and unreached < run.roster.live:
@@ -61,12 +66,12 @@ def leave_out_unreached(run: TrainingRun) -> None:
             run.roster.mark_cut_off(node, "the ServerApp does not reach it")
 
 
-def _tell_peers(run: TrainingRun, removed: set[int], moved: set[int]) -> None:
-    """Give all peers the new list of members, and let them probe the peers that have ``moved``."""
+def _notify_peers(run: TrainingRun, removed: set[int], relocated: set[int]) -> None:
+    """Send all peers the new member list, and have them probe the ``relocated`` (new) peers."""
     roster = run.roster
-    for node in sorted(removed) if moved else ():  # else these would wait for its model
+    for node in sorted(removed) if relocated else ():  # or the new peers would wait for its model
         roster.mark_absent(node, "it was removed, so its peer does not serve new peers")
-    # Also the nodes that the next segment does not need: their models may be read in it.
-    run.request(dict.fromkeys(roster.live - moved, Task()), probed=moved)
-    if moved:
-        run.request(dict.fromkeys(moved, Task()))
+    # Include the nodes that are idle in the next segment, since it may read their models.
+    run.request(dict.fromkeys(roster.live - relocated, Task()), probed=relocated)
+    if relocated:
+        run.request(dict.fromkeys(relocated, Task()))

@@ -1,4 +1,8 @@
-"""Adds the metrics of a segment to the run: each round as it ends, and the rest at the end."""
+"""Aggregates a segment's train and evaluation metrics at the ServerApp, and records them.
+
+Rounds for which the nodes send interim reports are recorded while the segment is still running. The
+remaining rounds are recorded from the final replies.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +26,12 @@ from .training_run import TrainingRun
 
 
 def takes_single_rounds(strategy: SegmentStrategy) -> bool:
-    """Return whether the metrics of a round are known without the replies to its segment."""
+    """Return whether rounds can be recorded one by one, before their segment's final replies."""
     return not (strategy.metrics_at_end or reads_trainings(strategy))
 
 
 def add_training(strategy: SegmentStrategy, run: TrainingRun, first: int, answers: Answers) -> None:
-    """Let the strategy aggregate the rounds from ``first`` on; record what a subclass returns."""
+    """Call ``aggregate_train`` for the rounds from ``first`` on; record an override's metrics."""
     returned = strategy.aggregate_train(first, list(answers.replies.values()))
     if not reads_trainings(strategy) or strategy.metrics_at_end:
         return
@@ -48,7 +52,7 @@ class SegmentMetrics:
     _failed: list[Evaluated] = field(default_factory=list)
 
     def add_rounds(self, ended: EndedRounds) -> None:
-        """Add rounds while the segment is running."""
+        """Record rounds that have ended while the segment is still running."""
         run, rounds = self.run, ended.rounds
         run.apply(NodeChange(num_trained={t: len(ended.trained.get(t, ())) for t in rounds}))
         self.strategy._add_train_metrics(ended.trained)
@@ -57,22 +61,22 @@ class SegmentMetrics:
             if evaluated.replies:
                 add_evaluation(self.strategy, run, evaluated)
                 self._added.append(evaluated)
-            else:  # only the replies at the end say why
+            else:  # postponed, since only the final replies say why it failed
                 self._failed.append(evaluated)
-        distances = {t: estimate(list(one.values())) for t, one in ended.sketches.items()}
+        distances = {t: estimate(list(s.values())) for t, s in ended.sketches.items()}
         run.apply(MixingChange(consensus_distance=distances), ProgressChange(reached=rounds[-1]))
 
     def add_evaluations(self, answers: Answers) -> list[Evaluated]:
         """Add the remaining evaluations, and return all that were part of the segment."""
         run, state = self.run, self.run.state
         rounds = range(max(self.order.first, state.reached + 1), state.last + 1)
-        found = run.metrics_by_round(answers.replies.values(), evaluating=True)
-        rest = evaluated_within(run, rounds, self._due(rounds), found, answers.replies)
-        for evaluated in [*self._failed, *rest]:
+        by_round = run.metrics_by_round(answers.replies.values(), evaluating=True)
+        remaining = evaluated_within(run, rounds, self._due(rounds), by_round, answers.replies)
+        for evaluated in [*self._failed, *remaining]:
             add_evaluation(self.strategy, run, evaluated)
-        return sorted([*self._added, *self._failed, *rest], key=lambda one: one.round)
+        return sorted([*self._added, *self._failed, *remaining], key=lambda e: e.round)
 
     def _due(self, rounds: range) -> list[int]:
-        """Return the evaluations in these rounds: nodes evaluate a model before they train it."""
+        """Return the rounds evaluated during ``rounds``. Round t is evaluated in round t + 1."""
         due = self.order.evaluated
         return due[bisect_left(due, rounds.start - 1) : bisect_left(due, rounds.stop - 1)]

@@ -1,4 +1,12 @@
-"""The ServerApp's loop: what happens in each segment of a run, and how a run ends early."""
+"""The ServerApp's main loop, which trains a run one segment (a series of rounds) at a time.
+
+Each pass updates the membership, sends the next order, and records the metrics. If the run *pauses*
+after the segment, the ServerApp also fetches or evaluates models before the next order. Finally,
+the loop checks whether to stop early, and has the segment logged and checkpointed.
+
+:func:`run_segments` drives Gossip and Teleportation. Under a project's own strategy, Flower's loop
+drives :class:`SegmentLoop` instead.
+"""
 
 from __future__ import annotations
 
@@ -62,10 +70,10 @@ Configure = Callable[[SegmentOrder], UserRecords]
 """Returns the records that go with the order of a segment."""
 
 Evaluate = Callable[[Policy], None]
-"""Evaluates the models of the last round so far, which were trained under this policy."""
+"""Evaluates the models of the latest round, which were trained under this policy."""
 
 Steer = Callable[[Policy], Policy | None]
-"""Returns the policy for the next segment, given that of the last one; None ends the run."""
+"""Maps the last segment's policy to the next segment's policy; None ends the run."""
 
 _CHANGED_LATE = (
     "on_round has changed %s, but the nodes need not wait for it: the change can apply rounds "
@@ -96,23 +104,26 @@ def run_segments(
         loop.train(policy, hooks.train_records)
         if loop.pauses:
             evaluate(policy)
-        following = steer(policy)
-        loop.complete(is_done=following is None)
-        policy = following or policy
+        next_policy = steer(policy)
+        loop.complete(is_done=next_policy is None)
+        policy = next_policy or policy
     hooks.close()
 
 
 @dataclass
 class SegmentLoop:
-    """The two halves of each segment. Between them, the caller evaluates if the run pauses."""
+    """Runs each segment in two halves, :meth:`train` and :meth:`complete`.
+
+    Between them, the caller evaluates if the run pauses.
+    """
 
     strategy: SegmentStrategy
     run: TrainingRun
     arguments: StartArguments
     policy: Policy
-    """That of the current segment."""
+    """The policy of the current segment."""
     evaluate: Evaluate
-    """Called here only if the run ends early, or if nodes rest that were to evaluate."""
+    """Called here only if the run ends early, or if user code omits nodes that were to evaluate."""
     is_stop_requested: Callable[[], bool]
     save_models: Callable[[], None] = lambda: None
     """Called before a real or simulated wait for the strategy's minimum of nodes."""
@@ -128,7 +139,8 @@ class SegmentLoop:
         run.runtime.time.before_waiting(self.save_models)
         configure = self.strategy._own_rounds
         self._steering = Steering(run, configure) if configure else None
-        # Only now, since the peer of a node that was absent in a resumed run may have models.
+        # Exclude absent nodes only after they have registered: in a resumed run, their peers may
+        # have models.
         unfinished = run.checkpointer.unfinished
         absent = set(state.absent).difference(unfinished.live if unfinished else ())
         if run.roster.live - absent:
@@ -147,7 +159,7 @@ class SegmentLoop:
 
     @property
     def _may_stand(self) -> bool:
-        """True if segments can be ended early, and no code of the user waits for their ends."""
+        """True if orders may be long: they can be cut short, and no user code awaits their end."""
         is_awaited = self.arguments.should_stop or not takes_single_rounds(self.strategy)
         return self.run.runtime.all_live and not is_awaited
 
@@ -177,7 +189,7 @@ class SegmentLoop:
         return True
 
     def _steer(self, steering: Steering) -> None:
-        """Let the user decide on the next round. A mistake must not cost the model so far."""
+        """Call ``configure_round``. If it raises, finish the run first to save the model."""
         run = self.run
         try:
             plan = steering.next_plan()
@@ -195,7 +207,8 @@ class SegmentLoop:
         self.policy = policy = replace(policy, stands=self._may_stand)
         order = run.planner.next_order(run.spec, run.state, policy)
         unfinished = run.checkpointer.unfinished
-        if unfinished and not policy.by_round:  # its length came from a measured time
+        # Reuse an interrupted order, since its length depended on measured times.
+        if unfinished and not policy.by_round:
             order = unfinished.with_all()
         records = configure(self._with_all_holders(order))  # the user's, for each node
         if records.by_node is not None:
@@ -220,20 +233,20 @@ class SegmentLoop:
         nodes = sorted(holders(self.run.state.plan, order.first))
         return structs.replace(order, tasks=dict.fromkeys(nodes, Task()) | order.tasks)
 
-    def _plan_around(self, order: SegmentOrder, written: set[int]) -> SegmentOrder:
-        """Return the order for a round in which only the nodes with ``written`` messages train."""
-        run, before = self.run, self.run.state.plan
-        unasked = set(before.active(order.first)) - run.roster.live
-        plan = before
+    def _plan_around(self, order: SegmentOrder, addressed: set[int]) -> SegmentOrder:
+        """Replan the round so that only the nodes that ``configure_train`` has addressed train."""
+        run, old_plan = self.run, self.run.state.plan
+        absent = set(old_plan.active(order.first)) - run.roster.live
+        plan = old_plan
         if run.spec.has_common_model:
-            plan = with_only(before, order.first, written | unasked)
-        if plan is not before:
-            if order.evaluated:  # a resting node gets no order with which it could evaluate
+            plan = with_only(old_plan, order.first, addressed | absent)
+        if plan is not old_plan:
+            if order.evaluated:  # evaluate first, since an omitted node gets no further order
                 mix_again(run, with_mean=False)
                 self.evaluate(replace(self.policy, waits_for_metrics=True))
             run.apply(ProgressChange(plan=plan))
         run.apply(*run.runtime.time.follow(plan, order.first))
-        if plan is before:
+        if plan is old_plan:
             return order
         return run.planner.next_order(
             run.spec, run.state, replace(self.policy, waits_for_metrics=True)
@@ -245,7 +258,7 @@ class SegmentLoop:
         records: UserRecords,
         add_rounds: Callable[[EndedRounds], None] = ignore,
     ) -> Answers:
-        """Journal an order for rounds, have it carried out, and apply what the answers tell."""
+        """Journal a segment's order, send it, and adapt the run to the answers."""
         run = self.run
         order, is_adopted = run.checkpointer.identified(order, records)
         run.apply(ProgressChange(order=order))
@@ -265,13 +278,13 @@ class SegmentLoop:
         return answers
 
     def end_training(self) -> None:
-        """Tell the records that the rounds so far have their metrics."""
+        """Notify the log, run folder and checkpoint that all rounds so far have their metrics."""
         run = self.run
         log(DEBUG, "[ROUND %d/%d]", run.state.last, run.state.plan.num_rounds)
         run.apply(NodeChange(failures=run.roster.take_failures()), ProgressChange(is_trained=True))
 
     def complete(self, is_done: bool = False) -> None:
-        """End the run if that is asked for, and have the segment logged, recorded and saved."""
+        """End the run if requested, and have the segment logged, recorded and checkpointed."""
         run, state = self.run, self.run.state
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
@@ -296,7 +309,7 @@ class SegmentLoop:
         run.apply(ProgressChange(end=end))
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
-        """Record and show rounds of the segment that is running."""
+        """Record and log the rounds that have ended in the running segment."""
         self.run.apply(self._provenance.add_rounds(self.run.spec, ended))
         self.run.apply(CostChange(exchanged=self.run.state.exchanged(ended.bytes_fetched)))
         for addon in self.run.addons:
@@ -322,16 +335,16 @@ class SegmentLoop:
 
     @contextmanager
     def _warning_of_changes(self) -> Iterator[None]:
-        """Warn if the block changes what the nodes are told, although they may be rounds ahead."""
-        before = deepcopy(self._told())
+        """Warn if the block changes the nodes' configuration, since they may be rounds ahead."""
+        snapshot = deepcopy(self._told())
         yield
-        changed = [name for name, one in self._told().items() if one != before[name]]
+        changed = [name for name, config in self._told().items() if config != snapshot[name]]
         if changed and self._runs_ahead:
             warn_once(self._warned, "on_round", _CHANGED_LATE, format_list(changed))
 
     def _told(self) -> dict[str, object]:
         numbers = {
-            name: one for name, one in self.attributes.items() if isinstance(one, int | float)
+            name: value for name, value in self.attributes.items() if isinstance(value, int | float)
         }
         return {
             "train_config": dict(self.arguments.train),
@@ -351,14 +364,14 @@ class SegmentLoop:
         run.apply(self._provenance.add_segment(run.spec, state, order, answers))
 
     def _adapt(self, first: int, answers: Answers) -> None:
-        """Adapt later segments to the sizes and times of the one from round ``first`` on."""
+        """Adapt partitioning, codec and plan to the sizes and times measured in this segment."""
         run, last = self.run, answers.last
         run.apply(ModelChange(needs_initial=is_needed_after(run.spec, run.state.plan, answers)))
-        reports = [one.report for one in answers.reports.values()]
+        reports = [reported.report for reported in answers.reports.values()]
         run.codecs.update_sizes(last, reports)
-        line_rate = run.runtime.line_rate()
-        if changed := next_cutting(run.spec, run.state.cuttings, last, reports, line_rate):
-            run.apply(ModelChange(cuttings=changed))  # a simulation only counts its traffic by them
+        bandwidth = run.runtime.line_rate()
+        if cuttings := next_cutting(run.spec, run.state.cuttings, last, reports, bandwidth):
+            run.apply(ModelChange(cuttings=cuttings))  # simulations use these only to count traffic
         run.apply(*run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
         if not run.state.is_over:
             measured = run.runtime.time.measured(answers, run.codecs)
@@ -377,8 +390,10 @@ class SegmentLoop:
             # If no node has ever trained, later rounds only repeat its first failure.
             run.roster.give_up(by_first_failure=not retries.has_trained)
         if state.is_over and state.plan.topology.spec == "alone":
-            # The initial arrays must not pass for what such a node achieves by itself.
-            run.roster.leave_out([node for node, one in state.failing.items() if one.since == 1])
+            # A node that has never trained must not present the initial arrays as its result.
+            run.roster.leave_out(
+                [node for node, backoff in state.failing.items() if backoff.since == 1]
+            )
         run.roster.check_alive()
         if state.is_over:
             self._check_trained()
@@ -401,9 +416,9 @@ class SegmentLoop:
         return not run.planner.arrivals.wait_for(nodes, run.spec.settings.join_timeout)
 
     def check_exchange(self) -> None:
-        """Raise ``PeerUnreachable`` if the run is over and has exchanged no model; warn before.
+        """Warn if no model was exchanged so far, and raise ``PeerUnreachable`` if the run is over.
 
-        Until then, the nodes may still get a connection.
+        Before the end, the nodes may still get a connection.
         """
         run, state = self.run, self.run.state
         if advice := self._provenance.why_no_exchange(run.spec, state.result):
@@ -421,15 +436,15 @@ class SegmentLoop:
     def _must_end(self, is_done: bool) -> bool:
         """Return whether the user, the clock or an add-on ends the run here."""
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
-        is_asked = False
+        user_stops = False
         # A stop may complete a segment a second time, and should_stop may count its calls.
         if should_stop is not None and self._asked < state.last:
             self._asked = state.last
             run.checkpointer.note_before_stop()
             with _recording_added_metrics(run):
-                is_asked = should_stop(state.last, state.result)
-        is_spent = not state.is_over and any(addon.ends_run(state) for addon in run.addons)
-        if is_done or is_asked or is_spent:
+                user_stops = should_stop(state.last, state.result)
+        addon_stops = not state.is_over and any(addon.ends_run(state) for addon in run.addons)
+        if is_done or user_stops or addon_stops:
             return True
         return run.runtime.time.is_out_of_time() or self.is_stop_requested() or self._is_stuck()
 
@@ -455,7 +470,7 @@ class SegmentLoop:
 
 @contextmanager
 def _recording_added_metrics(run: TrainingRun) -> Iterator[None]:
-    """Make a change of the metrics that code of the user adds to the result in the block."""
+    """Record the metrics that user code adds to the result in the block as a ``MetricChange``."""
     by_field = [getattr(run.state.result, name) for name in METRICS]
     lengths = [len(by_round) for by_round in by_field]
     yield
@@ -467,12 +482,12 @@ def _recording_added_metrics(run: TrainingRun) -> Iterator[None]:
 
 
 def _evaluate(hooks: Hooks, policy: Policy) -> None:
-    """Evaluate at the nodes and at the server after the last round so far."""
+    """Evaluate the latest round at the nodes and at the server."""
     run, state = hooks.run, hooks.run.state
     if state.is_over:
         if run.spec.has_final_model:
-            readmit(run)  # nodes that came back get the final model too, removed ones do not
-        # The final models replace the older ones.
+            readmit(run)  # returning nodes get the final model too, removed ones do not
+        # Delete the nodes' evaluations of older models, which the final models replace.
         run.apply(NodeChange(node_evaluations=dict.fromkeys(state.result.node_evaluations)))
     if state.is_over or policy.waits_for_metrics:
         evaluations = run.evaluations
@@ -491,12 +506,12 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
 def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) -> None:
     """Raise ``CheckpointError`` if no peer has a model of the round to resume from.
 
-    ``answers`` are those to the first order in which the slots ``readers`` have mixed that round.
-    If some models are missing, the others replace them, as in any round. If all are missing, the
-    run would silently start again from the initial arrays.
+    ``answers`` belong to the first order in which the slots ``readers`` have mixed that round. If
+    some models are missing, the others replace them, as in any round. If all are missing, the run
+    would silently restart from the initial arrays.
     """
     resumed = run.spec.resumed
-    reset = {one.reader_slot for one in answers.missing if one.used == FROM_SCRATCH}
+    reset = {entry.reader_slot for entry in answers.missing if entry.used == FROM_SCRATCH}
     if not (resumed and reset and reset.issuperset(readers)):
         return
     advice = "Restore the folder 'peer' in the checkpoint from a copy, or start a new run."
@@ -512,7 +527,7 @@ def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) 
 
 def _check_mixer(run: TrainingRun, answers: Answers) -> None:
     """Raise ``NoNodesLeft`` if the first call of the mixer has failed at all nodes."""
-    reports = [one.report for one in answers.reports.values()]
+    reports = [reported.report for reported in answers.reports.values()]
     failures = [failure for report in reports for failure in report.failed_rounds.items()]
     failed = {round for round, reason in failures if reason.startswith(MIXER_FAILED)}
     failed.difference_update(*(report.rounds for report in reports))
@@ -523,7 +538,7 @@ def _check_mixer(run: TrainingRun, answers: Answers) -> None:
 
 def _check_travelling(run: TrainingRun, answers: Answers) -> None:
     """Warn of names in ``travelling`` that no training of a segment has returned."""
-    trained = [one.report for one in answers.reports.values() if one.report.rounds]
+    trained = [r.report for r in answers.reports.values() if r.report.rounds]
     for name in run.spec.settings.travelling if trained else ():
         if not any(name in report.trainings.travelled for report in trained):
             text = (

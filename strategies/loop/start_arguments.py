@@ -1,4 +1,8 @@
-"""The arguments of ``start``, which all runs of one call share."""
+"""Bundles the arguments of ``strategy.start`` for the ServerApp's loop.
+
+One call of ``start`` can make several runs, such as the baseline of ``compare``, which share these
+arguments. :class:`Resuming` is the interface through which they resume from a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -36,18 +40,20 @@ OnRound = Callable[[int, GossipResult], object]
 
 
 CurrentModel = Callable[[], Any]
-"""Returns the content with which a project's loop goes on, or None if a plan decides on that."""
+"""Returns the model with which a project's loop continues, or None if a plan determines it."""
 
 
 class Resuming:
-    """The earlier run from which a call of ``start`` goes on. This one has none.
+    """The interface for resuming an earlier run. This base class starts afresh.
+
+    The resume add-on overrides it.
 
     Attributes
     ----------
     state : RunState, optional
-        That of the earlier run.
+        The earlier run's state.
     outcome : sequence of Change
-        The sum of its changes.
+        The earlier run's accumulated changes.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
     """
@@ -58,17 +64,17 @@ class Resuming:
 
     @property
     def has_restored_code(self) -> bool:
-        """True if the user's code has got back what it remembered."""
+        """True if the state of the user's code was restored."""
         return False
 
-    def watch_code(self, subject: object, given: dict[str, object], model_bytes: int) -> None:
-        """Save the state of the user's strategy and of the ``given`` objects with each segment."""
+    def watch_code(self, subject: object, objects: dict[str, object], model_bytes: int) -> None:
+        """Checkpoint the user's strategy ``subject`` and the ``objects`` after each segment."""
 
     def restore_code(self, current: CurrentModel | None = None) -> None:
-        """Give that state back, before any of this code runs again."""
+        """Restore the state of the user's code, before any of that code runs again."""
 
     def restore_history(self, history: Callable[[], Any]) -> None:
-        """Repeat the calls that Flower's old server has made to its ``History``."""
+        """Replay the calls that Flower's old server has made to its ``History``."""
 
     def finished_result(
         self,
@@ -86,7 +92,7 @@ class Resuming:
         return None
 
     def continued(self, spec: RunSpec, num_rounds: int) -> RunSpec:
-        """Return the specification of a new run as that of one that goes on with the training."""
+        """Return ``spec``, adapted to continue the earlier run."""
         return spec
 
     def waits_for_relays(self) -> bool:
@@ -98,7 +104,7 @@ class Resuming:
         return (Event.now("start", 1),)
 
     def checkpointer(self, strategy: str) -> Checkpointer:
-        """Return what saves the next run of the strategy with this name."""
+        """Return the checkpointer for the next run of the strategy with this name."""
         return Checkpointer()
 
 
@@ -107,9 +113,9 @@ class StartArguments:
     """The arguments of ``start``, with the recording, the log and the checkpoint of the run.
 
     See :meth:`.strategy.Decentralized.start` for the meaning of the arguments. ``evaluate_every``
-    is None if nothing is evaluated. ``check_options`` takes the places of a run, and applies the
-    table of options. It is cached, so the further runs of one ``start`` do not warn again.
-    ``warned`` does the same for the warnings about arrays and privacy.
+    is None if nothing is evaluated. ``check_options`` checks the options against a run's scopes,
+    such as its runtime. It is cached, so later runs of one ``start`` do not warn again. ``warned``
+    does the same for the warnings about arrays and privacy.
     """
 
     initial: InitialModel
@@ -129,23 +135,23 @@ class StartArguments:
     train_by_round: Callable[[int], ConfigRecord] | None = None
     """Returns the config of a round, in place of ``train``."""
     given_timeout_s: float | None = None
-    """The user's ``timeout``, for messages, if ``timeout_s`` is another one."""
+    """The user's ``timeout``, for error messages, if ``timeout_s`` differs from it."""
     can_begin_with: Callable[[int], bool] | None = None
-    """Returns whether so many nodes can begin, and admit the others; None if it takes all."""
+    """Returns whether so many nodes can start, with the rest joining later; None if all must."""
 
-    def roster(self, grid: Grid, settings: Settings, least: int = 0) -> Roster:
-        """Wait for the nodes, by default for ``least`` of them or more, and return them."""
-        if earlier := self.resuming.roster(grid, settings, self.timeout_s):
-            return earlier
+    def roster(self, grid: Grid, settings: Settings, min_nodes: int = 0) -> Roster:
+        """Wait for the nodes to join, by default for at least ``min_nodes``; return the roster."""
+        if restored := self.resuming.roster(grid, settings, self.timeout_s):
+            return restored
         lease_known_nodes(grid, settings, self.timeout_s)
-        usual = SMALLEST_GROUP if settings.secure else 0
+        default_count = SMALLEST_GROUP if settings.secure else 0
         failed = FailedJoins()
         members = assemble(
             grid,
             settings.min_available_nodes,
             settings.join_timeout,
-            least,
-            usual,
+            min_nodes,
+            default_count,
             self.can_begin_with,
             is_default_wait=settings.join_timeout is DEFAULT_JOIN_S,
             failed=failed,
@@ -153,7 +159,7 @@ class StartArguments:
         return Roster(grid, members, Connections(settings.unreachable), refusing=failed.refusing)
 
     def absent_sites(self, roster: Roster, plan: Plan) -> tuple[str, ...]:
-        """Name the sites for which the training has waited in vain, also before a resume."""
+        """Return the names of the sites that did not join in time for the training's start."""
         count = plan.num_nodes - len(plan.joined)
         absent = absent_sites(roster.members[:count])
         return absent if absent and self.can_begin_with and self.can_begin_with(count) else ()

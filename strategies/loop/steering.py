@@ -1,8 +1,11 @@
-"""Asks a strategy's ``configure_round`` before each round, and puts its answer into the plan.
+"""Lets the user's ``configure_round`` choose each round's active nodes and mixing weights.
 
-The plan keeps only the rounds that differ from it. A resumed run gets these and the nodes' statuses
-from the checkpoint. It asks again only for the round that had not ended, since the attributes of
-the strategy are those from before that call. If the answer is the same, the sites' work is adopted.
+The ServerApp calls it before each round, validates the answer, and stores it in the plan if it
+differs from the planned round. A slot without a node *rests*.
+
+A resumed run gets these decisions and the nodes' statuses from the checkpoint. It repeats only the
+call for the unfinished round, since the strategy's saved attributes predate that call. If the
+answer is the same, the sites' work on that round is reused.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ _GROUPS = (
 
 @dataclass(slots=True)
 class Steering:
-    """The calls of ``configure`` in one run."""
+    """Calls ``configure``, the user's ``configure_round``, throughout one run."""
 
     run: TrainingRun
     configure: ConfigureRound
@@ -61,21 +64,21 @@ class Steering:
         live = plan.live_in(round)
         nodes = range(plan.num_nodes) if live is None else live
         planned = Round(plan.active(round), PlannedWeights(plan, round))
-        given = self.configure(round, planned, {node: self._status(node) for node in nodes})
+        answer = self.configure(round, planned, {node: self._status(node) for node in nodes})
         where = f"configure_round in round {round}"
-        if not isinstance(given, Round):
+        if not isinstance(answer, Round):
             raise PlanError(
                 f"{where} must return a Round, "
-                f"got {given!r:.80}: return planned, or Round(active, weights)."
+                f"got {answer!r:.80}: return planned, or Round(active, weights)."
             )
-        if given is planned:
+        if answer is planned:
             return plan
-        active = checked_active(given.active, plan.num_nodes, plan.num_slots, where)
+        active = checked_active(answer.active, plan.num_nodes, plan.num_slots, where)
         _check_nodes(active, set(nodes), isinstance(plan.schedule, AllActive), where)
-        rows = _rows(plan, round, Round(active, given.weights), planned, where)
-        is_fitted = bool(rows) and given.weights == planned.weights
+        rows = _rows(plan, round, Round(active, answer.weights), planned, where)
+        is_fitted = bool(rows) and answer.weights == planned.weights
         if rows and not is_fitted:
-            self._warn_of_resting(Round(active, given.weights), planned, round)
+            self._warn_of_resting(Round(active, answer.weights), planned, round)
         if rows:
             self._check_shares(rows, active, round, where)
         elif active == planned.active:
@@ -90,38 +93,43 @@ class Steering:
         failed = set(run.state.plan.active(round)) - trained.keys() - {VACANT}
         statuses = {node: replace(self._status(node), last_failure=round) for node in failed}
         for node, records in trained.items():
-            mixed = answers.reports[node].report.mixings.mixer_metrics.get(round, {})
+            mixer_metrics = answers.reports[node].report.mixings.mixer_metrics.get(round, {})
             metrics = metrics_of(records)
-            for name in sorted(mixed.keys() & metrics.keys()):
+            for name in sorted(mixer_metrics.keys() & metrics.keys()):
                 text = "configure_round gets the training's %r, not the mixer's: rename one."
                 warn_once(self._warned, name, text, name)
             seconds, uplink = timings[node]
-            before = self._status(node)
+            previous = self._status(node)
             statuses[node] = NodeStatus(
-                before.name, round, mixed | metrics, seconds, uplink, before.last_failure
+                previous.name,
+                round,
+                mixer_metrics | metrics,
+                seconds,
+                uplink,
+                previous.last_failure,
             )
         return NodeChange(statuses=statuses)
 
     def warn_of_groups(self) -> None:
-        """Warn if the final mean joins groups that the second half of the run has kept apart."""
+        """Warn if the final mean merges groups that were disconnected in the run's second half."""
         plan, last = self.run.state.plan, self.run.state.last
-        late = [one for one in plan.decided if one.rows and last // 2 < one.round <= last]
-        # Few rounds of a sparse topology leave groups by themselves.
+        decisions = [d for d in plan.decided if d.rows and last // 2 < d.round <= last]
+        # A sparse topology is disconnected over a few rounds even without custom weights.
         if not plan._has_decided_rows:
             return
-        if len(late) < last - last // 2 or not (late and is_shared(self.run.spec, plan)):
+        if len(decisions) < last - last // 2 or not (decisions and is_shared(self.run.spec, plan)):
             return
-        edges = {(slot, to) for one in late for slot, row in enumerate(one.rows) for to in row}
+        edges = {(slot, to) for d in decisions for slot, row in enumerate(d.rows) for to in row}
         heads, tails = zip(*edges, strict=True)
-        groups = len(set(connected_parts(plan.num_slots, heads, tails, "weak")))
-        if groups > 1:
-            log(WARNING, _GROUPS, groups, late[0].round)
+        num_groups = len(set(connected_parts(plan.num_slots, heads, tails, "weak")))
+        if num_groups > 1:
+            log(WARNING, _GROUPS, num_groups, decisions[0].round)
 
-    def _warn_of_resting(self, given: Round, planned: Round, round: int) -> None:
-        resting = {slot for slot, node in enumerate(given.active) if node == VACANT}
+    def _warn_of_resting(self, answer: Round, planned: Round, round: int) -> None:
+        resting = {slot for slot, node in enumerate(answer.active) if node == VACANT}
         for slot in sorted(resting):
-            read = {other for other, weight in given.weights.get(slot, {}).items() if weight}
-            if read and read <= resting and planned.active[slot] != VACANT:
+            sources = {other for other, weight in answer.weights.get(slot, {}).items() if weight}
+            if sources and sources <= resting and planned.active[slot] != VACANT:
                 warn_once(self._warned, _RESTING, _RESTING, round, slot)
 
     def _status(self, node: int) -> NodeStatus:
@@ -133,9 +141,11 @@ class Steering:
     def _check_shares(
         self, rows: Sequence[Weights], active: Sequence[int], round: int, where: str
     ) -> None:
-        """Warn if the weights favour some models, and refuse those that spoil a weighted mean."""
-        held = [slot for slot, node in enumerate(active) if node != VACANT]
-        entries = [(slot, other, weight) for slot in held for other, weight in rows[slot].items()]
+        """Warn if the column sums differ; raise if the weights break weighting by examples."""
+        occupied = [slot for slot, node in enumerate(active) if node != VACANT]
+        entries = [
+            (slot, other, weight) for slot in occupied for other, weight in rows[slot].items()
+        ]
         if self.run.spec.settings.weighting == EXAMPLES:
             is_symmetric = all(isclose(w, rows[other].get(slot, 0.0)) for slot, other, w in entries)
             if not (is_symmetric and isinstance(self.run.state.plan.schedule, AllActive)):
@@ -144,12 +154,12 @@ class Steering:
                     "allows that only in Gossip, with symmetric weights. Leave weighting out, and "
                     "use the nodes' metric 'num-examples' in your weights."
                 )
-        sums = dict.fromkeys(held, 0.0)
+        sums = dict.fromkeys(occupied, 0.0)
         for _, other, weight in entries:
             sums[other] += weight
-        least, most = min(held, key=sums.__getitem__), max(held, key=sums.__getitem__)
-        if not isclose(sums[least], sums[most], abs_tol=1e-4):
-            warn_once(self._warned, "", _UNEQUAL, round, least, sums[least], most, sums[most])
+        low, high = min(occupied, key=sums.__getitem__), max(occupied, key=sums.__getitem__)
+        if not isclose(sums[low], sums[high], abs_tol=1e-4):
+            warn_once(self._warned, "", _UNEQUAL, round, low, sums[low], high, sums[high])
 
 
 def _check_nodes(active: Sequence[int], live: set[int], is_gossip: bool, where: str) -> None:
@@ -168,9 +178,9 @@ def _check_nodes(active: Sequence[int], live: set[int], is_gossip: bool, where: 
             )
 
 
-def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> tuple[Weights, ...]:
-    """Return the rows that the nodes apply, or none if they are the planned ones."""
-    active, weights = wanted.active, wanted.weights
+def _rows(plan: Plan, round: int, answer: Round, planned: Round, where: str) -> tuple[Weights, ...]:
+    """Validate the weights, and return the mixing matrix's rows; () if they are as planned."""
+    active, weights = answer.active, answer.weights
     slots = range(len(active))
     has_same_slots = all((active[s] == VACANT) == (planned.active[s] == VACANT) for s in slots)
     if weights is planned.weights and has_same_slots:
@@ -183,7 +193,7 @@ def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> 
                 f"{where}: the keys of weights must be slots between 0 and {slots[-1]}, "
                 f"got {slot!r}. These are places in active, not nodes."
             )
-    given = {
+    checked = {
         slot: checked_row(weights.get(slot, {}), slot, slots, where)
         for slot in slots
         if active[slot] != VACANT or weights.get(slot)
@@ -191,8 +201,8 @@ def _rows(plan: Plan, round: int, wanted: Round, planned: Round, where: str) -> 
     if not has_same_slots and weights == planned.weights:
         rows = rows_around(plan, round, active)
     else:
-        rows = own_rows(plan, round, given, active)
-    # On a given sequence, a resting node keeps its own model.
+        rows = own_rows(plan, round, checked, active)
+    # If the user has supplied a graph for each round, a resting node keeps its model.
     for slot in () if is_given_sequence(plan.topology) else slots:
         if not rows[slot] and planned.weights[slot]:
             raise PlanError(

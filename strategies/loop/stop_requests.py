@@ -1,10 +1,11 @@
-"""Notices that the user asks to end a run: by Ctrl-C, ``flwr-gossip stop`` or ``flwr stop``.
+"""Detects the user's request for a graceful stop: Ctrl-C, ``flwr-gossip stop`` or ``flwr stop``.
 
-To end a segment early, the ServerApp calls the peers, directly or through the relay. It holds the
-clients for a moment, asks how far they are, and ends the segment with the first round that nobody
-has begun. After ``stop``, the result is that of a run with so many rounds. If a peer does not
-answer within 30 seconds, the log says so and the segment goes on to its end. A node that loses its
-connection in the middle of these calls may miss the new end, and then counts as failed.
+The ServerApp's loop polls the function that :func:`stop_requests` yields. To end the running
+segment early, the ServerApp then calls the peers, directly or through the relay. It briefly holds
+the clients, asks for their progress, and ends the segment with the first round that nobody has
+begun. After ``stop``, the result equals that of a run with this many rounds. If a peer does not
+answer within 30 seconds, the log says so and the segment runs to its end. A node that loses its
+connection during these calls may miss the new end, and then counts as failed.
 
 After Ctrl-C, ``flwr-gossip simulate`` stops within about a minute. A stopped run can be resumed if
 it has a ``checkpoint``.
@@ -38,13 +39,13 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
     """
     file = folders[0] / STOP if folders else None
     in_process = not runtime.by_flower
-    process, is_pressed = os.getpid(), False
+    pid, is_pressed = os.getpid(), False
 
     def on_ctrl_c(*_: object) -> None:
         nonlocal is_pressed
         is_pressed = True
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        if os.getpid() == process:  # forked workers of a data loader get the signal too
+        if os.getpid() == pid:  # forked workers of a data loader get the signal too
             text = (
                 "Stopping after the rounds in progress, which may take a minute; the global model "
                 "is kept. Press Ctrl-C again to abort at once."
@@ -55,7 +56,7 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
     if in_process and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, on_ctrl_c)
     try:
-        with _from_outside(runtime) as is_requested, ExitStack() as stack:
+        with _external_stops(runtime) as is_requested, ExitStack() as stack:
 
             def is_stopped() -> bool:
                 return is_pressed or (file is not None and file.exists()) or is_requested()
@@ -72,22 +73,22 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
 
 
 @contextmanager
-def _from_outside(runtime: Runtime) -> Iterator[Callable[[], bool]]:
+def _external_stops(runtime: Runtime) -> Iterator[Callable[[], bool]]:
     """Yield a function that is True after ``flwr stop``, or Ctrl-C at ``flwr-gossip run``."""
     handler = signal.getsignal(signal.SIGINT)
-    flower = handler if isinstance(handler, FlowerStop) and runtime.deployed else None
-    training = supervisions[-1] if supervisions else None
+    flower_stop = handler if isinstance(handler, FlowerStop) and runtime.deployed else None
+    supervision = supervisions[-1] if supervisions else None
 
     def is_requested() -> bool:
-        if flower and flower.is_requested:
+        if flower_stop and flower_stop.is_requested:
             return True
-        return training is not None and training.is_stop_requested()
+        return supervision is not None and supervision.is_stop_requested()
 
     with ExitStack() as stack:
-        if flower:
-            stack.enter_context(flower.armed(lambda: runtime.all_live))
-        if training:
-            stack.enter_context(training.stoppable())
+        if flower_stop:
+            stack.enter_context(flower_stop.armed(lambda: runtime.all_live))
+        if supervision:
+            stack.enter_context(supervision.stoppable())
         yield is_requested
-    if flower and flower.is_requested and training:
-        training.revoke()
+    if flower_stop and flower_stop.is_requested and supervision:
+        supervision.revoke()

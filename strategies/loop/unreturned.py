@@ -1,10 +1,11 @@
-"""Finds out whether the clients need the arrays that they do not return.
+"""Detects by trial whether clients need arrays that they do not return, such as frozen layers.
 
-If the option ``unreturned`` is left open, ``serverless`` drops these arrays, as FedAvg does, and
-warns once. But a client may read a frozen backbone from its message. So if all nodes that were
-asked fail their first training or evaluation without the arrays, that order is given again with
-them. If this helps, they are handed out for the rest of the run, also after a resume. If not, the
-order is carried out once more without them.
+If the option ``unreturned`` is not set, ``serverless`` drops these arrays from the model, as FedAvg
+does, and warns once. But a client may read a frozen backbone from its message. So if all nodes that
+were asked fail their first training or evaluation without the arrays (the *first calls*), the
+ServerApp retries that order with them. If this helps, the arrays are kept for the rest of the run,
+also after a resume. If not, the order runs once more without them. :class:`.TrainingRun` does the
+retries, based on the checks here.
 
 - Each repetition begins with the ``Context.state`` from before the order. Global variables and
   files are not restored.
@@ -38,7 +39,7 @@ NEEDED = (
 
 
 def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
-    """Return whether an order may have the first calls that lack the unreturned arrays."""
+    """Return whether an order may contain the first calls without the unreturned arrays."""
     if not spec.drops_by_default or state.unreturned or spec.settings.wait_for < 1:
         return False
     names = order.model.model.names if order.model else state.names
@@ -54,32 +55,32 @@ def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:
 
 
 def first_calls(spec: RunSpec, order: Order, answers: Answers, roster: Roster) -> dict[str, bool]:
-    """Return for each kind of these calls that was made whether it has succeeded at any node."""
+    """Return each kind of first call that was made -> whether it has succeeded at any node."""
     evaluating = roster.evaluating & roster.live & set(answers.recipients) & answers.replies.keys()
-    reports = {node: one.report for node, one in answers.reports.items()}
+    reports = {node: reported.report for node, reported in answers.reports.items()}
     if isinstance(order, EvaluationOrder):
-        asked = [node for node in evaluating if order.tasks[node].evaluate]
-        has_succeeded = any(node in reports and not reports[node].failure for node in asked)
-        return {EVALUATION: has_succeeded} if asked else {}
+        evaluators = [node for node in evaluating if order.tasks[node].evaluate]
+        has_succeeded = any(node in reports and not reports[node].failure for node in evaluators)
+        return {EVALUATION: has_succeeded} if evaluators else {}
     # A node without examples may not even look at the arrays.
-    trained = [one for one in reports.values() if one.model.returned is not None]
+    trained = [report for report in reports.values() if report.model.returned is not None]
     if order.first == 1 and not any(
         omitted_arrays(r.model.returned or (), spec.signature) for r in trained
     ):
         return {}
     round = max(2, order.first)
     calls = {}
-    if any(round in one.failed_rounds for one in reports.values()):
+    if any(round in report.failed_rounds for report in reports.values()):
         calls[TRAINING] = False
-    if any(round in one.rounds for one in trained):
+    if any(round in report.rounds for report in trained):
         calls[TRAINING] = True
     if any(round - 1 in order.tasks[n].evaluate_after for n in evaluating):
-        calls[EVALUATION] = any(round - 1 in one.evaluations.evaluated for one in reports.values())
+        calls[EVALUATION] = any(round - 1 in r.evaluations.evaluated for r in reports.values())
     return calls
 
 
 def has_failed_first_calls(order: Order, ended: EndedRounds) -> bool:
-    """Return whether rounds of a first segment that is still running call for a repetition."""
+    """Return whether interim reports of the first segment show that it must be retried."""
     if 2 not in ended.rounds or not isinstance(order, SegmentOrder):
         return False
     evaluates = any(1 in task.evaluate_after for task in order.tasks.values())

@@ -1,1 +1,1 @@
-"""The values that the parts of a run pass on: its specification, state, orders and outcomes."""
+"""The data types of the ServerApp's loop: a run's specification, state, orders and outcomes."""

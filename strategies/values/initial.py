@@ -1,4 +1,9 @@
-"""The initial model of a run, with its private layers apart from what the nodes exchange."""
+"""Validates and prepares the user's initial model at the ServerApp, when a run starts.
+
+It separates the *private* layers, which never leave a node, from the exchanged ones. It also finds
+each array's *role* (weights, statistics, counters, ...), which determines how the array is
+averaged, and the *layout*: the names and dtypes with which user code gets a model.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.support.logs import format_count, format_list, log
 from flwr_gossip.strategies.settings import Settings
 
-_FEW = 0.01
+_MAX_INTEGER_SHARE = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +51,10 @@ class InitialModel:
 
     Parameters
     ----------
-    whole : ArrayRecord
-        All arrays, as they were given.
+    full_model : ArrayRecord
+        All arrays, as the user passed them.
     shapes : Signature
-        Their names, shapes and dtypes, or those of the first training if the run has taken them.
+        Their names, shapes and dtypes, or the first training's if the run has adopted those.
     shared : ArrayRecord
         The same with empty arrays in place of the private ones, which keeps their order. This is
         the form in which nodes exchange their models.
@@ -90,78 +95,83 @@ class InitialModel:
         private = {name for pattern in patterns for name in matching("private", pattern, model)}
         if private and len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
-        chosen = chosen_roles(model, settings.roles or {})
+        user_roles = chosen_roles(model, settings.roles or {})
         is_exact = settings.codec == NONE and settings._is_linear
         only_averages = type(settings.method) is DSGD
-        is_flowers = only_averages or settings.method.steps_after_mixing
-        as_server = replaces_server and is_exact and is_flowers
-        counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
+        is_flower_method = only_averages or settings.method.steps_after_mixing
+        as_server = replaces_server and is_exact and is_flower_method
+        counters = {name for name, role in user_roles.items() if role == Role.COUNTERS}
         floats = _as_floats(model, without=private | counters) if as_server else {}
         layout = ArrayLayout(
             drops=settings.unreturned == DROP,
             any_place=settings.unreturned == DROP and not fixed_by,
             follows_shapes=not fixed_by,
             fixed_by=fixed_by,
-            integers={
-                name: (model[name].dtype.name, checksum(one)) for name, one in floats.items()
-            },
+            integers={name: (model[name].dtype.name, checksum(v)) for name, v in floats.items()},
         )
         shapes = signature(model)
         model |= floats
         roles = _roles(model, settings, as_server, private)
-        own = {name: array for name, array in model.items() if name in private}
-        empty = {name: np.empty(0, array.dtype) for name, array in own.items()}
-        shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or own else record
-        return InitialModel(record, shapes, shared, to_record(own), roles, layout, as_server)
+        local = {name: array for name, array in model.items() if name in private}
+        empty = {name: np.empty(0, array.dtype) for name, array in local.items()}
+        shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or local else record
+        return InitialModel(record, shapes, shared, to_record(local), roles, layout, as_server)
 
     def reshaped(self, shapes: Signature, settings: Settings) -> InitialModel:
         """Return the initial model of a run whose first training has returned these arrays.
 
-        Zeros stand in for those that the given model lacks. They are never trained.
+        Arrays that the user's model lacks are filled with zeros, which are never trained.
         """
-        given = from_record(self.full_model)
-        same = set(signature(given))
-        model = {s.name: given[s.name] if s in same else np.zeros(s.shape, s.dtype) for s in shapes}
-        new = InitialModel.of(to_record(model), settings, self.as_server)
-        layout = replace(new.layout, follows_shapes=False, has_stand_ins=True)
-        return with_fields(new, full_model=self.full_model, layout=layout)
+        original = from_record(self.full_model)
+        specs = set(signature(original))
+        model = {
+            s.name: original[s.name] if s in specs else np.zeros(s.shape, s.dtype) for s in shapes
+        }
+        initial = InitialModel.of(to_record(model), settings, self.as_server)
+        layout = replace(initial.layout, follows_shapes=False, has_stand_ins=True)
+        return with_fields(initial, full_model=self.full_model, layout=layout)
 
     @property
     def fits_parts(self) -> bool:
-        """True if models can be averaged in parts, which are fixed slices of the floats.
+        """True if models can be all-reduced in parts, which are fixed slices of the floats.
 
-        A few integers are likely to be constants. In a round that changes them after all, the
-        nodes fetch all parts of each model.
+        A few integers are likely to be constants. In a round that changes them after all, the nodes
+        fetch all parts of each model.
         """
         model = from_record(self.shared)
         integers = {name: model[name] for name in self.roles.averaged_integers(model)}
-        return not self.roles.growing and num_bytes(integers) <= _FEW * num_bytes(model)
+        return not self.roles.growing and num_bytes(integers) <= _MAX_INTEGER_SHARE * num_bytes(
+            model
+        )
 
     def sent_bytes(self, model: Model) -> int:
-        """Return the size of a model between nodes, without its unchanged and tied arrays."""
+        """Return a model's size on the wire, without its unchanged and tied arrays."""
         initial, tied = from_record(self.shared), self.roles.handling(model).tied
         return sum(
-            one.nbytes
-            for name, one in model.items()
-            if one.nbytes < MIN_SHARED_BYTES or not (name in tied or same_bits(one, initial[name]))
+            array.nbytes
+            for name, array in model.items()
+            if array.nbytes < MIN_SHARED_BYTES
+            or not (name in tied or same_bits(array, initial[name]))
         )
 
     def log_roles(self, settings: Settings) -> None:
-        """State the roles that were found, and warn of arrays that may come to harm."""
-        found = self.roles.found
-        groups = {role: [name for name in found if found[name] == role] for role in Role}
+        """Log the arrays' roles, and warn of arrays that a wrong role may damage."""
+        roles = self.roles.found
+        groups = {role: [name for name in roles if roles[name] == role] for role in Role}
         groups[Role.OPTIMIZER] += [f"record {name}" for name in self.roles.travelling]
         weights = groups.pop(Role.WEIGHTS)
-        others = (f"; {role}: {format_list(names, 4)}" for role, names in groups.items() if names)
+        other_roles = (
+            f"; {role}: {format_list(names, 4)}" for role, names in groups.items() if names
+        )
         log(
             INFO,
             "Roles of the arrays: %s of weights%s",
             format_count(len(weights), "array"),
-            "".join(others),
+            "".join(other_roles),
         )
-        is_plain = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
+        is_harmless = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
         cause = "an old update" if settings.wait_for < 1 else "the algorithm or codec"
-        is_at_risk = settings.wait_for < 1 or not is_plain
+        is_at_risk = settings.wait_for < 1 or not is_harmless
         if is_at_risk and (unsure := self.roles.unprotected(from_record(self.shared))):
             text = (
                 "These arrays count as weights, so %s may take them to zero or below: %s. For a "
@@ -177,26 +187,26 @@ class InitialModel:
             log(WARNING, text, *tied)
 
     def completed(self, model: Model) -> Model:
-        """Return a model that nodes have exchanged, with the initial private arrays."""
+        """Return an exchanged model with the initial private arrays added."""
         return {**model, **from_record(self.private)}
 
 
 def _options_that_need_shapes(settings: Settings) -> list[str]:
-    """Return those of the user's choices with which a run cannot follow the first training."""
-    found = []
-    if settings.method.steps_after_mixing:  # serverless has made it of the user's strategy
-        found.append(f"the server optimizer of {type(settings.method).__name__}")
+    """Describe the settings that prevent a run from adopting the first training's shapes."""
+    options = []
+    if settings.method.steps_after_mixing:  # serverless has derived it from the user's strategy
+        options.append(f"the server optimizer of {type(settings.method).__name__}")
     elif type(settings.method) is not DSGD:
-        chosen = settings.changed()
+        changed = settings.changed()
         names = ("algorithm", "momentum", "overlap")
-        found += [f"the option {name}" for name in names if name in chosen]
+        options += [f"the option {name}" for name in names if name in changed]
     if settings.codec != NONE:
-        found.append("the option codec")
-    others = ("robust", "mixer", "private", "roles", "secure")
-    found += [f"the option {name}" for name in others if getattr(settings, name)]
+        options.append("the option codec")
+    other_names = ("robust", "mixer", "private", "roles", "secure")
+    options += [f"the option {name}" for name in other_names if getattr(settings, name)]
     if settings.unreturned == KEEP:
-        found.append(f"unreturned={KEEP!r}")
-    return found
+        options.append(f"unreturned={KEEP!r}")
+    return options
 
 
 def _as_floats(model: Model, without: Collection[str]) -> dict[str, np.ndarray]:
@@ -206,14 +216,14 @@ def _as_floats(model: Model, without: Collection[str]) -> dict[str, np.ndarray]:
 
 
 def _roles(model: Model, settings: Settings, as_server: bool, private: Collection[str]) -> Roles:
-    """Return the roles of a run, in which those arrays are watched whose guessed role matters."""
+    """Return the arrays' roles, and mark as ``watched`` the arrays whose guessed role matters."""
     roles = find_roles(model, settings.roles or {}, settings.travelling)
-    chosen = chosen_roles(model, settings.roles or {})
+    user_roles = chosen_roles(model, settings.roles or {})
     if not settings._is_linear:  # nobody could tell which of the models has the right lengths
         roles = replace(roles, growing={})
     if as_server and settings.method.steps_after_mixing:
-        roles = as_at_a_server(model, roles, chosen)
-    doubted = in_doubt(model, roles, chosen)
+        roles = as_at_a_server(model, roles, user_roles)
+    doubted = in_doubt(model, roles, user_roles)
     has_steps = not as_server and type(settings.method) is not DSGD
     watched = set()
     for name, array in model.items():

@@ -1,4 +1,8 @@
-"""Orders, which say what the nodes do next, and the policy by which they are given."""
+"""Orders, the ServerApp's instructions to train some rounds or to evaluate, and their policy.
+
+The planner creates each order from a :class:`Policy`, and the carrier turns it into one request per
+node. Checkpoints store orders, but not the :class:`UserRecords` that are sent with them.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +22,14 @@ from flwr_gossip.server_free.sections.model_orders import ModelOrder
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """The rules for the next order. Whoever drives a run may give other ones for each segment."""
+    """The rules for planning the next order. They may change from segment to segment."""
 
     length: int | None = None
     """Rounds of a segment; None leaves that to the :class:`.SegmentScheduler`."""
     stands: bool = False
     """True if an order may have spare rounds, since the ServerApp can end its segment early."""
     by_round: bool = False
-    """True if code of the user configures each round, so that each has an order of its own."""
+    """True if user code configures each round, so that each round needs a separate order."""
     evaluate_every: int | None = None
     """The nodes evaluate after the multiples of this number, and after the last round."""
     pauses: bool = False
@@ -53,10 +57,11 @@ class Policy:
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The work of one node besides its rounds; the fields are those of ``Train`` and ``Mix``.
+    """A node's work besides training, such as evaluating or returning a model.
 
-    It is no part of a request, since checkpoints store it: they must open in every later release,
-    while a request changes with the protocol.
+    The request's ``Train`` and ``Mix`` sections document the fields. They are duplicated here since
+    checkpoints store tasks and must open in every later release, while requests change with the
+    protocol.
     """
 
     evaluate_after: list[int] = []
@@ -69,6 +74,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     average: list[int] = []
     closes: bool = False
     team: MeanTeam | None = None
+    """The reduce group, whose nodes share the work of computing the mean."""
     sits_out: bool = False
     trains_slot: int = -1
     survey: bool = False
@@ -90,9 +96,9 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     pauses: bool = False
     """True if the ServerApp needs models or metrics of the last round before the next order."""
     from_stored: bool = False
-    """True if the first round starts from the average that the holders before it have stored."""
+    """True if the first round starts from the average that the previous holders have stored."""
     unstored: frozenset[int] = frozenset()
-    """The slots whose averages it does not use then, since they differ or are gone."""
+    """With ``from_stored``, the slots whose averages are unusable: they differ or are gone."""
     signs_final_model: bool = False
     """True if nodes that are away at the end can get the final model from others later."""
     probed: frozenset[int] = frozenset()
@@ -102,13 +108,13 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     model: ModelOrder | None = None
     """The model of the training or of the tasks, if the plan does not decide on it."""
     id: str = ""
-    """If set, the nodes save their rounds under it. A run that adopts them gives it again."""
+    """If set, the nodes save their rounds under this id, so that a resumed run can reuse them."""
     contents: str = ""
-    """With an id, the digest of all that decides what the nodes train."""
+    """With an id, a digest of all inputs that determine what the nodes train."""
     live: tuple[int, ...] = ()
     """With an id, the live nodes of the plan in its rounds."""
     sharing: Sharing | None = None
-    """With an id, the division of work. A resumed run keeps it, since some sums exist already."""
+    """With an id, the all-reduce's division of work. A resumed run keeps it to match saved sums."""
 
     @staticmethod
     def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:
@@ -136,7 +142,7 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def only(self, nodes: Collection[int] | None) -> SegmentOrder:
         """Return the order in which only ``nodes`` train, unless that is None.
 
-        The others tell their readers that they have no model.
+        The others notify their readers that they have no model.
         """
         if nodes is None:
             return self
@@ -148,7 +154,7 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class EvaluationTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's work in an evaluation; the fields are those of :class:`.EvaluationRequest`."""
+    """A node's work in an evaluation; :class:`.EvaluationRequest` documents the fields."""
 
     slot: int
     evaluate: bool = True
@@ -165,10 +171,10 @@ class EvaluationOrder(
     round: int
     tasks: dict[int, EvaluationTask]
     digest: str = ""
-    """That of the mean model, if the nodes get this one instead of the models of their slots."""
+    """The mean model's digest, if the nodes evaluate the mean instead of their slots' models."""
     mean_parts: MeanParts = ()
     unstored: frozenset[int] = frozenset()
-    """The slots whose stored averages a node must not take in the place of one that it misses."""
+    """The slots whose stored averages a node must not use as a fallback."""
     is_signed: bool = False
     """True if that mean is the final model, which the nodes pass on."""
     save_as: str = ""
@@ -200,7 +206,7 @@ Order = SegmentOrder | EvaluationOrder
 
 
 class Header(NamedTuple):
-    """The metadata that code of the user has given a message."""
+    """The metadata that user code has set on a message."""
 
     message_type: str
     group_id: str
@@ -213,15 +219,15 @@ class UserRecords:
     config: ConfigRecord
     """The config of all nodes that have no records of their own."""
     by_node: Mapping[int, RecordDict] | None = None
-    """The records that code of the user has written. If given, only these nodes work."""
+    """The records that user code has written for each node. If set, only these nodes work."""
     headers: Mapping[int, Header] = field(default_factory=dict)
     keys: tuple[str, str] | None = None
-    """Those of the model and of the config, if they are not the ones in the settings."""
+    """The record keys of the model and the config, if they differ from the settings."""
     upload: ArrayRecord | None = None
-    """A model that this code has changed, in the form in which nodes exchange it."""
+    """A model that user code has changed, in the form in which nodes exchange it."""
     timeout_s: float | None = None
-    """The deadline of this code. As in Flower, a node that misses it is asked again next time."""
+    """The user's timeout. As in Flower, a node that misses it is asked again next time."""
     late: frozenset[int] = frozenset()
-    """The nodes that have missed it in the round whose models are read."""
+    """The nodes that timed out in the round whose models are read."""
     early_cutoff: EarlyCutoff | None = None
-    """Given if the order need not wait for all its nodes."""
+    """Set if the order need not wait for all its nodes."""

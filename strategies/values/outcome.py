@@ -1,7 +1,8 @@
-"""Outcomes: the changes that one step makes to a run, with a type for each subject.
+"""The events of a run's event-sourced state: one type of :class:`Change` for each subject.
 
-The state of a run is the sum of its changes. The checkpoint, the run folder and the log get the
-same changes. They never read the run's state, but may keep one of their own.
+Each step of the ServerApp's loop returns an *outcome*, a list of changes, which are applied to
+``RunState``. The checkpoint, the run folder and the log observe the same changes. They never read
+the run's state, but may keep one of their own.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from .spec import Reshaped
 
 
 class Members(msgspec.Struct, frozen=True, tag="members"):
-    """All nodes that have joined the run, with their ``Plan.joined``, and all that were removed."""
+    """The nodes that have joined after the start, with ``Plan.joined``, and the removed nodes."""
 
     newcomers: tuple[JoinReply, ...] = ()
     joined: tuple[int, ...] = ()
@@ -49,18 +50,18 @@ class Members(msgspec.Struct, frozen=True, tag="members"):
 
 
 Classes = tuple[tuple[int, ...], ...]
-"""The nodes that were in any sum, divided by the sums that they were in."""
+"""The nodes in any secure sum, grouped so that each class took part in exactly the same sums."""
 
 
 class Participation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The classes of a run's secure sums so far. Trainings and evaluations sum different things."""
+    """The classes of a run's secure sums so far, separately for trainings and evaluations."""
 
     trainings: Classes = ()
     evaluations: Classes = ()
 
 
 class Contributions(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The facts about some rounds that the nodes' shares need; see :mod:`..records.shares`."""
+    """The data for computing each node's share in the final model; see :mod:`..records.shares`."""
 
     skipped: tuple[tuple[int, int], ...] = ()
     """Round and node of each turn without a training."""
@@ -86,21 +87,21 @@ class HistoryEntry(msgspec.Struct, frozen=True, array_like=True):
 
     round: int
     method: HistoryMethod
-    """That of ``History``, without "add_"."""
+    """The method of ``History``, without "add_"."""
     value: Any
     """As JSON; see :mod:`.resume.server.history`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServedModel:
-    """The mean of the mixed models of ``slots`` after ``round``, as the ServerApp has got it."""
+    """The global model at the ServerApp: the mean of ``slots``' mixed models after ``round``."""
 
     round: int
     slots: tuple[int, ...]
     digest: str
     arrays: ArrayRecord
     sent_bytes: int | None = None
-    """Its size between nodes; a checkpoint does not have that."""
+    """Its size on the wire; None if it comes from a checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,10 +130,10 @@ class SegmentEnd:
 
 
 class Change(msgspec.Struct, frozen=True):
-    """News about one subject of a run. Most fields are those of :class:`.GossipResult`.
+    """An update to one subject of a run. Most fields mirror :class:`.GossipResult`.
 
-    The default of a field says how it is applied. A tuple is appended, a dict replaces the entries
-    with its keys, and any other value replaces the one before, unless it is None.
+    A field's default determines how it is applied. A tuple is appended, a dict is merged by key,
+    and any other value replaces the previous one, unless it is None.
     """
 
 
@@ -145,7 +146,7 @@ class ProgressChange(Change, frozen=True):
 
     plan: Plan | None = None
     order: SegmentOrder | None = None
-    """That of the next segment, before any node gets it."""
+    """The next segment's order, before any node gets it."""
     reached: int | None = None
     """The latest round of a running segment that all its nodes have reported, with its metrics."""
     last: int | None = None
@@ -154,12 +155,12 @@ class ProgressChange(Change, frozen=True):
     """True once the rounds of a segment have their metrics; its evaluation may follow."""
     verdict: Verdict | None = None
     last_complete: int | None = None
-    """Given after that evaluation: the last round with all metrics, which may be an earlier one."""
+    """Set after that evaluation: the last round with all metrics, which may be before ``last``."""
     end: SegmentEnd | None = None
 
 
 class NewEvents(Change, frozen=True):
-    """The run folder and the checkpoint write these at once, also in the middle of a segment."""
+    """Events that the run folder and the checkpoint write immediately, even during a segment."""
 
     events: tuple[Event, ...] = ()
 
@@ -169,20 +170,20 @@ class ModelChange(Change, frozen=True):
 
     served: ServedModel | None = None
     best_slots: range | None = None
-    """Those of the best candidate of a search."""
+    """The slots of a search's best candidate."""
     reshaped: Reshaped | None = None
     needs_initial: bool | None = None
     """Whether further nodes get the initial model; see :mod:`..planning.initial_model`."""
     names: Names | None = None
-    """Those of the :class:`.ArrayLayout`."""
+    """The array names of the :class:`.ArrayLayout`."""
     unreturned: str | None = None
-    """The value for that option if it is left open; see :mod:`..loop.unreturned`."""
+    """The value chosen for this option if the user has not set it; see :mod:`..loop.unreturned`."""
     codecs: dict[int, str] = {}
     cuttings: dict[int, Cutting] = {}
 
 
 class MixingChange(Change, frozen=True):
-    """The course of the exchange between the nodes."""
+    """Problems and measurements from the nodes' model exchange."""
 
     missing_models: tuple[MissingModel, ...] = ()
     stale_models: tuple[StaleModel, ...] = ()
@@ -223,7 +224,7 @@ class MetricChange(Change, frozen=True):
     idle_rounds: dict[int, dict[int, int]] = {}
     """Round -> idle node -> the round of the older model that it has evaluated."""
     unaggregated: tuple[tuple[str, int], ...] = ()
-    """Field of the result and round, if a project's strategy has made nothing of these metrics."""
+    """The result field and round for which a project's strategy has returned no metrics."""
     history: tuple[HistoryEntry, ...] = ()
 
     def by_field(self) -> dict[str, dict[int, MetricRecord]]:
@@ -240,7 +241,7 @@ class CostChange(Change, frozen=True):
     """Round within a segment -> the bytes between clients from the start of the run to its end."""
     fetched: tuple[tuple[int, int], ...] = ()
     relayed: tuple[tuple[int, int, int], ...] = ()
-    """Reader, holder and the further bytes."""
+    """Reader, holder and the additional bytes that went through a relay."""
     reports: tuple[tuple[int, Report], ...] = ()
     """Each node with its validated report, for the figures that the result does not keep."""
 
@@ -259,25 +260,25 @@ class ClockChange(Change, frozen=True):
     rounds: dict[int, SimulatedRound] = {}
     devices: DevicesRow | None = None
     advice: str | None = None
-    """To switch overlap on or off."""
+    """Advice to switch overlap on or off."""
     repeated_s: float | None = None
     """The time for which the nodes have repeated exact averages, at the end of the run."""
 
 
-# Only an add-on or a tool makes the following. They are here since results and checkpoints have
-# their values.
+# Only add-ons and tools create the following changes. They are defined here since results and
+# checkpoints contain their values.
 
 
 class ModelOrderChange(Change, frozen=True):
-    """The models that a project's strategy orders, and the sites that are late for them."""
+    """The models that a project's strategy requests, and the sites that are late for them."""
 
     current: ModelAtNodes | None = None
     """The model with which a project's strategy goes on after the last round."""
     without_final_model: frozenset[int] | None = None
-    """The late sites that were given up, and those that were to save it but have not got it."""
+    """The late sites that were given up, and the sites that lack the final model to save."""
     late_updates: tuple[LateUpdate, ...] = ()
     updates: Mapping[int, Update] | None = None
-    """Node -> the update that stands in for it if it is late in the next round."""
+    """Node -> the stale update that replaces its model if it is late in the next round."""
 
 
 class SecureChange(Change, frozen=True):
@@ -306,27 +307,27 @@ C = TypeVar("C", bound=Change)
 
 
 def merged(kind: type[C], changes: Sequence[Change]) -> C:
-    """Return one change with the effect of all those of this ``kind``, in their order."""
-    own = [change for change in changes if isinstance(change, kind)]
+    """Merge the changes of this ``kind``, in order, into one change with the same effect."""
+    matching = [change for change in changes if isinstance(change, kind)]
     values: dict[str, Any] = {}
     for name, default in msgspec.structs.asdict(kind()).items():
-        given = [value for change in own if (value := getattr(change, name)) is not None]
+        updates = [value for change in matching if (value := getattr(change, name)) is not None]
         if isinstance(default, tuple):
-            values[name] = tuple(chain(*given))
+            values[name] = tuple(chain(*updates))
         elif isinstance(default, dict):
-            values[name] = {key: value for entries in given for key, value in entries.items()}
-        elif given:
-            values[name] = given[-1]
+            values[name] = {key: value for entries in updates for key, value in entries.items()}
+        elif updates:
+            values[name] = updates[-1]
     return kind(**values)
 
 
 def compacted(changes: Sequence[Change]) -> Outcome:
-    """Return an outcome with the effect of all these, and one change of each kind."""
+    """Return an equivalent outcome with only one change of each kind."""
     return [merged(kind, changes) for kind in dict.fromkeys(map(type, changes))]
 
 
 class RunObserver(Protocol):
-    """Follows a run, to store it or to show it."""
+    """Receives a run's changes, to store or display them."""
 
     def add(self, change: Change) -> None:
-        """Take a change."""
+        """Process one change."""

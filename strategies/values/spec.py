@@ -1,4 +1,8 @@
-"""The specification of a run: all that is decided before its first order."""
+"""The immutable specification of a run, which the ServerApp builds before the first order.
+
+A *training* spans a run and all its resumes, and its id identifies the models at the peers. Each
+*run* is one attempt at it, with a new key. What changes from round to round is in ``RunState``.
+"""
 
 from __future__ import annotations
 
@@ -33,12 +37,12 @@ def new_training_id() -> str:
 
 
 def new_key() -> bytes:
-    """Return the key of a run."""
+    """Return a new random key for a run."""
     return secrets.token_bytes(32)
 
 
 class Reshaped(msgspec.Struct, frozen=True):
-    """The training that took the place of the first one; see :mod:`..nodes.first_shapes`."""
+    """The id and shapes of a training that replaced the first; see :mod:`..nodes.first_shapes`."""
 
     training: str
     shapes: Signature
@@ -64,26 +68,26 @@ class RunSpec:
     repeated: int = 0
     """The round after which this run has repeated an order, or 0; see :mod:`..loop.unreturned`."""
     adopted: int = 0
-    """The last of the later rounds that sites may have finished for the earlier run, or 0."""
+    """The last round after ``resumed`` that sites may have finished for the earlier run, or 0."""
     run_no: int = 0
     """The number of earlier runs of this training."""
     whole_models: bool = False
     """True if the training never exchanges models in parts."""
     one_part_each: bool = False
-    """As in :func:`.parts.count`."""
+    """True if all-reduces have one part per slot, as in trainings begun before version 0.9."""
 
     has_common_model: bool = True
     """False if the slots' models have nothing in common, so that their mean is of no use."""
     wants_evaluate_records: bool = False
-    """True if code of the user reads the replies of the evaluate function."""
+    """True if user code reads the replies of the evaluate function."""
     as_sent: bool = False
-    """As in :class:`.RunSetup`."""
+    """True if clients get their configs and return their records as with Flower's strategies."""
     drops_by_default: bool = False
-    """True if unreturned arrays are dropped only because the user has left that open."""
+    """True if arrays that clients do not return are dropped only by default, not by choice."""
     orders_models: bool = False
     """True if a project's strategy decides who trains which model, and which mean is computed."""
     absent_sites: tuple[str, ...] = ()
-    """The sites for which the training has waited in vain before round 1."""
+    """The sites that did not join in time for round 1."""
     min_nodes: int = 0
     """The number of nodes without which a project's strategy would not begin a round."""
     has_optimizer: bool = False
@@ -92,12 +96,12 @@ class RunSpec:
     """The noise that the nodes add inside their secure sums."""
     totals: OwnAggregation = field(default_factory=OwnAggregation)
     compares_sizes: bool = False
-    """True if a warning is due when nodes of very different sizes count alike."""
+    """True if the run should warn when nodes with very different data sizes have equal weight."""
     models_folder: str = ""
     """The folder in which all nodes of a simulation save their final models, if they do."""
 
     key: bytes = field(default_factory=new_key, repr=False)
-    """The key from which clients make the tokens for models. It is new for every run."""
+    """The secret from which clients derive access tokens for models. It is new for every run."""
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     """Signs the final model."""
     identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
@@ -105,17 +109,17 @@ class RunSpec:
 
     @cached_property
     def signature(self) -> Signature:
-        """The names, shapes and dtypes of a model between nodes."""
+        """The names, shapes and dtypes of a model as the nodes exchange it."""
         return signature(from_record(self.initial.shared))
 
     @cached_property
     def model_bytes(self) -> int:
-        """The size of a whole model between nodes, without compression."""
+        """The uncompressed size of a full model as the nodes exchange it."""
         return coded_sizes(from_record(self.initial.shared), self.initial.roles, [NONE])[NONE]
 
     @cached_property
     def coded_model_bytes(self) -> int:
-        """The usual size of such a model with the run's codec."""
+        """The typical size of a full model after compression with the run's codec."""
         codec = self.settings.codec
         return coded_sizes(from_record(self.initial.shared), self.initial.roles, [codec])[codec]
 
@@ -131,10 +135,10 @@ class RunSpec:
 
     @property
     def allows_parts(self) -> bool:
-        """True if a deployment of this run would exchange large models in parts.
+        """True if a deployment of this run would all-reduce large models in parts.
 
-        Nodes that do not wait for each other cannot share the work. Further records and the errors
-        of a codec come with whole models.
+        Nodes that do not wait for each other cannot share the work. Extra records (``travelling``)
+        and codecs with error feedback need full models.
         """
         settings = self.settings
         if settings.max_staleness or settings.travelling or Codec(settings.codec).feeds_back:
@@ -152,7 +156,7 @@ class RunSpec:
         return self.model_bytes if self.allows_parts and not self.settings.secure else 0
 
     def secure(self, in_turn: bool) -> Secure | None:
-        """Return the options of its secure sums, if it has any."""
+        """Return the options for secure sums, if enabled. ``in_turn`` is for sequential clients."""
         settings = self.settings
         if not settings.secure:
             return None
@@ -176,7 +180,7 @@ class RunSpec:
         return self.with_initial(initial, reshaped.training)
 
     def with_initial(self, initial: InitialModel, training: str) -> RunSpec:
-        """Return the specification of a training that takes the place of this one."""
+        """Return the specification of a replacement training with this initial model and id."""
         return replace(
             self,
             initial=initial,

@@ -1,4 +1,8 @@
-"""The state of a run, which changes only by outcomes."""
+"""The ServerApp's mutable state of a run, including the result that ``start`` returns.
+
+The state is event-sourced: each step of the loop yields :class:`.Change` objects, and
+:meth:`RunState.apply` folds them in. Most fields are documented at the change that sets them.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class RunState:
-    """The sum of a run's outcomes. A resumed run gets it by applying those of its checkpoint."""
+    """A run's accumulated changes. A resumed run rebuilds it by replaying its checkpoint."""
 
     plan: Plan
     """Schedule, topology and the nodes that were live in each segment so far."""
@@ -53,7 +57,7 @@ class RunState:
     reached: int = 0
     members: Members = field(default_factory=Members)
     absent: tuple[int, ...] = ()
-    """As in the latest :class:`.SegmentEnd`."""
+    """The planned nodes that were no longer live when the latest segment ended."""
     failing: Mapping[int, Backoff] = field(default_factory=dict)
     first_trained: dict[int, int] = field(default_factory=dict)
     contributions: list[Contributions] = field(default_factory=list)
@@ -82,31 +86,31 @@ class RunState:
         return max(self.last, self.reached)
 
     def lacks_models(self, round: int) -> bool:
-        """Return whether any node has done without a model of this round."""
-        return any(one.round == round for one in reversed(self.result.missing_models))
+        """Return whether any node has reported a missing model of this round."""
+        return any(entry.round == round for entry in reversed(self.result.missing_models))
 
     def exchanged(self, fetched: Mapping[int, int]) -> dict[int, int]:
-        """Return round -> bytes since the start of the run, given those of the running segment."""
-        before = self.result.traffic.bytes_between_clients
-        return {round: before + num_bytes for round, num_bytes in fetched.items()}
+        """Convert round -> bytes fetched in the running segment into totals for the whole run."""
+        offset = self.result.traffic.bytes_between_clients
+        return {round: offset + num_bytes for round, num_bytes in fetched.items()}
 
     def layout(self, spec: RunSpec) -> ArrayLayout:
-        """Return the form in which the user's code gets a model now."""
+        """Return the array names and dtypes with which user code currently gets a model."""
         if spec.drops_by_default and self.unreturned == KEEP:
             return spec.initial.layout.keeping_all()
         return spec.initial.layout.with_names(self.names)
 
     def sent_bytes(self, spec: RunSpec) -> int:
-        """Return the size of the mean model between nodes, or without one that of a whole model."""
+        """Return the mean model's size on the wire, or a full model's size if that is unknown."""
         mean_bytes = self.served.sent_bytes if self.served else None
         return spec.model_bytes if mean_bytes is None else mean_bytes
 
     def show(self, arrays: ArrayRecord) -> None:
-        """Put a model into the result that is fetched only if a callback reads it."""
+        """Put a lazy model into the result, which is fetched only if a callback reads it."""
         self.result.arrays = arrays
 
     def apply(self, *changes: Change) -> None:
-        """Change the state and the result. Changes of other kinds are only for the records."""
+        """Apply changes to the state and the result. Other kinds concern only observers."""
         result = self.result
         for change in changes:
             match change:
@@ -190,8 +194,8 @@ class RunState:
                 self.result.node_evaluations[node] = evaluation
 
 
-def _newer(given: T | None, before: T) -> T:
-    return before if given is None else given
+def _newer(new: T | None, old: T) -> T:
+    return old if new is None else new
 
 
 def _add_mixing(result: GossipResult, change: MixingChange) -> None:
