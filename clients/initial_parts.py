@@ -1,4 +1,8 @@
-"""A node's step in passing the initial model on; see :mod:`..server_free.arrays.broadcast`."""
+"""A client's step in the scatter and all-gather broadcast of the initial model.
+
+The client gets parts from the ServerApp or other peers, verifies their digests, and publishes them.
+:mod:`..server_free.arrays.broadcast` plans the steps.
+"""
 
 from __future__ import annotations
 
@@ -18,77 +22,80 @@ from .session import context_of, local_peer_address
 
 
 def take_parts(request: InitialRequest, content: RecordDict, ctxt: Context) -> Report:
-    """Give the own peer the parts of a request, or the initial model if they are all its parts."""
-    with connect(local_peer_address(request, ctxt), context_of(request)) as link:
-        failure = _take(request, content, link)
+    """Fetch and publish the requested parts, or the initial model if all parts are requested."""
+    with connect(local_peer_address(request, ctxt), context_of(request)) as peer_client:
+        failure = _fetch_and_publish(request, content, peer_client)
         traffic = TrafficFacts(
-            bytes_fetched=link.traffic.bytes_fetched, relayed=dict(link.traffic.relayed)
+            bytes_fetched=peer_client.traffic.bytes_fetched,
+            relayed=dict(peer_client.traffic.relayed),
         )
-        measured = Measured(rates=dict(link.traffic.rates))
+        measured = Measured(rates=dict(peer_client.traffic.rates))
     return Report(failure=failure, traffic=traffic, measured=measured)
 
 
-def _take(request: InitialRequest, content: RecordDict, link: PeerClient) -> str:
-    """Get, check and publish the parts; return why that has failed, or ""."""
+def _fetch_and_publish(
+    request: InitialRequest, content: RecordDict, peer_client: PeerClient
+) -> str:
+    """Fetch, verify and publish the parts; return the reason for a failure, or ""."""
     run, sources = request.run, request.sources
     count = len(request.digests)
     if not 0 < count <= MAX_SUBGROUP_SIZE or not set(sources) <= set(range(count)):
         return f"the ServerApp has asked for parts that a model of {count} parts cannot have"
     all_parts = broadcast.split_model(run.signature, count)
     model = parts.empty(run.signature)
-    # The sources have their parts already, so one that asks for patience gets little.
+    # The sources have their parts already, so keep all waits short.
     wait_s = run.options.silence_s
-    wants = [
-        ModelId(0, place, source, Kind.INITIAL_PART)
-        for place, source in sources.items()
+    ids = [
+        ModelId(0, index, source, Kind.INITIAL_PART)
+        for index, source in sources.items()
         if source != broadcast.FROM_SERVER
     ]
-    _open_tunnels(link, {id.node for id in wants})
+    _open_tunnels(peer_client, {id.node for id in ids})
     timeouts = FetchTimeouts(wait_s, wait_s, wait_s, run.options.ceiling_s)
-    places = {id: all_parts[id.slot].of(model) for id in wants}
-    fetched = link.fetch_each(wants, timeouts, into=places)
+    buffers = {id: all_parts[id.slot].of(model) for id in ids}
+    fetched = peer_client.fetch_each(ids, timeouts, into=buffers)
     failure = ""
-    for place, source in sources.items():
+    for index, source in sources.items():
         arrays: Model | Missing
         if source == broadcast.FROM_SERVER:
             sender = "the ServerApp"
-            arrays = from_record(content.array_records.pop(str(place), ArrayRecord()))
+            arrays = from_record(content.array_records.pop(str(index), ArrayRecord()))
         else:
             sender = f"the peer of node {source}"
             arrays = next(fetched)
         if isinstance(arrays, Missing):
             failure = arrays.reason
-        elif not _write_checked(arrays, all_parts[place], request.digests[place], model):
+        elif not _write_checked(arrays, all_parts[index], request.digests[index], model):
             failure = f"{sender} has sent a part that does not match its digest"
     next(fetched, None)  # ends the fetch
     if failure:
         return failure
     if len(sources) == len(all_parts):
-        link.publish(INITIAL, model, ())
+        peer_client.publish(INITIAL, model, ())
     else:
-        for place in sources:
-            id = ModelId(0, place, request.node, Kind.INITIAL_PART)
-            link.publish(id, all_parts[place].of(model), ())
+        for index in sources:
+            id = ModelId(0, index, request.node, Kind.INITIAL_PART)
+            peer_client.publish(id, all_parts[index].of(model), ())
     return ""
 
 
-def _open_tunnels(link: PeerClient, sources: set[int]) -> None:
-    """Connect to the sources that have no port, a few at a time, while the lines are still idle.
+def _open_tunnels(peer_client: PeerClient, sources: set[int]) -> None:
+    """Connect to the sources without an open port, in batches, while the links are still idle.
 
     These are a run's first connections. If all pairs dialled at once, the relay would answer so
-    late that they dial again, until none gets through.
+    late that they would keep retrying, and none would get through.
     """
-    node, relays = link.context.node, link.context.relays
+    node, relays = peer_client.context.node, peer_client.context.relays
     closed = sources.intersection(relays.closed if relays else ()) - {node}
-    in_turn = sorted(closed, key=lambda source: (source < node, source))
-    count = tunnels_at_once(len(link.context.addresses))
-    for start in range(0, len(in_turn), count):
-        if link.probe(in_turn[start : start + count]):
+    rotated = sorted(closed, key=lambda source: (source < node, source))
+    batch_size = tunnels_at_once(len(peer_client.context.addresses))
+    for start in range(0, len(rotated), batch_size):
+        if peer_client.probe(rotated[start : start + batch_size]):
             return  # the server sends the model then, so more timeouts would only delay it
 
 
 def _write_checked(arrays: Model, part: parts.Part, digest: str, model: Model) -> bool:
-    """Copy a part into the model, and return whether the model then has the right bits there."""
+    """Copy a part into the model, and return whether its signature and digest are correct."""
     if signature(arrays) != part.signature():
         return False
     part.write(arrays, model)

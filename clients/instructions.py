@@ -1,4 +1,4 @@
-"""The contents of a message of the ServerApp: its request, and the user's records beside it."""
+"""Unpacks the ServerApp's message for a segment into the request and the user's records."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ class Instructions(Struct, frozen=True):
     request: SegmentRequest
     config: ConfigRecord
     evaluate_config: ConfigRecord
-    added: RecordDict  # further records for the train function, from ``configure_train``
-    given: ArrayRecord | None  # the user's initial arrays, if the first segment begins again
+    added: RecordDict  # further inputs of the train function, from ``configure_train``
+    given: ArrayRecord | None  # the user's initial arrays, on a restart with new shapes
     version: object  # the ServerApp's version of this package
 
     @staticmethod
@@ -35,7 +35,7 @@ class Instructions(Struct, frozen=True):
 
     @property
     def records(self) -> RecordDict:
-        """All that the train function gets besides the model."""
+        """All records that the train function gets besides the model."""
         return RecordDict({self.request.run.config_key: self.config, **self.added})
 
 
@@ -44,5 +44,5 @@ def user_config(request: Request, content: RecordDict) -> ConfigRecord:
     records = records_of(content, ConfigRecord)
     if request.run.config_key in records:
         return records[request.run.config_key]
-    others = [record for key, record in records.items() if key != RECORD]
-    return others[0] if others else ConfigRecord()
+    configs = [record for key, record in records.items() if key != RECORD]
+    return configs[0] if configs else ConfigRecord()

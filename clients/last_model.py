@@ -1,7 +1,8 @@
-"""Saves the final model at a site, also if that site or the ServerApp is away at the end.
+"""Saves the final model at a site, even if that site or the ServerApp is offline at the end.
 
-In the last segment one node computes the mean anyway. Usually the ServerApp then names its digest,
-and tells all nodes to save it. If it stays silent, they take that mean without the digest.
+In the last segment, one node computes the mean. Usually the ServerApp then sends its digest and
+asks all nodes to save it. If the ServerApp stays silent, they save that mean unverified. If a site
+is offline, a marker file makes its peer fetch the model later.
 """
 
 from __future__ import annotations
@@ -46,35 +47,35 @@ def save_final_model(
     )
     try:
         path = save_model(folder, request.node, layout.arranged(code.full_model(model)), info)
-        if digest == request.digest:  # else the own peer goes on asking for the common model
+        if digest == request.digest:  # else the local peer keeps polling for the final model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
         _forget_discarded(folder, request)  # this node may have been absent since its first segment
-        scarcity = scarcity_text(path)
+        disk_warning = scarcity_text(path)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run
         log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
         reason = getattr(error, "strerror", None) or one_line(error)  # without the site's paths
         return f"the final model could not be saved there: {reason}"
     if request.run.local:  # all nodes share one terminal, and the ServerApp names the folder
-        return scarcity
+        return disk_warning
     log(INFO, "gossip: saved the final model, digest %s: %s", short(digest), path)
-    if scarcity:
-        log(WARNING, "gossip: %s: %s", scarcity, folder)
-    return scarcity
+    if disk_warning:
+        log(WARNING, "gossip: %s: %s", disk_warning, folder)
+    return disk_warning
 
 
-def await_final_model(link: PeerClient, request: SegmentRequest, run_id: int) -> None:
-    """Let the own peer get the final model in case this node is away when the run ends."""
-    folder = Path(link.info.save_models)
+def await_final_model(peer_client: PeerClient, request: SegmentRequest, run_id: int) -> None:
+    """Write the marker that makes the local peer fetch the final model if this node misses it."""
+    folder = Path(peer_client.info.save_models)
     try:
-        AwaitedModel(link.context, str(run_id), request.save.final_key).write(folder)
+        AwaitedModel(peer_client.context, str(run_id), request.save.final_key).write(folder)
         _forget_discarded(folder, request)
     except OSError as error:
-        text = "gossip: if this node is offline when the run ends, it gets no final model: %s"
-        log(WARNING, text, one_line(error))
+        warning = "gossip: if this node is offline when the run ends, it gets no final model: %s"
+        log(WARNING, warning, one_line(error))
 
 
 def _forget_discarded(folder: Path, request: Request) -> None:
-    """Let the own peer stop asking for the model of a training that this one has replaced."""
+    """Stop the local peer from polling for the final model of a discarded training."""
     if discarded := request.run.attempt.discarded:
         awaited_path(folder, discarded, request.node).unlink(missing_ok=True)
 
@@ -82,15 +83,15 @@ def _forget_discarded(folder: Path, request: Request) -> None:
 def provide_for_final_model(
     request: SegmentRequest, session: Session, work: Work, code: UserCode
 ) -> None:
-    """After the last segment of a run, have the final model saved if no further order comes."""
-    link = session.peer_client
-    is_cut_short = 0 < link.context.last < request.last
-    if not (request.save.save_as and link.info.save_models and work.rounds) or is_cut_short:
+    """After a run's last segment, arrange to save the final model if the ServerApp goes silent."""
+    peer_client = session.peer_client
+    is_cut_short = 0 < peer_client.context.last < request.last
+    if not (request.save.save_as and peer_client.info.save_models and work.rounds) or is_cut_short:
         return
     progress = work.rounds[-1].progress
     if work.fault or not progress.completed or progress.awaits_shapes:
         return
-    own = EvaluationRequest(
+    save_request = EvaluationRequest(
         run=replace(
             request.run, layout=progress.layout, nodes=replace(request.run.nodes, voters=())
         ),
@@ -103,11 +104,11 @@ def provide_for_final_model(
         evaluate=False,
         save_as=request.save.save_as,
     )
-    if_server_is_silent(code.metadata, partial(_save_mean, own, code))
+    if_server_is_silent(code.metadata, partial(_save_mean, save_request, code))
 
 
 def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
-    """Fetch the mean and save it. Any other model must not pass for the final one."""
+    """Fetch and save the mean. There is no fallback: no other model may be saved as final."""
     log(INFO, "gossip: the last round is trained, but the ServerApp is silent.")
     layout = request.run.layout
     try:
@@ -118,5 +119,5 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
         log(WARNING, "gossip: no final model without the ServerApp: %s", one_line(error))
         return
     if mean is not None:  # else the log has the reason
-        # Without a digest, the own peer goes on asking for the model that the ServerApp signs.
+        # Without a digest, the local peer keeps polling for the model that the ServerApp signs.
         save_final_model(folder, mean, {}, request, code)

@@ -1,6 +1,7 @@
-"""Keeps ``State.local`` of an algorithm between a node's turns.
+"""Stores an algorithm's node-local arrays (``State.local``) between the rounds that a node trains.
 
-The arrays are in the state that Flower keeps for the node, so a checkpoint has them too.
+They are never sent to other nodes. They live in Flower's ``Context.state``, so checkpoints include
+them.
 """
 
 from __future__ import annotations
@@ -22,24 +23,26 @@ _ROUND = "round"
 
 
 def with_local(state: State, code: UserCode, round: int) -> State:
-    """Return the state with what this node has kept in its last turn before ``round``."""
+    """Return ``state`` with this node's stored arrays, and their age in rounds as ``gap``."""
     record = record_of(code.ctxt.state, _key(code), ArrayRecord) if state.local else None
     if record is None:
         return state
-    main, kept = split(from_record(record), state.local)
-    local = {name: Tensors({**first, **kept.get(name, {})}) for name, first in state.local.items()}
-    return replace(state, local=local, gap=max(1, round - int(main[_ROUND])))
+    header, stored = split(from_record(record), state.local)
+    local = {
+        name: Tensors({**initial, **stored.get(name, {})}) for name, initial in state.local.items()
+    }
+    return replace(state, local=local, gap=max(1, round - int(header[_ROUND])))
 
 
 def keep_local(h: HalfStep, code: UserCode, round: int) -> None:
-    """Store the local arrays of a turn. Those of frozen weights would only fill the memory."""
+    """Store ``h.local``, omitting the arrays of frozen weights to save memory."""
     if not h.local:
         return
-    moving = {
+    unfrozen = {
         key: {name: array for name, array in arrays.items() if name not in h.frozen}
         for key, arrays in h.local.items()
     }
-    code.ctxt.state[_key(code)] = to_record(join({_ROUND: np.array(round)}, moving))
+    code.ctxt.state[_key(code)] = to_record(join({_ROUND: np.array(round)}, unfrozen))
 
 
 def _key(code: UserCode) -> str:

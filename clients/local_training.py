@@ -1,4 +1,9 @@
-"""One local training: the call of the user's function, the checks of its reply, and its privacy."""
+"""One local update: call the user's train function, validate its reply, charge the privacy budget.
+
+If round 1 returns other shapes than the initial arrays, the first segment may restart with those
+shapes. It then starts from a placeholder model, and reuses the earlier calls
+(:mod:`.user.first_reply`).
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ from .user.user_errors import fault_of
 
 
 class TrainedModel(NamedTuple):
-    """A valid model after a training, the records beside it, and its arrays that are frozen."""
+    """A validated trained model, the records that travel with it, and its frozen arrays."""
 
     model: Model
     extra_records: dict[str, Model]
@@ -42,7 +47,7 @@ class TrainedModel(NamedTuple):
 
 
 class Start(Struct, frozen=True):
-    """The arrays that a training begins with; the dicts belong to this object."""
+    """The input of a local update. This object owns its dicts."""
 
     round: int
     layout: ArrayLayout
@@ -54,64 +59,68 @@ class Start(Struct, frozen=True):
 
     @property
     def may_change_shapes(self) -> bool:
-        """True if the trainings of this round decide on the shapes of the run's model."""
+        """True if this round's replies decide the shapes of the run's model."""
         return self.round == 1 and self.layout.follows_shapes
 
     def share_memory(self, content: RecordDict) -> None:
-        """Replace the arrays by views of the ``content`` that was made of them.
+        """Replace the arrays by views of their copies in ``content``.
 
-        While the user's function runs, only its message then has a copy of the model, unless the
-        algorithm or an evaluation needs one.
+        While the user's function runs, its message then holds the only copy of the model, unless
+        the algorithm or an evaluation needs another.
         """
-        model, beside = views_of(self.model, self.layout, content)
-        views = join(model, beside)
+        model, extra_records = views_of(self.model, self.layout, content)
+        views = join(model, extra_records)
         for name, array in join(self.model, self.extra_records).items():
             if self.unchanged.get(name) is array:
                 self.unchanged[name] = views[name]
         self.model.update(model)
-        self.extra_records.update(beside)
+        self.extra_records.update(extra_records)
 
     def untrained(self) -> TrainedModel:
-        """Return the start as the result of a training that has not taken place."""
+        """Return the unchanged input in place of a trained model."""
         return TrainedModel(self.model, self.extra_records, {})
 
 
 class LocalTrainer(Struct, frozen=True):
-    """Runs the trainings of one node; ``check`` raises ``ModelError`` for an invalid model."""
+    """Runs a node's local updates; ``check`` raises ``ModelError`` for an invalid model."""
 
     code: UserCode
     call: TrainCall
     budget: Budget
     check: Callable[[Model, str], None]
-    previous_calls: Calls  # those of a first segment that has begun again; each is used once
+    previous_calls: Calls  # cached before the first segment restarted; each is used once
 
     def train(
-        self, told: Instructions, start: Start
+        self, instructions: Instructions, start: Start
     ) -> tuple[TrainedModel | None, TrainingOutcome]:
-        """Return the trained model and the outcome; a failure of the training is an outcome.
+        """Return the trained model and the outcome, which records a failure instead of raising it.
 
-        There is no model after a failure, without examples, or without a privacy budget for the
-        round. The start then takes its place, which reveals nothing new about this node's data.
+        The model is None after a failure, without examples, or without a privacy budget for the
+        round. ``start`` then takes its place, which reveals nothing new about this node's data.
         """
-        if told.request.train.sits_out or self.budget.is_used_up():
+        if instructions.request.train.sits_out or self.budget.is_used_up():
             return None, TrainingOutcome()
-        if start.is_placeholder and (told.given is None or start.round > told.request.first):
+        if start.is_placeholder and (
+            instructions.given is None or start.round > instructions.request.first
+        ):
             return None, TrainingOutcome(fault=Fault(NO_START))
-        earlier = self.previous_calls.pop(start.round, None)
-        if isinstance(earlier, Fault):
-            return None, TrainingOutcome(fault=earlier)
-        if earlier and not records_of(earlier.content, ArrayRecord):  # it had no examples
-            return None, self._completed(earlier)
-        with self.code.message(MessageType.TRAIN, start.round, self._content(told, start)) as msg:
-            began = time.perf_counter()
+        cached = self.previous_calls.pop(start.round, None)
+        if isinstance(cached, Fault):
+            return None, TrainingOutcome(fault=cached)
+        if cached and not records_of(cached.content, ArrayRecord):  # it had no examples
+            return None, self._completed(cached)
+        with self.code.message(
+            MessageType.TRAIN, start.round, self._content(instructions, start)
+        ) as msg:
+            started_at = time.perf_counter()
             try:
-                reply = earlier or self.call(msg, self.code.ctxt)
+                reply = cached or self.call(msg, self.code.ctxt)
                 trained, outcome = self._read(reply, start)
             except Exception as error:
                 fault = fault_of(error, MessageType.TRAIN, msg.content, self.code.run)
-                return None, TrainingOutcome(call_s=time.perf_counter() - began, fault=fault)
+                return None, TrainingOutcome(call_s=time.perf_counter() - started_at, fault=fault)
             noise = reply.noise
-            del reply, earlier  # a reply may have the records of the message, which are freed next
+            del reply, cached  # a reply may reference the message's records, which are freed next
         if trained and not self.budget.charge(outcome.metrics or {}, noise):
             return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
         return trained, self.budget.disclosed(outcome)
@@ -121,24 +130,24 @@ class LocalTrainer(Struct, frozen=True):
         secure = self.code.run.options.secure
         return secure.noise if secure else None
 
-    def _content(self, told: Instructions, start: Start) -> RecordDict:
+    def _content(self, instructions: Instructions, start: Start) -> RecordDict:
         kind, round = MessageType.TRAIN, start.round
-        config, shared = told.config, self._shared_noise
-        if shared and shared.tells_norm:
-            config = ConfigRecord({**config, "clipping_norm": shared.clipping_norm})
-        if start.is_placeholder and told.given is not None:
-            given = from_record(told.given)
-            content = self.code.content(kind, round, config, given, ArrayLayout(), {})
+        config, noise = instructions.config, self._shared_noise
+        if noise and noise.tells_norm:
+            config = ConfigRecord({**config, "clipping_norm": noise.clipping_norm})
+        if start.is_placeholder and instructions.given is not None:
+            original = from_record(instructions.given)
+            content = self.code.content(kind, round, config, original, ArrayLayout(), {})
         else:
             content = self.code.content(
                 kind, round, config, start.model, start.layout, start.extra_records
             )
             start.share_memory(content)
-        content.update(told.added)
+        content.update(instructions.added)
         return content
 
     def _read(self, reply: TrainReply, start: Start) -> tuple[TrainedModel | None, TrainingOutcome]:
-        """Return the valid model in a reply, if it has any weight, and keep its private layers."""
+        """Validate a reply and store its private layers. The model is None if it cannot count."""
         code, options = self.code, self.code.run.options
         try:
             returned = code.adapter.arrays(
@@ -147,15 +156,15 @@ class LocalTrainer(Struct, frozen=True):
         except OtherShapes as error:
             return None, self._with_other_shapes(reply, start, error)
         model: Model = returned.model
-        own: Model = {}
+        private: Model = {}
         if code.private:
-            model, own = code.private.separate(model)
+            model, private = code.private.separate(model)
         outcome = replace(self._completed(reply), travelled=tuple(returned.extra_records))
         if options.weighted_by and not outcome.examples and not self._may_count(model, start):
             return None, _without_examples(outcome, reply, start)
         self.check(join(model, returned.extra_records), "its trained model")
         if code.private:
-            code.private.keep(own)
+            code.private.keep(private)
         trained = TrainedModel(
             model, returned.extra_records, frozen_arrays(model, start.model, options.roles)
         )
@@ -165,9 +174,9 @@ class LocalTrainer(Struct, frozen=True):
         )
 
     def _may_count(self, model: Model, start: Start) -> bool:
-        """Return whether to publish a model without examples, as a strategy may give it a weight.
+        """Return whether to publish a model without examples, since a strategy may still weight it.
 
-        If the training has changed nothing, its start is published, which is the same.
+        An unchanged model is not needed, because ``start`` is published instead.
         """
         if self.code.run.ordered is None:
             return False
@@ -185,9 +194,9 @@ class LocalTrainer(Struct, frozen=True):
         metrics = adapter.metrics(content)
         key = run.options.weighted_by
         if self._shared_noise:
-            examples = 1.0  # also without any, since epsilon would not cover that difference
+            examples = 1.0  # even without examples, since epsilon would not cover that difference
         elif run.ordered and not is_examples(metrics.get(key)):
-            examples = 1.0  # the weights come with the order, and may rest on any metric
+            examples = 1.0  # the order has the weights, which may be based on any metric
         else:
             examples = examples_in(metrics, key) if key else 0.0
         return TrainingOutcome(
@@ -202,7 +211,7 @@ class LocalTrainer(Struct, frozen=True):
     def _with_other_shapes(
         self, reply: TrainReply, start: Start, error: OtherShapes
     ) -> TrainingOutcome:
-        """Return the outcome of a reply whose arrays do not fit, with them if it is the first."""
+        """Return the outcome of a reply with other shapes, keeping it if the run may restart."""
         if self.code.run.options.weighted_by:
             outcome = self._completed(reply)
             if not outcome.examples:
@@ -214,7 +223,7 @@ class LocalTrainer(Struct, frozen=True):
 
 
 def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
-    """Return the metrics that travel with a model; raise ``PlanError`` if one is no number."""
+    """Return the metrics that the mixer shares; raise ``PlanError`` unless all are finite."""
     for name in names:
         value = metrics.get(name)
         if not (isinstance(value, int | float) and math.isfinite(value)):
@@ -226,15 +235,15 @@ def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
 
 
 def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start) -> TrainingOutcome:
-    """Return the outcome of a reply without examples, with that reply if it may be needed again."""
+    """Return the outcome of a reply without examples, keeping the reply if the run may restart."""
     return replace(outcome, reply=without_arrays(reply)) if start.may_change_shapes else outcome
 
 
 def half_step(
-    algorithm: ClientAlgorithm, trained: TrainedModel, kept: Any, outcome: TrainingOutcome
+    algorithm: ClientAlgorithm, trained: TrainedModel, saved_state: Any, outcome: TrainingOutcome
 ) -> tuple[HalfStep, Findings]:
-    """Return what the slot publishes and keeps after a training, as its algorithm says."""
-    state, findings = algorithm.after_training(trained.model, kept)
+    """Build the half-step model; ``saved_state`` comes from the algorithm's ``before_training``."""
+    state, findings = algorithm.after_training(trained.model, saved_state)
     step = HalfStep(
         model=join(state.model, {**trained.extra_records, **state.mixed}),
         private=join({}, state.own),

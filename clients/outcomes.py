@@ -1,10 +1,11 @@
 """The results of a client's work, from which :mod:`.reports` builds its replies.
 
-A client keeps the outcomes of all rounds until its segment ends, so they hold no models. The one
-exception is a first reply with other shapes than the initial ones.
+A client keeps all rounds' outcomes until its segment ends, so they hold no models. The exception is
+a round-1 reply with other shapes than the initial arrays, which is reused if the first segment
+restarts with those shapes.
 
-The values that each round makes are msgspec structs, here and in the exchange: frozen dataclasses
-take ten times as long to build.
+Values that are built in every round are msgspec structs, here and in the exchange: frozen
+dataclasses take ten times as long to build.
 """
 
 from __future__ import annotations
@@ -50,11 +51,11 @@ class Fault:
 
 
 class Noise(msgspec.Struct, frozen=True):
-    """The observations about the noise of one training."""
+    """What was observed about the differential-privacy noise of a local update."""
 
     is_perturbed: bool = False  # LocalDpMod has perturbed all that the training returned
-    withheld: Sequence[str] = ()  # changed arrays that leave unchanged, since they take no noise
-    drew_seeded: bool = False  # it drew from a global generator of PyTorch that had a seed
+    withheld: Sequence[str] = ()  # changed arrays that take no noise, so are sent unchanged
+    drew_seeded: bool = False  # it drew from a seeded global generator of PyTorch
     is_predictable: bool = False  # a seed will determine the noise of later calls too
 
 
@@ -67,7 +68,7 @@ class TrainReply(NamedTuple):
 
 
 class TrainingOutcome(msgspec.Struct, frozen=True):
-    """The outcome of a local training. The default is that of a node that has not trained."""
+    """The outcome of a local update. The defaults mean that the node has not trained."""
 
     call_s: float | None = None  # None if the train function was not called
     fault: Fault | None = None
@@ -76,13 +77,15 @@ class TrainingOutcome(msgspec.Struct, frozen=True):
     form: ReplyForm | None = None
     examples: float = 0.0  # the model's weight, in a run that weights models
     shared: Mapping[str, float] = {}  # the metrics for the user's mixer
-    names: Names | None = None  # those in the reply; None unless its model counts
+    names: Names | None = None  # the reply's array names; None unless its model counts
     checksums: Mapping[str, int] = {}
+    # Heuristics that mattered for some arrays, such as "rounded to float16".
     findings: Findings = frozenset()
+    # The names of the extra records that the reply had.
     travelled: Sequence[str] = ()
-    secure_sum: SumReport | None = None  # with one, the numbers above are the group's
-    # For the case that the first segment begins again; see first_reply.
-    reply: TrainReply | None = None  # that of round 1, if it has other shapes or no examples
+    secure_sum: SumReport | None = None  # if set, the numbers above are the group's
+    # Needed if the first segment restarts; see first_reply.
+    reply: TrainReply | None = None  # round 1's reply, if it has other shapes or no examples
     shapes: Signature = ()  # these other shapes
     awaits_shapes: bool = False  # the node has not trained, as it knows of such a reply
 
@@ -101,7 +104,7 @@ class EvaluationOutcome:
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The state that one round leaves for the next, and that the ServerApp cannot know yet."""
+    """The state that a node carries from round to round, and that the ServerApp cannot know yet."""
 
     layout: ArrayLayout
     backoff: Backoff = Backoff()
@@ -135,10 +138,10 @@ class Progress(msgspec.Struct, frozen=True):
 class RoundOutcome(msgspec.Struct, frozen=True):
     """The outcome of one round at one client.
 
-    The ``sketches`` and the ``evaluation`` are those of the mixed model that it began with.
+    ``sketches`` and ``evaluation`` describe the mixed model with which the round began.
     """
 
-    round: int  # later than the one that was asked for, if the node has skipped some
+    round: int  # later than the scheduled round if the node has skipped ahead
     progress: Progress
     training: TrainingOutcome
     seconds: float  # from the arrival of all models to the publication, without an evaluation
@@ -152,7 +155,7 @@ class RoundOutcome(msgspec.Struct, frozen=True):
 
 
 class RoundFailed(Exception):
-    """An ``error`` has ended a round before its publication; ``outcome`` is what still counts."""
+    """A round raised ``error`` before it could publish; ``outcome`` is still reported."""
 
     def __init__(self, error: Exception, outcome: RoundOutcome) -> None:
         super().__init__(error)
@@ -166,8 +169,8 @@ class LastMixing(msgspec.Struct, frozen=True):
     sketches: Mapping[int, bytes] = {}
     averaged: Sequence[int] = ()  # the slots in the mean
     findings: Findings = frozenset()
-    traffic: Traffic = NO_TRAFFIC  # of the segment, without that for the mean
-    fault: Fault | None = None  # that of the user's mixer
+    traffic: Traffic = NO_TRAFFIC  # of the segment, excluding the mean's traffic
+    fault: Fault | None = None  # a failure of the user's mixer
     mean_parts: MeanParts = ()
 
 
@@ -178,14 +181,14 @@ class Usage:
     traffic: Traffic = NO_TRAFFIC
     missing: Sequence[MissingModel] = ()
     probed: Probed = field(default_factory=Probed)
-    missing_slots: Sequence[int] = ()  # the slots that the ordered mean lacks
+    missing_slots: Sequence[int] = ()  # the slots missing from a server-directed mean
     child_memory: int = 0  # peak bytes of the process that fetches during a training, if any
     peer_memory: int = 0
     failed_writes: tuple[int, int] = (0, 0)  # of the peer's store, before and after
 
 
 class Work(msgspec.Struct, frozen=True):
-    """The work that one report covers: any number of rounds, and what came after them."""
+    """The content of one report: any number of rounds, and the mixing after the last round."""
 
     rounds: Sequence[RoundOutcome] = ()
     last_mixing: LastMixing = LastMixing()

@@ -1,12 +1,13 @@
-"""Mixes and trains at the same time, as the option ``overlap`` says.
+"""Overlaps communication with computation in a client's round (the option ``overlap``).
 
-The numbers are those of :mod:`..server_free.algorithms.overlap`, whether a node overlaps or not.
+The node trains from a start model that it kept from its previous round, while that round's models
+are mixed. The numbers follow :mod:`..server_free.algorithms.overlap`, whether a node overlaps or
+not.
 
-The user's functions run in the calling thread, as always. Another thread mixes the models, with
-both steps of an average in parts. The connections belong to a child process of the client, so a
-``DataLoader`` may fork its workers at any time without disturbing a transfer. This costs about
-0.8 s of processor time for each lease, and the child's memory. The client also keeps its start and
-the mixed model during the training.
+The user's functions run in the calling thread, as always. Another thread mixes, including both
+phases of an all-reduce. A child process owns the connections, so a ``DataLoader`` may fork its
+workers at any time without disturbing a transfer. This costs about 0.8 s of CPU time per lease, and
+the child's memory. The client also holds the start model and the mixed model while it trains.
 
 Within a segment, the mixed model is evaluated after the training during which it has arrived. The
 evaluation still gets the private layers from before that training, but whatever the user's code
@@ -30,31 +31,37 @@ from .session import Session
 from .steps import LocalStep, Participant, observe
 
 
-def overlap_start(session: Session, slot: int, round: int, before: Progress) -> Model | None:
-    """Return the model to train while those for ``round`` arrive; None if it must wait for them."""
-    # Whether a node pauses depends on the models that arrive.
-    if not session.overlaps or before.backoff.pauses_in(round):
+def overlap_start(session: Session, slot: int, round: int, progress: Progress) -> Model | None:
+    """Return the start model for ``round``, or None if the node must mix before it trains."""
+    # Whether a node in backoff pauses depends on the models that arrive.
+    if not session.overlaps or progress.backoff.pauses_in(round):
         return None
     return session.exchange.fetcher.overlap_start(slot, round - 1)
 
 
 def train_while_mixing(
-    node: Participant, told: Instructions, slot: int, round: int, own: Model, before: Progress
+    node: Participant,
+    instructions: Instructions,
+    slot: int,
+    round: int,
+    start_model: Model,
+    progress: Progress,
 ) -> tuple[Mixed, float, HalfStep, LocalStep]:
-    """Train the ``own`` start in this thread, while another one mixes the previous round.
+    """Train ``start_model`` in this thread, while another thread mixes the previous round.
 
-    Also returns the monotonic time at which the training would have begun after the same wait.
+    The returned float is the monotonic time at which training would have begun, had the wait for
+    the mixing come first.
     """
     session = node.session
-    began = time.monotonic()
+    started_at = time.monotonic()
     session.begin(round, round)
-    # The mixed model belongs to the private layers from before the training.
-    earlier = node.code.with_current_layers()
-    start = Start(round, before.layout, dict(own))
+    # The mixed model is evaluated with the private layers from before the training.
+    previous_code = node.code.with_current_layers()
+    start = Start(round, progress.layout, dict(start_model))
     with ThreadPoolExecutor(1, "flwr-gossip-mixing") as pool:
         mixing = pool.submit(session.exchange.mix, slot, round - 1, trains=True)
         try:
-            trained, training = node.trainer.train(told, start)
+            trained, training = node.trainer.train(instructions, start)
             trained = trained or start.untrained()
             del start  # the mixing needs the memory
             trained_at = time.monotonic()
@@ -63,11 +70,11 @@ def train_while_mixing(
             if not mixing.done():  # or the pool would wait for it, up to a deadline
                 session.abort(error)
             raise
-    ready_at = began + time.monotonic() - trained_at
+    ready_at = started_at + time.monotonic() - trained_at
     state, _ = session.take_state(mixed)
-    observation = observe(session, earlier, told, round - 1, state, before.layout)
+    observation = observe(session, previous_code, instructions, round - 1, state, progress.layout)
     # The mixed state lacks this start if the node's own model was missing.
-    state = replace(state, own={**state.own, START: own})
-    _, kept, earlier_findings = session.algorithm.before_training(state)
-    h, findings = half_step(session.algorithm, trained, kept, training)
+    state = replace(state, own={**state.own, START: start_model})
+    _, saved_state, earlier_findings = session.algorithm.before_training(state)
+    h, findings = half_step(session.algorithm, trained, saved_state, training)
     return mixed, ready_at, h, LocalStep(training, observation, earlier_findings | findings)

@@ -1,4 +1,8 @@
-"""Releases a site's store after a finished run, if its own final model is on disk."""
+"""Lets a site's peer delete its checkpointed models once a run is over and its result is saved.
+
+The request carries a mark: ``EXPIRING`` lets the stored models expire, ``RELEASED`` deletes all but
+the final model, and ``CLEARED`` deletes that too.
+"""
 
 from __future__ import annotations
 
@@ -26,26 +30,26 @@ from .session import context_of, local_peer_address
 
 
 def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
-    """Pass the request's mark on to the own peer, or report that the final model is lacking."""
+    """Forward the request's mark to the local peer, or report that the final model is missing."""
     run, node, mark = request.run, request.node, request.checkpoint
     peer = local_peer_address(request, ctxt)
-    has_private = any(one.shape == (0,) for one in run.signature)  # they travel as empty arrays
+    has_private = any(spec.shape == (0,) for spec in run.signature)  # they travel as empty arrays
     if folder := describe(peer).save_models:
         if not has_whole_model(Path(folder), node, run.training, request.round, request.digest):
-            text = "gossip: the store keeps training %s, since its final model is not in %s."
-            log(WARNING, text, run.training, folder)
+            warning = "gossip: the store keeps training %s, since its final model is not in %s."
+            log(WARNING, warning, run.training, folder)
             return Report(evaluations=EvaluationFacts(lacks_mean=True))
         awaited_path(Path(folder), run.training, node).unlink(missing_ok=True)
     elif has_private or not request.digest:  # nobody else has this site's model
         mark = EXPIRING
-    elif mark == CLEARED:  # its only copy of the final model stays
+    elif mark == CLEARED:  # keep the site's only copy of the final model
         mark = RELEASED
 
     context = replace(context_of(request), checkpoint=mark)
-    with connect(peer, context) as link:
+    with connect(peer, context) as peer_client:
         if mark == RELEASED:
-            about = final_metadata(RELEASE, request.round, request.final_signature)
-            link.publish(release_id(node), with_metadata({}, **about), ())
+            metadata = final_metadata(RELEASE, request.round, request.final_signature)
+            peer_client.publish(release_id(node), with_metadata({}, **metadata), ())
     if discarded := run.attempt.discarded:
         connect(peer, replace(context, training=discarded, relays=None)).close()
     return Report()

@@ -1,6 +1,7 @@
-"""Gives each attempt at an order the same ``Context.state``; see ``ArrayLayout.attempt``.
+"""Snapshots ``Context.state``, and rolls it back if the ServerApp repeats an order.
 
-The copy is in the node's Flower context only between two messages, when no code of the user runs.
+All attempts at an order share the id ``ArrayLayout.attempt``. The snapshot is stored in the node's
+Flower context only between messages, when no user code runs.
 """
 
 from __future__ import annotations
@@ -18,38 +19,38 @@ _PREFIX = f"{RECORD}.attempt."
 
 
 def take_copy(state: RecordDict) -> dict[str, Any]:
-    """Remove the copy that the previous message has left in the state, and return it."""
+    """Remove the snapshot that the previous message has left in the state, and return it."""
     keys = [key for key in state if key.startswith(_PREFIX)]
     return {key: state.pop(key) for key in keys}
 
 
 @contextmanager
 def repeatable(
-    state: RecordDict, attempt: str, earlier: dict[str, Any]
+    state: RecordDict, attempt: str, previous: dict[str, Any]
 ) -> Iterator[Callable[[], None]]:
-    """Yield a function that copies the state, or goes back to the ``earlier`` copy of this order.
+    """Yield a function that snapshots the state, or restores this order's ``previous`` snapshot.
 
-    Call it once a resumed run has given the state back. The privacy count never goes back.
+    Call it after a resumed run has restored the state. The privacy count is never rolled back.
     """
-    mark = _PREFIX + attempt
-    copy = dict(earlier) if mark in earlier else {}
+    marker = _PREFIX + attempt
+    snapshot = dict(previous) if marker in previous else {}
 
     def begin() -> None:
-        if copy:
-            records = {k.removeprefix(f"{mark}."): one for k, one in copy.items() if k != mark}
+        if snapshot:
+            records = {k.removeprefix(f"{marker}."): v for k, v in snapshot.items() if k != marker}
             replace_state(state, RecordDict(deepcopy(records)))
         elif attempt:
-            copy[mark] = ConfigRecord()  # the state may be empty
+            snapshot[marker] = ConfigRecord()  # the state may be empty
             for key, record in state.items():
                 if not key.startswith(BUDGET_RECORD):
-                    copy[f"{mark}.{key}"] = deepcopy(record)  # arrays share their bytes
+                    snapshot[f"{marker}.{key}"] = deepcopy(record)  # arrays share their bytes
 
     yield begin
-    state.update(copy)
+    state.update(snapshot)
 
 
 def replace_state(state: RecordDict, saved: RecordDict) -> None:
-    """Put the ``saved`` records into Flower's ``state``, in place of the present ones.
+    """Replace the records in Flower's ``state`` with the ``saved`` records.
 
     The privacy count stays, and so do the initial private layers if none were saved.
     """

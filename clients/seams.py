@@ -1,6 +1,6 @@
-"""The places in a node's work at which an add-on takes part; :mod:`.assembly` fills them.
+"""The hooks through which add-ons (privacy, secure sums, checkpoints) take part in a client's work.
 
-The classes with methods of their own say what a node does without that add-on.
+The base classes are no-ops, used without the add-on. :mod:`.assembly` chooses the implementations.
 """
 
 from __future__ import annotations
@@ -32,29 +32,29 @@ TrainCall = Callable[[Message, Context], TrainReply]
 
 
 class Addition:
-    """An add-on that has something to report on a segment."""
+    """An add-on that contributes to a segment's report."""
 
     def add_to(self, work: Work) -> Work:
-        """Return the work with that, usually as a section. The session is still open."""
+        """Return ``work`` with the add-on's data, usually a section. The session is still open."""
         return work
 
 
 class Budget(Addition):
-    """A node's privacy budget. This one counts nothing, and is never used up."""
+    """A node's differential-privacy budget. The base class is unlimited and counts nothing."""
 
     def recall(self) -> None:
-        """Read the count, for a report on rounds that an earlier client has trained."""
+        """Load the spent budget, to report on rounds that an earlier client has trained."""
 
     def is_used_up(self) -> bool:
         """Return whether another round like the last one would exceed the maximum."""
         return False
 
     def charge(self, metrics: Mapping[str, Any], noise: Noise) -> bool:
-        """Count a training, and return whether its model may be published."""
+        """Charge a local update to the budget, and return whether its model may be published."""
         return True
 
     def charge_sum(self) -> None:
-        """Count the shared noise of a sum, before anything is sent that could make it readable."""
+        """Charge a secure sum's shared noise, before sending anything that could reveal the sum."""
 
     def disclosed(self, outcome: TrainingOutcome) -> TrainingOutcome:
         """Return as much of a training's outcome as may leave the node."""
@@ -62,7 +62,7 @@ class Budget(Addition):
 
 
 class Pooled(NamedTuple):
-    """The result of a training's sums."""
+    """The result of a round's secure sum."""
 
     mean: Model | None
     """None if the sum was skipped, or if this node had no model."""
@@ -70,7 +70,7 @@ class Pooled(NamedTuple):
     absent: tuple[int, ...] = ()
     """The slots whose models are not in the mean."""
     failed: tuple[int, ...] = ()
-    """Those of them whose nodes were there, but had no model."""
+    """The absent slots whose nodes took part, but had no model."""
 
 
 class Group(Protocol):
@@ -85,16 +85,16 @@ class Group(Protocol):
         training: TrainingOutcome,
         charge: Callable[[], None],
     ) -> Pooled:
-        """Return the mean of a training from ``start``, which received these ``records``."""
+        """Average the models trained from ``start``; ``records`` are the training's inputs."""
 
     def pool_evaluation(
-        self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
+        self, round: int, model: Model | None, records: RecordDict, local: EvaluationOutcome | None
     ) -> EvaluationOutcome | None:
-        """Return an evaluation of ``model`` with the group's metrics, or with none."""
+        """Return the ``local`` evaluation with the group's metrics, or without metrics."""
 
 
 class RoundSaver:
-    """Keeps the rounds of a segment for a resumed run. This one keeps nothing."""
+    """Checkpoints a segment's rounds, so that a resumed run can replay them. A no-op by default."""
 
     @property
     def replayed(self) -> list[RoundOutcome]:
@@ -108,23 +108,23 @@ class RoundSaver:
         """Complete the saved round, for instance by an evaluation that was postponed."""
 
     def added_to(self, usage: Usage, last: float = inf) -> Usage:
-        """Return the usage of this message, with that of the replayed rounds up to ``last``."""
+        """Return ``usage`` plus the usage of the replayed rounds up to ``last``."""
         return usage
 
 
 class StateSaver(Addition):
-    """Gives a node its ``Context.state`` back for one message, and saves it. This one does not."""
+    """Restores and checkpoints ``Context.state`` during one message. A no-op by default."""
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
-        """Give the state back for an evaluation, or for a message of the project."""
+        """Restore the state for an evaluation, or for a message of the project."""
 
     def saving_changes(self) -> AbstractContextManager[None]:
         """Save the state if the block changes it."""
         return nullcontext()
 
     def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
-        """Give the state back for a segment, and return what saves its rounds."""
+        """Restore the state for a segment, and return the saver for its rounds."""
         return RoundSaver()
 
     def end_segment(self) -> None:
-        """Leave a note in the state for the next message, also after a failure."""
+        """Leave a checkpoint reference in the state for the next message, even after a failure."""

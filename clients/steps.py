@@ -1,4 +1,8 @@
-"""The middle of a round: from the mixed model z to the half-step model h = train(z)."""
+"""The middle of a client's round: from the mixed model z to the half-step model h = train(z).
+
+The node evaluates or sketches z if asked, and runs the local update between the algorithm's hooks.
+With secure sums, its group's mean replaces the trained model.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ class Participant(Struct, frozen=True):
 
 
 class Observation(Struct, frozen=True):
-    """The sketch and the evaluation of the mixed model of ``round``, as far as they are wanted."""
+    """The count-sketch and the evaluation of the mixed model of ``round``, if requested."""
 
     round: int = 0
     sketches: Mapping[int, bytes] = {}
@@ -68,7 +72,7 @@ class NoModel(NamedTuple):
 
 
 class LocalStep(Struct, frozen=True):
-    """All that the middle of a round yields besides the model to publish."""
+    """The results of a local update, apart from the model to publish."""
 
     training: TrainingOutcome = TrainingOutcome()
     observation: Observation = Observation()
@@ -76,11 +80,11 @@ class LocalStep(Struct, frozen=True):
 
 
 @contextmanager
-def still_reporting(step: LocalStep, round: int, before: Progress) -> Iterator[None]:
-    """Turn an error into ``RoundFailed``, so that the report has the ``step`` that came before it.
+def still_reporting(step: LocalStep, round: int, progress: Progress) -> Iterator[None]:
+    """Wrap an error in ``RoundFailed``, so that the report still includes ``step``.
 
-    Its observation belongs to the previous round, which this node has completed. Of its training,
-    only a failure counts: a model that was not published must reveal nothing.
+    The step's observation belongs to the previous round, which this node has completed. Of its
+    training, only a failure is reported: an unpublished model must reveal nothing.
     """
     try:
         yield
@@ -89,7 +93,7 @@ def still_reporting(step: LocalStep, round: int, before: Progress) -> Iterator[N
     except Exception as error:
         outcome = RoundOutcome(
             round=round,
-            progress=before,
+            progress=progress,
             training=step.training if step.training.fault else TrainingOutcome(),
             seconds=0.0,
             published=None,
@@ -103,20 +107,27 @@ def still_reporting(step: LocalStep, round: int, before: Progress) -> Iterator[N
 
 
 def train_mixed(
-    node: Participant, told: Instructions, slot: int, round: int, mixed: Mixed, before: Progress
+    node: Participant,
+    instructions: Instructions,
+    slot: int,
+    round: int,
+    mixed: Mixed,
+    progress: Progress,
 ) -> tuple[HalfStep | NoModel, LocalStep]:
     """Observe the model that was mixed for ``round``, and train it; this empties ``mixed.model``.
 
-    A node that does not train publishes its start if the algorithm needs that, or for want of
-    examples or of a privacy budget, or during a pause. That leaves no gap in the topology, so the
-    others count alike and need not wait.
+    A node that does not train publishes its start model if the algorithm needs that, if it has no
+    examples or privacy budget, or during a backoff pause. That leaves no gap in the topology, so
+    the other nodes keep equal weights and need not wait.
     """
     session = node.session
-    if told.request.first == 1 and awaits_shapes(session.exchange, mixed, before):
+    if instructions.request.first == 1 and awaits_shapes(session.exchange, mixed, progress):
         return NoModel(OTHER_SHAPES, mixed.model), LocalStep(TrainingOutcome(awaits_shapes=True))
-    start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
+    start, saved_state, observation = _start_of(
+        node, instructions, slot, round, mixed, progress.layout
+    )
     if (
-        told.request.train.all_sit_out
+        instructions.request.train.all_sit_out
         and session.plan._averages(round)
         and not start.is_placeholder
     ):
@@ -125,33 +136,33 @@ def train_mixed(
         h = HalfStep(model, join({}, state), mixed.metadata.examples or 0.0, is_trained=False)
         return h, LocalStep(observation=observation)
     # If no neighbour trains either, a pause helps nobody, and all might pause at once.
-    others_train = bool(mixed.received_metadata.trained_by - {told.request.node})
-    pauses = before.backoff.pauses_in(start.round)
-    with still_reporting(LocalStep(observation=observation), start.round, before):
+    others_train = bool(mixed.received_metadata.trained_by - {instructions.request.node})
+    pauses = progress.backoff.pauses_in(start.round)
+    with still_reporting(LocalStep(observation=observation), start.round, progress):
         if pauses and others_train:
             trained, training = None, TrainingOutcome()
         elif mixed.error:
             trained, training = None, TrainingOutcome(fault=mixer_fault(mixed.error, session.run))
         else:
-            trained, training = node.trainer.train(told, start)
-        reason = _why_no_model(told, start, training)
+            trained, training = node.trainer.train(instructions, start)
+        reason = _why_no_model(instructions, start, training)
         if node.group:
-            own = None if reason else (trained or start.untrained()).model
+            local_model = None if reason else (trained or start.untrained()).model
             charge = node.trainer.budget.charge_sum
             pooled = node.group.pool_training(
-                start.round, start.model, told.records, own, training, charge
+                start.round, start.model, instructions.records, local_model, training, charge
             )
-            del own, trained  # from here on, nothing is left of this node's own model
+            del local_model, trained  # from here on, nothing is left of this node's own model
             training = pooled.training
             if pooled.mean is None:
-                reason = _why_no_model(told, start, training)
+                reason = _why_no_model(instructions, start, training)
                 return NoModel(reason, start.unchanged), LocalStep(training, observation)
             mean = TrainedModel(pooled.mean, {}, {})
-            h, findings = half_step(session.algorithm, mean, kept, training)
+            h, findings = half_step(session.algorithm, mean, saved_state, training)
             h = structs.replace(h, absent=pooled.absent, failed=pooled.failed)
             return h, LocalStep(training, observation, findings)
-        # Neighbours that pause together may try in every round, which must not leave a lasting gap.
-        # With weights by examples, an untrained model would close none.
+        # Neighbours that pause together may retry in every round, which must not leave a lasting
+        # gap. If models are weighted by examples, an untrained model would not close the gap.
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
         leaves_gap = reason and not (session.plan._passes_on or (training.fault and closes_gap))
         if leaves_gap or (trained is None and session.plan.mixer and session.plan.mixer.shares):
@@ -159,7 +170,7 @@ def train_mixed(
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
         trained = trained or start.untrained()
         del start  # the algorithm needs the memory
-        h, findings = half_step(session.algorithm, trained, kept, training)
+        h, findings = half_step(session.algorithm, trained, saved_state, training)
     if mixed.is_average:
         keep_local(h, node.code, mixed.next_round)
     h = structs.replace(h, metrics=training.shared, local={})
@@ -167,32 +178,44 @@ def train_mixed(
 
 
 def _start_of(
-    node: Participant, told: Instructions, slot: int, round: int, mixed: Mixed, layout: ArrayLayout
+    node: Participant,
+    instructions: Instructions,
+    slot: int,
+    round: int,
+    mixed: Mixed,
+    layout: ArrayLayout,
 ) -> tuple[Start, Any, Observation]:
-    """Return the start that the algorithm makes of a mixed model, and what it keeps meanwhile."""
+    """Return the local update's input, the algorithm's saved state, and the observation."""
     session = node.session
-    stands_in = is_placeholder(session.exchange, mixed, layout)
+    placeholder = is_placeholder(session.exchange, mixed, layout)
     unchanged = {} if session.plan._passes_on else dict(mixed.model)
-    state, beside = session.take_state(mixed)
-    observation = observe(session, node.code, told, round - 1, state, layout)
+    state, extra_records = session.take_state(mixed)
+    observation = observe(session, node.code, instructions, round - 1, state, layout)
     if (masses := session.plan.masses(mixed.next_round)) is not None:
         state = replace(state, mass=float(masses[slot]))
-    if mixed.is_average:  # the way back to an older model is no progress
+    if mixed.is_average:  # falling back to an older model is not progress
         state = with_local(state, node.code, mixed.next_round)
-    model, kept, findings = session.algorithm.before_training(state)
-    # A dict of its own, since the algorithm may have kept the same object.
-    start = Start(mixed.next_round, layout, dict(model), beside, unchanged, stands_in)
-    return start, kept, structs.replace(observation, findings=observation.findings | findings)
+    model, saved_state, findings = session.algorithm.before_training(state)
+    # Copy the dict, since the algorithm may have kept the same object.
+    start = Start(mixed.next_round, layout, dict(model), extra_records, unchanged, placeholder)
+    return (
+        start,
+        saved_state,
+        structs.replace(observation, findings=observation.findings | findings),
+    )
 
 
-def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -> str:
-    """Return a fixed text, since other sites get it. The ServerApp has the node's own report."""
+def _why_no_model(instructions: Instructions, start: Start, training: TrainingOutcome) -> str:
+    """Return why there is no model, or "". The texts are fixed, since other sites see them.
+
+    The ServerApp has the node's own report.
+    """
     if training.shapes:
         return OTHER_SHAPES
     if training.fault:
-        is_mixers = training.fault.reason.startswith(MIXER_FAILED)
-        return MIXER_FAILED if is_mixers else HAS_FAILED
-    if told.request.train.sits_out:
+        from_mixer = training.fault.reason.startswith(MIXER_FAILED)
+        return MIXER_FAILED if from_mixer else HAS_FAILED
+    if instructions.request.train.sits_out:
         return SITS_OUT
     if training.secure_sum and training.secure_sum.skipped:
         return f"{SUM_SKIPPED}: {training.secure_sum.skipped}"
@@ -204,7 +227,7 @@ def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -
 def observe(
     session: Session,
     code: UserCode,
-    told: Instructions,
+    instructions: Instructions,
     round: int,
     state: State,
     layout: ArrayLayout,
@@ -213,7 +236,7 @@ def observe(
 
     A node that is idle in the next round evaluates after its publication, so that nobody waits.
     """
-    request = told.request
+    request = instructions.request
     is_sketched = round in request.train.sketch_after
     will_idle = round in request.train.evaluate_idle
     # The training replaces private layers, so their evaluation cannot be put off.
@@ -223,16 +246,16 @@ def observe(
     model, findings = session.algorithm.model(state)
     sketches = {round: session.sketch(model)} if is_sketched else {}
     if is_due:
-        evaluation = code.evaluation(round, told.evaluate_config, model, layout, {})
+        evaluation = code.evaluation(round, instructions.evaluate_config, model, layout, {})
         return Observation(round, sketches, evaluation, findings=findings)
     return Observation(round, sketches, postponed=model if will_idle else None, findings=findings)
 
 
 def evaluation_of(
-    observation: Observation, code: UserCode, told: Instructions, layout: ArrayLayout
+    observation: Observation, code: UserCode, instructions: Instructions, layout: ArrayLayout
 ) -> EvaluationOutcome | None:
     """Return the evaluation of the observed model; it is made now if it was postponed."""
     if observation.postponed is None:
         return observation.evaluation
     round, model = observation.round, observation.postponed
-    return code.evaluation(round, told.evaluate_config, model, layout, {})
+    return code.evaluation(round, instructions.evaluate_config, model, layout, {})

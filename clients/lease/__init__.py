@@ -1,4 +1,7 @@
-"""The client's side of a lease; see :mod:`...server_free.messages.leases`."""
+"""The client's side of a lease, during which one Flower message keeps the ClientApp running.
+
+:mod:`...server_free.messages.leases` defines the messages.
+"""
 
 from .serving import (
     has_lease,

@@ -1,4 +1,8 @@
-"""Tells the log and the ServerApp of a client's pauses, and brings the ServerApp's decision."""
+"""Reports a client's pauses during a network partition, and applies the ServerApp's decision.
+
+To avoid a split brain, a client that reaches no majority of the nodes pauses in its fetch. The
+callbacks here log and report the pause, and tell the fetch which nodes to give up on.
+"""
 
 from __future__ import annotations
 
@@ -32,17 +36,20 @@ REMINDER_S = 300.0
 """Seconds between two log lines about one pause."""
 
 ABANDONED_S = 60.0
-"""Seconds for which a pause outlasts its ServerApp. The next run needs the SuperNode."""
+"""Seconds until a pause aborts after the ServerApp hangs up. The next run needs the SuperNode."""
 
 REJOIN_S = 120.0
-"""Seconds for which a pause outlasts the ServerApp's decision to go on without the node. If it
-joined again before it reaches the others, it would only hold them up."""
+"""Seconds until a pause aborts after the ServerApp has gone on without the node.
+
+If the node rejoined before it can reach the others, it would only hold them up.
+"""
 
 
 def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
-    """Return how the client pauses during a message; without a lease it never does.
+    """Return the pause callbacks for a message, or None if the client must never pause.
 
-    Nobody could tell it to go on then, and its time would count toward the ServerApp's timeout.
+    Without a lease, nobody could tell the client to go on, and the pause would count toward the
+    ServerApp's timeout.
     """
     if not (run.nodes.voters and has_lease(metadata)):
         return None
@@ -56,8 +63,8 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
 
 
 def _absences(metadata: Metadata) -> Absences:
-    notes = received_notices(metadata)
-    return msgspec.json.decode(notes[-1], type=Absences) if notes else Absences()
+    notices = received_notices(metadata)
+    return msgspec.json.decode(notices[-1], type=Absences) if notices else Absences()
 
 
 def check_still_awaited(metadata: Metadata) -> None:
@@ -67,6 +74,8 @@ def check_still_awaited(metadata: Metadata) -> None:
 
 
 class _PauseReporter:
+    """Logs and reports a pause, and aborts it if the ServerApp has gone on or hung up."""
+
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
         self._sent: PauseState | None = None
@@ -76,6 +85,7 @@ class _PauseReporter:
         self._dismissed_at = math.inf
 
     def on_pause(self, pause: PauseState | None) -> frozenset[int]:
+        """Handle a poll of the pause (None at its end); return the nodes to give up on."""
         self._check_dismissal(pause)
         if pause != self._sent:
             report = PauseReport(pause=pause)
@@ -95,8 +105,8 @@ class _PauseReporter:
             self._logged_at = -math.inf
         elif now >= self._logged_at + REMINDER_S:
             self._logged_at = now
-            text = "gossip: pausing and dialling again: no model of round %d from %s, and %s."
-            log(WARNING, text, pause.round, node_list(pause.awaited), pause.cause)
+            warning = "gossip: pausing and dialling again: no model of round %d from %s, and %s."
+            log(WARNING, warning, pause.round, node_list(pause.awaited), pause.cause)
 
     def _check_dismissal(self, pause: PauseState | None) -> None:
         now = time.monotonic()
@@ -109,7 +119,7 @@ class _PauseReporter:
         # A relay that dies closes the ServerApp's connection too.
         if pause is None or pause.lacks_relay or not is_hung_up(self._metadata):
             self._abandoned_at = math.inf
-            expect_call(self._metadata)  # at each look, since an error may end the pause
+            expect_call(self._metadata)  # on every poll, since an error may end the pause
             return
         now = time.monotonic()
         self._abandoned_at = min(self._abandoned_at, now)

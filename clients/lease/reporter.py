@@ -1,4 +1,4 @@
-"""Tells the ServerApp of each round of a segment as it ends, over the lease."""
+"""Streams a segment's finished rounds to the ServerApp over the lease, in rate-limited batches."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ if TYPE_CHECKING:
     from flwr_gossip.clients.session import Session
 
 INTERVAL_S, LONGEST_INTERVAL_S = 0.1, 1.0
-"""Bounds of the least time between two reports, which is a tenth of the segment's time so far.
-Quicker rounds are reported together, since a report costs as much as the exchange of a small model.
+"""Bounds of the minimum interval between reports, which is a tenth of the segment's time so far.
+
+Quicker rounds are batched, since a report costs as much as exchanging a small model.
 """
 
 DISK_S = 5.0
-"""The least time between two questions to the own peer about its disk."""
+"""The minimum interval between queries of the local peer's disk status."""
 
 _MAX_SINGLE = 1_000
-"""If more rounds are replayed, they were quick ones, and as many reports would delay the run."""
+"""Longer replays are batched: their rounds were quick, and a report each would delay the run."""
 
 
 class InterimReporter:
@@ -44,24 +45,24 @@ class InterimReporter:
         request: SegmentRequest,
         metadata: Metadata,
         session: Session,
-        saved: RoundSaver,
+        saver: RoundSaver,
     ) -> None:
         self._last = request.last if has_lease(metadata) else 0
         self._metadata = metadata
         self._session = session
-        self._saved = saved
+        self._saved = saver
         self._began_at = self._asked_at = time.monotonic()
-        self._changed = threading.Condition()  # guards the rest against the thread
+        self._changed = threading.Condition()  # guards the fields below
         self._unsent: list[RoundOutcome] = []
         self._usage = Usage(failed_writes=(session.peer_client.info.failed_writes,) * 2)
-        self._num_missing = 0  # those that were sent
+        self._num_missing = 0  # the missing models reported so far
         self._owes_names = request.first == 1
         self._due_at = -math.inf
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
     def add(self, outcome: RoundOutcome) -> None:
-        """Report a round now, or with the next ones; the last is left to the reply."""
+        """Report a round now or in the next batch. The last round is left to the final reply."""
         if outcome.round >= self._last:
             return
         exchange = self._session.exchange
@@ -90,7 +91,7 @@ class InterimReporter:
                     self._send()
 
     def close(self) -> None:
-        """Report the rounds that are waiting, and end the thread."""
+        """Flush the unsent rounds, and stop the thread."""
         with self._changed:
             self._send()
             self._is_closed = True
@@ -110,8 +111,8 @@ class InterimReporter:
         self._due_at = now + max(INTERVAL_S, min(LONGEST_INTERVAL_S, (now - self._began_at) / 10))
         usage = replace(self._usage, missing=self._usage.missing[self._num_missing :])
         content = interim_report(self._unsent, usage, self._owes_names)
-        # If it fails, the rounds stay: after a gap, the ServerApp would average without this node.
+        # On failure, keep the rounds: after a gap, the ServerApp would average without this node.
         if send_interim(self._metadata, content):
-            self._owes_names &= all(one.training.names is None for one in self._unsent)
+            self._owes_names &= all(r.training.names is None for r in self._unsent)
             self._num_missing = len(self._usage.missing)
             self._unsent = []

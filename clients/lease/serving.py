@@ -1,4 +1,8 @@
-"""Takes messages from the own peer and gives them to the ClientApp, until the lease ends."""
+"""The client's message loop during a lease, which avoids starting a ClientApp for every message.
+
+It takes the ServerApp's messages from an inbox at the local peer, calls the ClientApp, and sends
+the replies back, until the ServerApp ends the lease or goes silent.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +30,14 @@ if TYPE_CHECKING:
     from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 
 _LOOK_S = 0.5
-"""Seconds between two looks at how long the ServerApp has been silent."""
+"""Seconds between checks of how long the ServerApp has been silent."""
 
 _in_work: dict[str, tuple[OrderInbox, int]] = {}
-"""Message id -> the inbox and the number of the messages of leases that this process handles."""
+"""Message id -> inbox and sequence number, for each lease message being handled."""
 
 
 _left_to_do: dict[str, Callable[[], None]] = {}
-"""Message id -> the work of :func:`if_server_is_silent`, until that message is answered."""
+"""Message id -> the callback of :func:`if_server_is_silent`, until that message is answered."""
 
 _paused_at: dict[str, float] = {}
 """Message id -> the time of the latest :func:`expect_call`, until that message is answered."""
@@ -49,18 +53,18 @@ def is_dismissed(metadata: Metadata) -> bool:
 
     The node can rejoin the run only when that message has ended.
     """
-    found = _in_work.get(metadata.message_id)
-    return found is not None and found[0].is_dismissed(found[1])
+    entry = _in_work.get(metadata.message_id)
+    return entry is not None and entry[0].is_dismissed(entry[1])
 
 
 def received_notices(metadata: Metadata) -> list[bytes]:
-    """Return the ServerApp's notes on the message that is being handled, oldest first."""
-    found = _in_work.get(metadata.message_id)
-    return [] if found is None else found[0].notices(found[1])
+    """Return the ServerApp's notices about the message being handled, oldest first."""
+    entry = _in_work.get(metadata.message_id)
+    return [] if entry is None else entry[0].notices(entry[1])
 
 
 def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
-    """Do ``work`` after the reply to a message, if the ServerApp is silent instead of going on."""
+    """Schedule ``work`` to run after the reply to a message, if the ServerApp then stays silent."""
     if has_lease(metadata):
         _left_to_do[metadata.message_id] = work
 
@@ -69,7 +73,8 @@ def expect_call(metadata: Metadata) -> None:
     """Keep the lease of a paused site for a little longer, so that the ServerApp can call again.
 
     A site that was left behind ends its message as soon as it reaches its neighbours. By then its
-    lease has been silent for the whole pause, and a return without it takes two Flower messages.
+    lease has been silent for the whole pause, and rejoining without a lease takes two Flower
+    messages.
     """
     if has_lease(metadata):
         _paused_at[metadata.message_id] = time.monotonic()
@@ -77,8 +82,8 @@ def expect_call(metadata: Metadata) -> None:
 
 def is_hung_up(metadata: Metadata) -> bool:
     """Return whether the connection of the lease was closed, as when the ServerApp has ended."""
-    found = _in_work.get(metadata.message_id)
-    return found is not None and found[0].is_hung_up
+    entry = _in_work.get(metadata.message_id)
+    return entry is not None and entry[0].is_hung_up
 
 
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
@@ -86,21 +91,21 @@ def send_interim(metadata: Metadata, content: RecordDict) -> bool:
 
     This does not wait. The records are lost if the connection breaks for good.
     """
-    found = _in_work.get(metadata.message_id)
-    if found is None:
+    entry = _in_work.get(metadata.message_id)
+    if entry is None:
         return False
-    inbox, number = found
+    inbox, number = entry
     try:
         inbox.report(number, b"".join(pack(message_with(content, metadata))), is_final=False)
-    except PeerError:  # too much is waiting already
+    except PeerError:  # too much is queued already
         return False
     return True
 
 
 def serve_lease(
-    request: LeaseRequest, attached: RecordDict, app: ClientApp, ctxt: Context, local: str
+    request: LeaseRequest, attached: RecordDict, app: ClientApp, ctxt: Context, address: str
 ) -> LeaseReply:
-    """Answer the messages that come through the peer at ``local``, and return how that ended.
+    """Answer the messages that come through the peer at ``address``; return how the lease ended.
 
     The initial arrays are taken out of ``attached``, the content of the lease's own message.
     """
@@ -108,12 +113,12 @@ def serve_lease(
         OrderInbox,  # runs in one process need no gRPC
     )
 
-    info = describe(local, timeout_s=request.return_s)
+    info = describe(address, timeout_s=request.return_s)
     if (info.address, info.certificate) != (request.address, request.certificate):
         return LeaseReply(ending="cut", reason="its peer has another address or key now")
     with (
         frozen_imports(),
-        OrderInbox(local, request.invitation, return_s=request.return_s) as inbox,
+        OrderInbox(address, request.invitation, return_s=request.return_s) as inbox,
         keep_connections(),
     ):
         if not inbox.wait_for_call(request.call_s):
@@ -164,7 +169,7 @@ class _Lease:
         )
 
     def _waits(self) -> bool:
-        """Do what was left for a silence, and return whether to wait for further messages."""
+        """Run the silence callback if it is due, and return whether to keep waiting."""
         silent_s, patience_s = self.inbox.silent_s, self._patience_s()
         if time.monotonic() < self._paused_at + self.request.hung_up_s:
             return True
@@ -189,6 +194,7 @@ class _Lease:
         number, message = order[0], unpack(order[1])
         del order  # it may hold a model, which the app frees as soon as it can
         self._taken = number
+        # A ConfigRecord here is a placeholder for arrays that came with the lease's own message.
         if isinstance(message.content.get(INITIAL_RECORD), ConfigRecord):
             del message.content[INITIAL_RECORD]  # else Flower warns of the other type
             message.content[INITIAL_RECORD] = self.attached.pop(INITIAL_RECORD)

@@ -36,7 +36,7 @@ from .withheld_errors import reply_text, screened
 
 
 class Returned(NamedTuple):
-    """The trained model with the initial names, the reply's names, and the records beside it."""
+    """The trained model under the initial names, the reply's array names, and extra records."""
 
     model: dict[str, np.ndarray]
     names: Names
@@ -59,8 +59,8 @@ def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
 class MessageApiAdapter(Struct, frozen=True):
     """The adapter for Flower's message API.
 
-    ``travelling`` are the names of the records that travel beside the model, and ``growing`` those
-    of the vectors that may have any length. With ``as_sent``, nothing is added to the config.
+    ``travelling`` names the extra records that are exchanged with the model, and ``growing`` the
+    vectors that may have any length. With ``as_sent``, nothing is added to the config.
     """
 
     arrays_key: str = "arrays"
@@ -70,38 +70,42 @@ class MessageApiAdapter(Struct, frozen=True):
     as_sent: bool = False
 
     def wrap(
-        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
+        self,
+        model: Model,
+        extra_records: Mapping[str, Model],
+        config: ConfigRecord,
+        evaluating: bool,
     ) -> RecordDict:
-        """Return one ArrayRecord with the model, those beside it, and one ConfigRecord."""
+        """Return an ArrayRecord for the model and for each extra record, and one ConfigRecord."""
         records: dict[str, Any] = {self.arrays_key: to_record(model)}
-        records |= {name: to_record(other) for name, other in beside.items()}
+        records |= {name: to_record(arrays) for name, arrays in extra_records.items()}
         records[self.config_key] = config
         return filled(RecordDict(), records)
 
-    def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
-        """Return the trained model, and the records that travel beside it.
+    def arrays(self, content: RecordDict, start: Model, layout: ArrayLayout) -> Returned:
+        """Return the trained model and the extra records in a reply.
 
-        The model is the only ArrayRecord that is not named in ``travelling``. ``given`` is the one
-        that the function was called with.
+        The model is the only ArrayRecord that is not named in ``travelling``. ``start`` is the
+        model that the function was called with.
         """
         records = records_of(content, ArrayRecord)
-        found = {key: record for key, record in records.items() if key not in self.travelling}
-        if len(found) != 1:
+        models = {key: record for key, record in records.items() if key not in self.travelling}
+        if len(models) != 1:
             raise ModError(
-                f"the train function must return exactly one ArrayRecord, got {len(found)} "
-                f"({sorted(found)}). Return the trained model as "
+                f"the train function must return exactly one ArrayRecord, got {len(models)} "
+                f"({sorted(models)}). Return the trained model as "
                 f'Message(RecordDict({{"{self.arrays_key}": ArrayRecord(...), ...}}), '
                 "reply_to=msg). Name other records in the strategy's option travelling, which is "
                 f"{list(self.travelling)}."
             )
-        trained = from_record(next(iter(found.values())))
-        if not trained and given:
+        trained = from_record(next(iter(models.values())))
+        if not trained and start:
             raise ModError(
                 "the train function returned an ArrayRecord without arrays. It must return the "
                 "trained model: ArrayRecord(model.state_dict())."
             )
-        beside = {name: from_record(records[name]) for name in self.travelling if name in records}
-        return Returned(*completed(trained, given, layout, self.growing), dict(beside))
+        extra = {name: from_record(records[name]) for name in self.travelling if name in records}
+        return Returned(*completed(trained, start, layout, self.growing), dict(extra))
 
     def metrics(self, content: RecordDict) -> Metrics:
         """Return the values of all MetricRecords."""
@@ -112,29 +116,33 @@ class MessageApiAdapter(Struct, frozen=True):
         return plain_records(content, without)
 
     def group_id(self, round: int, sent: str) -> str:
-        """Return the group id of a call's message: the one that the ServerApp has ``sent``."""
+        """Return the group id for a call's message, which is ``sent`` by the ServerApp."""
         return sent
 
 
 class ClientFnAdapter(Struct, frozen=True):
     """The adapter for ``ClientApp(client_fn=...)`` with a ``Client`` or ``NumPyClient``.
 
-    With ``as_sent``, the config and the records are those that Flower's old strategies know.
+    With ``as_sent``, the config and the records have the form that Flower's old strategies expect.
     """
 
     as_sent: bool = False
     growing: frozenset[str] = frozenset()
 
     def wrap(
-        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
+        self,
+        model: Model,
+        extra_records: Mapping[str, Model],
+        config: ConfigRecord,
+        evaluating: bool,
     ) -> RecordDict:
         """Return the records of a FitIns or EvaluateIns; arrays are named by their position."""
         prefix = "evaluateins" if evaluating else "fitins"
         numbered = _numbered(model.values())
         return RecordDict({f"{prefix}.parameters": to_record(numbered), f"{prefix}.config": config})
 
-    def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
-        """Return the fitted parameters, under the names that the arrays have in ``given``.
+    def arrays(self, content: RecordDict, start: Model, layout: ArrayLayout) -> Returned:
+        """Return the fitted parameters, under the names that the arrays have in ``start``.
 
         A legacy reply has only one set of parameters, so nothing travels beside them.
         """
@@ -142,25 +150,25 @@ class ClientFnAdapter(Struct, frozen=True):
         record = record_of(content, "fitres.parameters", ArrayRecord)
         fitted = list(from_record(record or ArrayRecord()).values())
         returned = _numbered(fitted)
-        if fits_in_order(fitted, given, self.growing):  # a list has no names of its own
-            returned = dict(zip(given, fitted, strict=True))
-        return Returned(*completed(returned, given, layout, self.growing), {})
+        if fits_in_order(fitted, start, self.growing):  # a list has no names of its own
+            returned = dict(zip(start, fitted, strict=True))
+        return Returned(*completed(returned, start, layout, self.growing), {})
 
     def metrics(self, content: RecordDict) -> Metrics:
         """Return num-examples, the loss if it is an evaluation, and all numeric metrics."""
-        found: Metrics = {}
+        metrics: Metrics = {}
         for name, record in records_of(content, MetricRecord).items():
             for key, value in record.items():
-                found[{"num_examples": "num-examples"}.get(key, key)] = value
+                metrics[{"num_examples": "num-examples"}.get(key, key)] = value
             self._check_status(content, name.partition(".")[0])
-        counted = {
-            k: v for k, v in found.items() if k == "num-examples"
+        examples = {
+            k: v for k, v in metrics.items() if k == "num-examples"
         }  # a metric cannot change it
         for name, config in records_of(content, ConfigRecord).items():
             if name.endswith(".metrics"):
                 numeric = {k: v for k, v in config.items() if isinstance(v, int | float)}
-                found |= {k: int(v) if isinstance(v, bool) else v for k, v in numeric.items()}
-        return found | counted
+                metrics |= {k: int(v) if isinstance(v, bool) else v for k, v in numeric.items()}
+        return metrics | examples
 
     def group_id(self, round: int, sent: str) -> str:
         """Return the group id that Flower's old API gives a call's message: the round."""
@@ -174,7 +182,9 @@ class ClientFnAdapter(Struct, frozen=True):
         if not self.as_sent:
             return {}
         configs = records_of(content, ConfigRecord).items()
-        sent = {k: v for name, one in configs if name.endswith(".metrics") for k, v in one.items()}
+        sent = {
+            k: v for name, record in configs if name.endswith(".metrics") for k, v in record.items()
+        }
         return {
             "metrics": ("metrics", self.metrics(content)),
             OLD_RESULT: ("config", metrics_of(content)),
@@ -183,37 +193,39 @@ class ClientFnAdapter(Struct, frozen=True):
 
     @staticmethod
     def _check_status(content: RecordDict, prefix: str) -> None:
-        found = record_of(content, f"{prefix}.status", ConfigRecord)
-        status: Mapping[str, Any] = {} if found is None else dict(found.items())
+        record = record_of(content, f"{prefix}.status", ConfigRecord)
+        status: Mapping[str, Any] = {} if record is None else dict(record.items())
         if int(status.get("code", 0)) != 0:
             text = reply_text(str(status.get("message", "")))
             raise ModError(f"the client returned status {status['code']}: {text}")
 
 
 Adapter = MessageApiAdapter | ClientFnAdapter
-"""Converts an arranged model and the records beside it to the input of the user's function, and
-its reply back. The methods raise ``ModError`` if the reply is invalid."""
+"""Converts a model and its extra records to the user's input, and converts the reply back.
+
+The methods raise ``ModError`` if the reply is invalid.
+"""
 
 
 def views_of(
     model: Model, layout: ArrayLayout, content: RecordDict
 ) -> tuple[Model, dict[str, Model]]:
-    """Return ``model`` and the records beside it as views of ``content``, the result of ``wrap``.
+    """Return ``model`` and the extra records as views of ``content``, the result of ``wrap``.
 
     They need no memory of their own, and the user's function cannot change them.
     """
     records = records_of(content, ArrayRecord)
-    (_, main), *beside = ((key, from_record(record)) for key, record in records.items())
+    (_, main), *extra = ((key, from_record(record)) for key, record in records.items())
     views = dict(model)
     for (_, name), view in zip(layout.pairs(model), main.values(), strict=True):
         # Private arrays are empty in the model, and integers may be floats there. Both stay so.
         if model[name].size and view.dtype == model[name].dtype:
             views[name] = view
-    return views, dict(beside)
+    return views, dict(extra)
 
 
 def _numbered(arrays: Iterable[np.ndarray]) -> dict[str, np.ndarray]:
-    return {str(place): array for place, array in enumerate(arrays)}
+    return {str(index): array for index, array in enumerate(arrays)}
 
 
 def checked_reply(reply: object, kind: str) -> Message:
@@ -227,10 +239,10 @@ def checked_reply(reply: object, kind: str) -> Message:
 
 
 def plain_training(train: ClientAppCallable, msg: Message, ctxt: Context) -> TrainReply:
-    """Call the train function without looking at its noise."""
-    began = time.perf_counter()
+    """Call and time the train function, without checking for privacy noise."""
+    started_at = time.perf_counter()
     content = trained_content(checked_reply(train(msg, ctxt), "train"))
-    return TrainReply(content, time.perf_counter() - began, Noise())
+    return TrainReply(content, time.perf_counter() - started_at, Noise())
 
 
 def trained_content(reply: Message) -> RecordDict:

@@ -1,7 +1,7 @@
-"""The arrays that stay at their node, as the option ``private`` says.
+"""Personalization layers: the arrays that never leave their node (the option ``private``).
 
-In the models that nodes exchange, these arrays are empty. The user's functions get this node's own
-ones instead.
+In the models that nodes exchange, these arrays are empty. The node fills in its local values before
+it calls the user's functions, and strips them from the trained model.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .records import record_of, state_key
 
 @dataclass(frozen=True, slots=True)
 class PrivateLayers:
-    """A node's private arrays. They are under ``key`` in the ``state`` that Flower keeps for it."""
+    """A node's private arrays, stored under ``key`` in Flower's ``Context.state``."""
 
     state: RecordDict
     key: str
@@ -44,31 +44,35 @@ class PrivateLayers:
 
     def complete(self, model: Model) -> Model:
         """Return the model with this node's private arrays."""
-        own = self._own()
-        return {name: own.get(name, array) for name, array in model.items()}
+        private = self._own()
+        return {name: private.get(name, array) for name, array in model.items()}
 
     def separate(self, trained: Model) -> tuple[dict[str, np.ndarray], Model]:
-        """Return a trained model with empty private arrays, and the real ones.
+        """Return the model to share, whose private arrays are empty, and the private arrays.
 
-        Raises ``ModError`` if one of them would leave this node under another name.
+        Raises ``ModError`` if a private array would leave this node under another name.
         """
-        before = self._own()
-        own = {name: trained[name].astype(one.dtype, copy=False) for name, one in before.items()}
-        changed = [name for name in own if not same_bits(own[name], before[name])]
-        for name, alias in self.roles.aliases(trained, changed, own):
+        previous = self._own()
+        private = {
+            name: trained[name].astype(old.dtype, copy=False) for name, old in previous.items()
+        }
+        changed = [name for name in private if not same_bits(private[name], previous[name])]
+        for name, alias in self.roles.aliases(trained, changed, private):
             raise ModError(
                 f"the private array {name!r} is tied to {alias!r}, under whose name it would leave "
                 f"this node. Add {alias!r} to private, or untie them. If it may leave, write "
                 f"roles={{{alias!r}: 'weights'}}."
             )
-        shared = {n: np.empty(0, own[n].dtype) if n in own else a for n, a in trained.items()}
-        return shared, own
+        shared = {
+            n: np.empty(0, private[n].dtype) if n in private else a for n, a in trained.items()
+        }
+        return shared, private
 
     def keep(self, trained: Model) -> None:
         """Store the private arrays after a training; raise ``ModelError`` if it broke one."""
-        for name, before in self._own().items():
-            for is_bad in (np.isnan, np.isinf) if before.dtype.kind in "fc" else ():
-                if is_bad(trained[name]).any() and not is_bad(before).any():
+        for name, previous in self._own().items():
+            for is_bad in (np.isnan, np.isinf) if previous.dtype.kind in "fc" else ():
+                if is_bad(trained[name]).any() and not is_bad(previous).any():
                     raise ModelError(
                         f"its trained model has NaN or infinite values in the private array "
                         f"{name!r}; lower the learning rate."

@@ -1,7 +1,8 @@
-"""Access to Flower's records, and models with further records beside them.
+"""Helpers for the Flower records in a client's messages and context.
 
-Further ArrayRecords can travel with a model. On the way they are part of it: :func:`join` adds
-their arrays under names that start with the record's name, and :func:`split` takes them out again.
+Extra ("travelling") ArrayRecords, such as optimizer state, can be exchanged with a model.
+:func:`join` adds their arrays to the model, prefixed with the record's name, and :func:`split`
+takes them out again.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def free_content(msg: Message) -> None:
     """Empty a message that the user's function was called with, and free its large models.
 
     Flower's ``content.array_records`` creates a reference cycle around the records, and Python's
-    garbage collector does not know how much memory waits for it.
+    garbage collector does not know how much memory the cycle holds.
     """
     large = [
         weakref.ref(record)
@@ -57,22 +58,25 @@ def free_content(msg: Message) -> None:
 
 
 def plain_records(content: RecordDict, without: Collection[str]) -> PlainRecords:
-    """Return the records of a reply for a report; none if its metrics say all."""
-    found: PlainRecords = {}
+    """Convert a reply's records for a report; return none if it has only the record "metrics"."""
+    records: PlainRecords = {}
     for key, record in content.items():
         if not isinstance(record, ArrayRecord):
-            found[key] = ("metrics" if isinstance(record, MetricRecord) else "config", dict(record))
+            records[key] = (
+                "metrics" if isinstance(record, MetricRecord) else "config",
+                dict(record),
+            )
         elif key not in without:
-            found[key] = (
+            records[key] = (
                 "arrays",
                 {n: (a.dtype, a.shape, a.stype, a.data) for n, a in record.items()},
             )
-    is_usual = [(key, kind) for key, (kind, _) in found.items()] == [("metrics", "metrics")]
-    return {} if is_usual else deepcopy(found)  # the function may go on using its lists
+    only_metrics = [(key, kind) for key, (kind, _) in records.items()] == [("metrics", "metrics")]
+    return {} if only_metrics else deepcopy(records)  # the function may go on using its lists
 
 
 def form_of(content: RecordDict, travelling: Collection[str]) -> ReplyForm | None:
-    """Return all that can be said about the model in a reply without one of its numbers."""
+    """Return the key of a reply's model, and each array's name, dtype, shape and size."""
     for key, record in records_of(content, ArrayRecord).items():
         if key not in travelling:
             specs = signature(from_record(record))
@@ -87,10 +91,10 @@ def users_records(content: RecordDict, config_key: str) -> RecordDict:
 
 
 def state_key(state: RecordDict, name: str, training: str) -> str:
-    """Return the key of a training's own record ``name`` in a node's Flower context.
+    """Return the key of the record ``name`` for this ``training`` in a node's Flower context.
 
-    That of an earlier training is deleted. An app may call ``start`` several times in one run of
-    Flower, for instance after a rehearsal, and each training starts anew.
+    Earlier trainings' records are deleted. An app may call ``start`` several times in one Flower
+    run, for instance after a rehearsal, and each training starts anew.
     """
     key = f"{name}.{training}"
     for other in [other for other in state if other.startswith(name) and other != key]:
@@ -99,7 +103,7 @@ def state_key(state: RecordDict, name: str, training: str) -> str:
 
 
 def join(main: Model, travelling: Mapping[str, Model]) -> dict[str, np.ndarray]:
-    """Return one model with the main arrays and those of the ``travelling`` records."""
+    """Merge the main arrays and the ``travelling`` records into one model."""
     joined: dict[str, np.ndarray] = dict(main)
     for record, model in travelling.items():
         joined |= {f"{record}{SEPARATOR}{name}": array for name, array in model.items()}
@@ -109,13 +113,13 @@ def join(main: Model, travelling: Mapping[str, Model]) -> dict[str, np.ndarray]:
 def split(model: Model, names: Iterable[str]) -> tuple[dict[str, np.ndarray], dict[str, Model]]:
     """Return the main arrays, and the travelling records in ``names`` that are present."""
     main = {name: array for name, array in model.items() if SEPARATOR not in name}
-    beside: dict[str, Model] = {}
+    extra_records: dict[str, Model] = {}
     for record in names:
         prefix = f"{record}{SEPARATOR}"
-        found = {n[len(prefix) :]: a for n, a in model.items() if n.startswith(prefix)}
-        if found:
-            beside[record] = found
-    return main, beside
+        arrays = {n[len(prefix) :]: a for n, a in model.items() if n.startswith(prefix)}
+        if arrays:
+            extra_records[record] = arrays
+    return main, extra_records
 
 
 def travels_alone(name: str) -> bool:
@@ -124,7 +128,7 @@ def travels_alone(name: str) -> bool:
 
 
 def bare_name(name: str) -> str:
-    """Return an array's name without that of its record."""
+    """Return an array's name without the record prefix."""
     return name.rpartition(SEPARATOR)[2]
 
 

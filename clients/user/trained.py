@@ -1,7 +1,8 @@
-"""Puts the arrays that a train function returns into the places of the initial ones.
+"""Matches the arrays that a train function returns to the model's initial arrays.
 
-As with FedAvg, a function may return only some arrays, under other names, or as a list. The places
-depend only on the names and shapes in the reply, so nodes with the same code choose the same ones.
+As with FedAvg, a function may return only some arrays, under other names, or as a list. Arrays are
+matched by name first, then by shape. The matching depends only on the reply's names and shapes, so
+nodes with the same code agree.
 
 - Other names, or a list: each array needs an initial one of its shape. If neither names nor shapes
   tell which that is, the run must be a plain average with ``unreturned="drop"``; otherwise the
@@ -19,9 +20,9 @@ depend only on the names and shapes in the reply, so nodes with the same code ch
   integer array are an error. Floats get the initial dtype, with a warning if that is float16.
 - Complex weights are not compressed. Saved models have them as pairs of real numbers in a last
   dimension of size 2, which ``torch.view_as_complex`` reads.
-- Observers may get their length in the first training, as PyTorch's do with a range for each
-  channel. With ``robust``, the first training fails with an error: run one batch through the model
-  before you take its initial arrays.
+- Quantization observers may get their length in the first training, as PyTorch's do with a range
+  for each channel. With ``robust``, the first training fails with an error: run one batch through
+  the model before you take its initial arrays.
 
 Models with such observers, or with changing integers whose mean is rounded, are not averaged in
 parts.
@@ -48,7 +49,7 @@ from flwr_gossip.server_free.errors import ModelError, ModError
 from flwr_gossip.server_free.messages import Findings
 
 Places = dict[str, str]
-"""The name of a returned array -> that of the initial array whose place it takes."""
+"""A returned array's name (``outer``) -> the name of the initial array that it replaces."""
 
 _NEEDS_SHAPES = (
     " If all nodes return these arrays, give them as the initial ones: a run with {options} needs "
@@ -57,7 +58,7 @@ _NEEDS_SHAPES = (
 
 
 class OtherShapes(ModelError):
-    """A reply has arrays for which the run's model has no place; ``shapes`` are all of them."""
+    """A reply has arrays that do not fit the run's model; ``shapes`` describes the whole reply."""
 
     def __init__(self, message: str, shapes: Signature) -> None:
         super().__init__(message)
@@ -65,39 +66,40 @@ class OtherShapes(ModelError):
 
 
 def completed(
-    returned: Model, given: Model, layout: ArrayLayout, growing: Collection[str] = ()
+    returned: Model, start: Model, layout: ArrayLayout, growing: Collection[str] = ()
 ) -> tuple[dict[str, NDArray[Any]], Names, Findings]:
-    """Return the trained model in the form of ``given``, the names in the reply, and the findings.
+    """Return the trained model in the form of ``start``, the reply's names, and the findings.
 
-    Arrays that were not returned are those of ``given``. ``growing`` are the vectors that may have
-    any length.
+    Arrays that were not returned are taken from ``start``. ``growing`` names the vectors that may
+    have any length.
 
-    Raises ``OtherShapes`` if an array has no place, and ``ModError`` if its place is not certain,
-    and matters.
+    Raises ``OtherShapes`` if an array has no match, and ``ModError`` if an ambiguous match matters.
     """
-    if not returned and not given:
+    if not returned and not start:
         raise ModError("the initial arrays are empty, and the training has returned none either.")
-    places = _by_name(returned, given)
-    taken = set(places.values())
-    others = {name: array for name, array in returned.items() if name not in places}
-    free = {name: array for name, array in given.items() if name not in taken}
-    found, is_certain = _by_shape(others, free, growing)
-    if found is None or not all(_fits(returned[o], n, given, growing) for o, n in places.items()):
+    matches = _by_name(returned, start)
+    taken = set(matches.values())
+    unmatched = {name: array for name, array in returned.items() if name not in matches}
+    free = {name: array for name, array in start.items() if name not in taken}
+    by_shape, is_certain = _by_shape(unmatched, free, growing)
+    if by_shape is None or not all(
+        _fits(returned[o], n, start, growing) for o, n in matches.items()
+    ):
         check_dtypes(returned, "its trained model")
         advice = _NEEDS_SHAPES.format(options=layout.fixed_by) if layout.fixed_by else ""
-        raise OtherShapes(_misfit(returned, given, growing) + advice, signature(returned))
+        raise OtherShapes(_misfit(returned, start, growing) + advice, signature(returned))
     is_named = not _is_list(returned)
-    if is_named and others and len(returned) < len(given):
+    if is_named and unmatched and len(returned) < len(start):
         is_certain = False  # a new array may just have the shape of one that is left out
     if is_named and layout.any_place:
-        found = _in_order_of_names(found, given)
+        by_shape = _in_order_of_names(by_shape, start)
     if not is_certain and not layout.any_place:
-        raise ModError(_uncertain(others, given, layout))
-    places |= found
-    arrays = {name: returned[outer] for outer, name in places.items()}
-    model = {name: _cast(arrays.get(name, one), one.dtype) for name, one in given.items()}
-    names = tuple((outer, places[outer]) for outer in returned)
-    is_initial = names == tuple((name, name) for name in given)
+        raise ModError(_uncertain(unmatched, start, layout))
+    matches |= by_shape
+    arrays = {name: returned[outer] for outer, name in matches.items()}
+    model = {name: _cast(arrays.get(name, old), old.dtype) for name, old in start.items()}
+    names = tuple((outer, matches[outer]) for outer in returned)
+    is_initial = names == tuple((name, name) for name in start)
     rounded: Findings = frozenset(
         ("rounded to float16", name)
         for name, array in arrays.items()
@@ -106,37 +108,37 @@ def completed(
     return model, () if is_initial else names, rounded
 
 
-def fits_in_order(arrays: list[NDArray[Any]], given: Model, growing: Collection[str]) -> bool:
-    """Return whether a list has all ``given`` arrays, or none of its orders would."""
-    if len(arrays) != len(given):
+def fits_in_order(arrays: list[NDArray[Any]], start: Model, growing: Collection[str]) -> bool:
+    """Return whether to match a full-length list by position: it fits, or no permutation does."""
+    if len(arrays) != len(start):
         return False
     shapes = Counter(array.shape for array in arrays)
-    is_permuted = shapes == Counter(array.shape for array in given.values())
-    in_place = all(_fits(a, name, given, growing) for a, name in zip(arrays, given, strict=True))
+    is_permuted = shapes == Counter(array.shape for array in start.values())
+    in_place = all(_fits(a, name, start, growing) for a, name in zip(arrays, start, strict=True))
     return in_place or not is_permuted
 
 
-def _by_name(returned: Model, given: Model) -> Places:
-    """Return the places of the arrays that have an initial name, with or without a prefix."""
-    if _is_list(returned):  # the numbers of a shorter list are not those of the whole one
+def _by_name(returned: Model, start: Model) -> Places:
+    """Match arrays by name, allowing for an added or removed prefix."""
+    if _is_list(returned):  # the indices of a partial list differ from the full list's
         return {}
-    places = {name: name for name in returned if name in given}
-    if len(places) == len(returned) or _is_list(given):
-        return places
+    matches = {name: name for name in returned if name in start}
+    if len(matches) == len(returned) or _is_list(start):
+        return matches
     longer: dict[str, list[str]] = {}
-    for name in given:
+    for name in start:
         for ending in _endings(name):
             longer.setdefault(ending, []).append(name)
-    taken = set(places)
-    for outer in (name for name in returned if name not in given):
-        shorter = [ending for ending in _endings(outer) if ending in given]
+    taken = set(matches)
+    for outer in (name for name in returned if name not in start):
+        shorter = [ending for ending in _endings(outer) if ending in start]
         candidates = shorter[:1] or longer.get(outer, [])
         if len(candidates) != 1 or candidates[0] in taken:
             continue
-        if given[candidates[0]].shape == returned[outer].shape:
-            places[outer] = candidates[0]
+        if start[candidates[0]].shape == returned[outer].shape:
+            matches[outer] = candidates[0]
             taken.add(candidates[0])
-    return places
+    return matches
 
 
 def _endings(name: str) -> Iterator[str]:
@@ -147,17 +149,17 @@ def _endings(name: str) -> Iterator[str]:
 
 
 def _by_shape(returned: Model, free: Model, growing: Collection[str]) -> tuple[Places | None, bool]:
-    """Return places of the right shapes, if there are any, and whether no others would do."""
+    """Match arrays by shape; return the matches or None, and whether they are unambiguous."""
 
     def in_order(outers: Iterable[str], names: Iterable[str]) -> Places | None:
-        left = iter(names)
-        places = {}
+        remaining = iter(names)
+        matches = {}
         for outer in outers:
-            name = next((n for n in left if _fits(returned[outer], n, free, growing)), None)
+            name = next((n for n in remaining if _fits(returned[outer], n, free, growing)), None)
             if name is None:
                 return None
-            places[outer] = name
-        return places
+            matches[outer] = name
+        return matches
 
     earliest = in_order(returned, free)
     if earliest is not None:
@@ -166,45 +168,45 @@ def _by_shape(returned: Model, free: Model, growing: Collection[str]) -> tuple[P
     for name, array in free.items():
         by_shape.setdefault(array.shape, []).append(name)
     is_certain = all(len(by_shape.get(array.shape, ())) == 1 for array in returned.values())
-    places = {}
+    matches = {}
     for outer, array in returned.items():
         if not by_shape.get(array.shape):
             return None, False
-        places[outer] = by_shape[array.shape].pop(0)
-    return places, is_certain
+        matches[outer] = by_shape[array.shape].pop(0)
+    return matches, is_certain
 
 
-def _in_order_of_names(places: Places, given: Model) -> Places:
-    """Return the same places, shared among alike arrays whatever the order of the reply was."""
+def _in_order_of_names(matches: Places, start: Model) -> Places:
+    """Rematch arrays of equal shape and dtype by sorted name, ignoring the reply's order."""
     alike: dict[object, list[str]] = {}
-    for outer, name in places.items():
-        alike.setdefault((given[name].shape, given[name].dtype), []).append(outer)
+    for outer, name in matches.items():
+        alike.setdefault((start[name].shape, start[name].dtype), []).append(outer)
     ordered: Places = {}
     for outers in alike.values():
-        ordered.update(zip(sorted(outers), sorted(places[outer] for outer in outers), strict=True))
+        ordered.update(zip(sorted(outers), sorted(matches[outer] for outer in outers), strict=True))
     return ordered
 
 
-def _fits(array: NDArray[Any], name: str, given: Model, growing: Collection[str]) -> bool:
-    return array.shape == given[name].shape or (name in growing and array.ndim == 1)
+def _fits(array: NDArray[Any], name: str, start: Model, growing: Collection[str]) -> bool:
+    return array.shape == start[name].shape or (name in growing and array.ndim == 1)
 
 
-def _misfit(returned: Model, given: Model, growing: Collection[str]) -> str:
-    """Describe how arrays without a place differ from the ``given`` ones."""
-    if _is_list(returned) and len(returned) != len(given):
+def _misfit(returned: Model, start: Model, growing: Collection[str]) -> str:
+    """Describe how the returned arrays differ from ``start``."""
+    if _is_list(returned) and len(returned) != len(start):
         return (
             f"its trained model does not fit: the training returned {len(returned)} arrays, but "
-            f"must return the {len(given)} initial ones, or some of them, with the same shapes. "
+            f"must return the {len(start)} initial ones, or some of them, with the same shapes. "
             "Every node must use the same model."
         )
-    shared = [name for name in returned if name in given]
-    odd = [name for name in shared if not _fits(returned[name], name, given, growing)]
-    if odd:
-        returned, given = ({name: model[name] for name in odd} for model in (returned, given))
-    return difference(returned, signature(given), "its trained model")
+    shared = [name for name in returned if name in start]
+    misfits = [name for name in shared if not _fits(returned[name], name, start, growing)]
+    if misfits:
+        returned, start = ({name: model[name] for name in misfits} for model in (returned, start))
+    return difference(returned, signature(start), "its trained model")
 
 
-def _uncertain(returned: Model, given: Model, layout: ArrayLayout) -> str:
+def _uncertain(returned: Model, start: Model, layout: ArrayLayout) -> str:
     advice = "Give only these arrays as the initial ones, or return all in their initial order"
     if layout.drops:
         need = f"which a run with {layout.fixed_by} must know"
@@ -213,16 +215,16 @@ def _uncertain(returned: Model, given: Model, layout: ArrayLayout) -> str:
         advice += ", or write unreturned='drop', which hands out only what was returned"
     return (
         f"the training returned {len(returned)} arrays whose names and shapes do not tell which of "
-        f"the {len(given)} initial ones they are, {need}. {advice}."
+        f"the {len(start)} initial ones they are, {need}. {advice}."
     )
 
 
 def _is_list(model: Model) -> bool:
-    return all(name == str(place) for place, name in enumerate(model))
+    return all(name == str(index) for index, name in enumerate(model))
 
 
 def _cast(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
-    """Return the array in this dtype, as PyTorch's ``load_state_dict`` does, unless that is wrong.
+    """Cast an array as PyTorch's ``load_state_dict`` does, unless that would corrupt its values.
 
     Numpy easily turns float32 into float64, and FedAvg turns counters into floats.
     """
@@ -231,5 +233,5 @@ def _cast(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     if array.dtype == dtype or array.dtype.kind not in "biuf":
         return array
     with np.errstate(invalid="ignore"):
-        whole = array.astype(dtype)
-    return whole if np.array_equal(whole, array) else array
+        converted = array.astype(dtype)
+    return converted if np.array_equal(converted, array) else array

@@ -1,4 +1,7 @@
-"""The user's ClientApp as a round sees it: the messages for its functions, and their calls."""
+"""Wraps the user's train and evaluate functions, so that a client can call them in each round.
+
+Each call gets an ordinary Flower message with the model and the config, as if a server had sent it.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from .user_errors import fault_of
 
 
 def directly(context: Context, job: Callable[[], Any]) -> Any:
-    """Return the result of a job, for a client that needs no surroundings of its own."""
+    """Run ``job`` without setting up a client's environment; the default for ``as_client``."""
     return job()
 
 
@@ -33,8 +36,8 @@ def directly(context: Context, job: Callable[[], Any]) -> Any:
 class UserCode:
     """The user's functions with their mods, during one message of the ServerApp.
 
-    Each call gets a message of its own, with a copy of that one's ``metadata``. ``as_client``
-    runs other code of the user, such as a mixer, with the modules and data of the node's client.
+    Each call gets a new message with a copy of ``metadata``. ``as_client`` runs other user code,
+    such as a mixer, with the modules and data of the node's client.
     """
 
     train: ClientAppCallable
@@ -47,7 +50,7 @@ class UserCode:
     as_client: Callable[[Context, Callable[[], Any]], Any]
 
     def with_current_layers(self) -> UserCode:
-        """Return the same code, which later trainings give no other private layers."""
+        """Return a copy with a snapshot of the private layers, unaffected by later training."""
         return replace(self, private=self.private.snapshot()) if self.private else self
 
     def full_model(self, model: Model) -> Model:
@@ -61,22 +64,22 @@ class UserCode:
         config: Mapping[str, Any],
         model: Model,
         layout: ArrayLayout,
-        beside: Mapping[str, Model],
+        extra_records: Mapping[str, Model],
     ) -> RecordDict:
         """Return the records for the function of this ``kind``, "train" or "evaluate"."""
         arranged = layout.arranged(self.full_model(model))
-        own_config = _config_in(round, config, self.adapter.as_sent)
-        return self.adapter.wrap(arranged, beside, own_config, kind == MessageType.EVALUATE)
+        call_config = _config_in(round, config, self.adapter.as_sent)
+        return self.adapter.wrap(arranged, extra_records, call_config, kind == MessageType.EVALUATE)
 
     @contextmanager
     def message(self, kind: str, round: int, content: RecordDict) -> Iterator[Message]:
         """Yield the message for one call. The caller must not keep ``content``, which is freed."""
         metadata = copy(self.metadata)
-        is_asked = metadata.message_type.partition(".")[0] == kind
-        if not is_asked:  # else it may name an action
+        is_same_kind = metadata.message_type.partition(".")[0] == kind
+        if not is_same_kind:  # else it may name an action
             metadata.message_type = kind
-        # A server that evaluates before it trains counts that to the next round.
-        if not (is_asked and kind == MessageType.EVALUATE and metadata.group_id):
+        # A server that evaluates before it trains assigns the evaluation to the next round.
+        if not (is_same_kind and kind == MessageType.EVALUATE and metadata.group_id):
             metadata.group_id = self.adapter.group_id(round, metadata.group_id)
         msg = message_with(content, metadata)
         del content
@@ -92,22 +95,22 @@ class UserCode:
         config: Mapping[str, Any],
         model: Model,
         layout: ArrayLayout,
-        added: Mapping[str, Any],
+        user_records: Mapping[str, Any],
     ) -> EvaluationOutcome:
-        """Run the evaluate function, with further records ``added``; its failure is an outcome."""
+        """Call the evaluate function; a failure is recorded in the outcome instead of raised."""
         kind = MessageType.EVALUATE
         with self.message(kind, round, self.content(kind, round, config, model, layout, {})) as msg:
-            msg.content.update(added)
-            began = time.monotonic()
+            msg.content.update(user_records)
+            started_at = time.monotonic()
             try:
-                return self._evaluated(msg, round, began)
+                return self._evaluated(msg, round, started_at)
             except Exception as error:
                 fault = fault_of(error, kind, msg.content, self.run)
-                return EvaluationOutcome(round, time.monotonic() - began, fault=fault)
+                return EvaluationOutcome(round, time.monotonic() - started_at, fault=fault)
 
-    def _evaluated(self, msg: Message, round: int, began: float) -> EvaluationOutcome:
+    def _evaluated(self, msg: Message, round: int, started_at: float) -> EvaluationOutcome:
         reply = checked_reply(self.evaluate(msg, self.ctxt), "evaluate")
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started_at
         if reply.has_error():
             fault = Fault(reply.error.reason or f"error code {reply.error.code}")
             return EvaluationOutcome(round, seconds, fault=fault, error=reply.error)

@@ -1,4 +1,4 @@
-"""Explanations of exceptions in the user's functions: one line with file, line and advice.
+"""Turns an exception in the user's code into one line for the ServerApp, with location and advice.
 
 The most likely mistake in a train function is to read a record or a setting under a name that the
 ServerApp does not send. Python's own ``KeyError: 'lr'`` does not say in which record it is missing.
@@ -23,10 +23,9 @@ from .withheld_errors import withheld_error
 
 
 def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup) -> Fault:
-    """Return an exception as one line; that of the user's code gets its place and advice.
+    """Summarize an exception in one line, with location and advice if the user's code raised it.
 
-    ``function`` is the name of the user's function, "train" or "evaluate", and ``content`` that of
-    the message that it was called with.
+    ``function`` is "train" or "evaluate", and ``content`` is the input of that function.
 
     The traceback goes to the log. In a simulation it goes to the ServerApp instead: all nodes share
     one terminal there, and it shows the same mistake only once, however many nodes make it.
@@ -54,8 +53,8 @@ def mixer_fault(error: Exception, run: RunSetup) -> Fault:
 def _advice(error: Exception, content: RecordDict, argument: str, source: str) -> str:
     """Return advice on a likely mistake, else "".
 
-    ``argument`` is that of ``strategy.start`` which sets the function's config, and ``source`` the
-    line of code that has raised the error.
+    ``argument`` names the config parameter of ``strategy.start``, and ``source`` is the line of
+    code that raised the error.
     """
     if isinstance(error, TypeError) and "unsupported ScalarType BFloat16" in str(error):
         return (
@@ -71,7 +70,7 @@ def _advice(error: Exception, content: RecordDict, argument: str, source: str) -
             f"strategy: arrayrecord_key={key!r} for the model, configrecord_key={key!r} for the "
             "config."
         )
-    if isinstance(searched, ConfigRecord) and any(searched is one for one in content.values()):
+    if isinstance(searched, ConfigRecord) and any(searched is r for r in content.values()):
         return (
             f": the config has {_names(searched)}. Give the rest in the ServerApp: "
             f'strategy.start(..., {argument}=ConfigRecord({{"{key}": ...}})).'

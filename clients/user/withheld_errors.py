@@ -1,7 +1,7 @@
-"""Keeps the text of the user's errors at a site with ``join --app``, since it may quote a record.
+"""Redacts the user's error messages at a site with ``join --app``, since they may quote its data.
 
-The coordinator gets the type of an exception, and the whole text goes to the site's log. Errors of
-this package pass, and so do the few phrases of Flower on which the ServerApp acts.
+The coordinator gets only an exception's type, and the full text goes to the site's log. This
+package's errors are not redacted, nor are the few Flower phrases on which the ServerApp acts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from flwr_gossip.server_free.sites.approved_site import is_approving
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import is_from_user_code
 
-_KEPT = "(its text is only in the site's log)"
+_REDACTED = "(its text is only in the site's log)"
 _PHRASES = (
     "No train function registered",
     "No evaluate function registered",
@@ -25,31 +25,31 @@ _PHRASES = (
 
 
 class OwnError(Error):
-    """An error reply that has no text of the user."""
+    """An error reply without text from the user's code, which needs no redaction."""
 
 
 def withheld_error(error: BaseException) -> str:
-    """Return what the coordinator gets in place of an exception, or "" if it may have the text."""
+    """Return an exception's redacted text, or "" if the coordinator may see the full text."""
     if not is_approving():
         return ""
     from_user = [cause for cause in causes(error) if is_from_user_code(cause)]
     if isinstance(error, GossipError) and not from_user:
         return ""
-    # Our errors about a script quote the one that has caused them.
+    # This package's errors about a script quote the exception that caused them.
     raised = next((cause for cause in from_user if not isinstance(cause, GossipError)), error)
-    return _in_place_of(str(error), type(raised).__name__)
+    return _redact(str(error), type(raised).__name__)
 
 
 def reply_text(text: str) -> str:
-    """Return the text of an error that the user's function has returned, as it may be sent."""
+    """Return the text of the user's error reply, redacted if this site requires it."""
     if not is_approving():
         return text
     log(ERROR, "The ClientApp has replied with an error: %s", text)
-    return _in_place_of(text, "an error reply")
+    return _redact(text, "an error reply")
 
 
 def screened(reply: Message) -> Message:
-    """Return a reply of the user's code, in which an error's text may have been replaced."""
+    """Return a reply of the user's code, with any error text redacted if necessary."""
     if is_approving() and reply.has_error() and not isinstance(reply.error, OwnError):
         reply.error = OwnError(reply.error.code, reply_text(reply.error.reason or ""))
     return reply
@@ -63,5 +63,5 @@ def error_reply(error: Exception, message: Message) -> Message:
     return Message(OwnError(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message)
 
 
-def _in_place_of(text: str, kind: str) -> str:
-    return next((phrase for phrase in _PHRASES if phrase in text), f"{kind} {_KEPT}")
+def _redact(text: str, kind: str) -> str:
+    return next((phrase for phrase in _PHRASES if phrase in text), f"{kind} {_REDACTED}")
