@@ -1,7 +1,7 @@
-"""Fast checksums, which tell whether two nodes have the same model.
+"""Fast non-cryptographic checksums, which show whether two nodes have the same model.
 
-Unlike :func:`.content_digest`, they can be forged. Use them only where a dishonest sender would
-gain nothing from that, because it could send a false model anyway.
+Unlike the SHA-256 of :func:`.content_digest`, they can be forged. Use them only where a dishonest
+sender would gain nothing from that, because it could send a false model anyway.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from .models import Model, content_digest
 
-_MOST_AT_ONCE = 1 << 30
+_MAX_BYTES_PER_CALL = 1 << 30
 
 
 def quick_digest(model: Model) -> str:
@@ -26,10 +26,10 @@ def quick_digest(model: Model) -> str:
 
 
 def checksum(pieces: Iterable[bytes | memoryview]) -> bytes:
-    """Return 128 bits of GMAC with a public key, which is ten times as fast as SHA-256."""
+    """Return a 128-bit GMAC with a fixed, known key, which is ten times as fast as SHA-256."""
     mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
     for piece in pieces:
-        for start in range(0, len(piece), _MOST_AT_ONCE):
-            mac.authenticate_additional_data(memoryview(piece)[start : start + _MOST_AT_ONCE])
+        for start in range(0, len(piece), _MAX_BYTES_PER_CALL):
+            mac.authenticate_additional_data(memoryview(piece)[start : start + _MAX_BYTES_PER_CALL])
     mac.finalize()
     return mac.tag

@@ -1,8 +1,8 @@
-"""Reads a model whose tensors are byte ranges of another model's file.
+"""Deduplication on disk: reads a model whose tensors are byte ranges of another model's file.
 
-A site stores the same mean several times: under two rounds, and in slices as the base of its next
-update. Only the first copy has the bytes. The others are *excerpts*, which list where each of their
-tensors starts in that file.
+A site's peer stores the same mean model several times: under two rounds, and in slices as the base
+against which the next update is compressed. Only the first copy has the bytes. The other copies are
+*excerpts*, which list the offset of each tensor in the first copy's file.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from .serialization import tensor_bytes, tensor_offsets
 
 
 class Excerpt:
-    """The buffer of a model whose ``tensors`` begin at the positions ``starts`` of an open file.
+    """A model's serialized buffer, whose ``tensors`` are at the offsets ``starts`` of an open file.
 
     Raises ``WireError`` if a tensor lies outside the file.
     """

@@ -1,8 +1,10 @@
-"""The form in which the user's code gets a model: its names, their order, and integer dtypes.
+"""Converts between the model that nodes exchange and the arrays that the user's code expects.
 
-With FedAvg, the model after a round has the arrays that the clients have returned, under their
-names. Between nodes, a model always has the signature of the run, which is usually that of the
-initial arrays. An :class:`ArrayLayout` turns such a model into the one that FedAvg would have.
+With FedAvg, the model after a round has the arrays that the clients have returned, under the names
+in their replies. Between nodes, a model always has the run's *signature* (names, shapes and
+dtypes), usually taken from the initial arrays. An :class:`ArrayLayout` renames, reorders, drops and
+casts these arrays, so that the user's code gets the model that FedAvg would give it. The ServerApp
+sends the layout with its requests, and both sides update it from the train replies.
 """
 
 from __future__ import annotations
@@ -23,14 +25,15 @@ from .serialization import DTYPES, MAX_DIMENSIONS
 Array = NDArray[Any]
 
 Names = tuple[tuple[str, str], ...]
-"""For each array of a reply, in order: its name there, and the initial array whose place it takes.
+"""For each array of a reply, in order: its name in the reply, and its initial name.
 
-Empty for a reply with all initial names in their order.
+Empty for a reply with all initial names in their initial order.
 """
 
 KEEP = "keep"
 DROP = "drop"
 UNRETURNED = (KEEP, DROP)
+"""The values of the option ``unreturned``, for arrays that a reply omits."""
 
 MAX_NAME = 1000
 
@@ -38,33 +41,36 @@ _MAX_ARRAYS = 100_000
 
 
 _ROUNDING = 1e-14
-"""The mean of equal numbers in float64 differs from them by less than this share."""
+"""A bound on the relative rounding error of the float64 mean of equal numbers."""
 
 
 class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The form of the latest replies, and the rules by which a run follows it.
+    """The array names of the latest replies, and the rules by which a run adapts to new replies.
 
     Attributes
     ----------
     names : Names
-        The arrays that are handed out.
+        The arrays that the user's code gets.
     drops : bool
-        Whether arrays that a reply leaves out are no longer handed out.
+        Whether the user's code no longer gets the arrays that a reply omits.
     any_place : bool
-        Whether a returned array may take the place of any initial one of its shape. That is so if
-        models are only averaged, and all places are treated alike.
+        Whether a returned array may be matched with any initial array of its shape. That is safe if
+        models are only averaged, and all arrays are treated alike.
     follows_shapes : bool
-        Whether the run takes the shapes of the first training, if they are not the initial ones.
+        Whether the run adopts the shapes that the first local update returns, if they differ from
+        the initial shapes.
     fixed_by : str
-        If it does not, the options that rule it out, as a phrase for error messages.
+        The options that rule out ``follows_shapes``, as a phrase for error messages.
     has_stand_ins : bool
-        Whether it has taken them. Zeros then stand in for the initial arrays that had other shapes.
+        Whether the run has adopted new shapes. The initial arrays that had other shapes are then
+        replaced with zeros, as placeholders.
     integers : dict of str to (str, int)
         The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
-        with their initial dtype and :func:`checksum`. They have that dtype again while they are
-        unchanged, so indices stay usable, and so does a whole step counter in int64.
+        with their initial dtype and :func:`checksum`. They are cast back while they are unchanged,
+        so indices stay usable. An int64 step counter is cast back while it is a whole number.
     keeps_all : bool
-        Whether all arrays are handed out, also those that an earlier mean of this run has dropped.
+        Whether the user's code gets all arrays, even if an earlier mean of this run has dropped
+        some.
     attempt : str
         If the order may be repeated with all arrays, an id that its repetitions share.
     """
@@ -84,49 +90,51 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(self, names=(), drops=False, any_place=False, keeps_all=True)
 
     def with_names(self, names: Names) -> ArrayLayout:
-        """Return the layout of a model that has got these names."""
+        """Return the layout with these names, unless it keeps all arrays."""
         return self if self.keeps_all else msgspec.structs.replace(self, names=names)
 
-    def after(self, returned: Names, whole: Signature) -> ArrayLayout:
-        """Return the layout that follows a reply with these names."""
-        is_renamed = len(returned) == len(whole) and any(outer != name for outer, name in returned)
-        is_followed = self.drops or is_renamed
-        return self.with_names(returned if is_followed else ())
+    def after(self, returned: Names, signature: Signature) -> ArrayLayout:
+        """Return the layout to use after a reply with the names ``returned``."""
+        is_renamed = len(returned) == len(signature) and any(
+            alias != name for alias, name in returned
+        )
+        adopts_names = self.drops or is_renamed
+        return self.with_names(returned if adopts_names else ())
 
     def pairs(self, model: Model) -> Names:
-        """Return the outer and the initial name of each array that is handed out."""
+        """Return the user's name and the initial name of each array that the user's code gets."""
         return self.names or tuple((name, name) for name in model)
 
     def arranged(self, model: Model) -> Model:
-        """Return a model with the initial names as the user's code gets it."""
+        """Convert a model with the initial names to the form that the user's code expects."""
         if not self.names and not self.integers:
             return model
-        return {outer: self._narrowed(name, model[name]) for outer, name in self.pairs(model)}
+        return {alias: self._narrowed(name, model[name]) for alias, name in self.pairs(model)}
 
-    def by_initial_names(self, arranged: Model, whole: Signature) -> Model:
-        """Return the arrays of an arranged model under their initial names."""
+    def by_initial_names(self, arranged: Model, signature: Signature) -> Model:
+        """Undo the renaming of :meth:`arranged`: return the arrays under their initial names."""
         if self.names:
-            return {name: arranged[outer] for outer, name in self.names}
-        return {spec.name: arranged[spec.name] for spec in whole}  # a digest ignores the order
+            return {name: arranged[alias] for alias, name in self.names}
+        return {spec.name: arranged[spec.name] for spec in signature}  # a digest ignores the order
 
     def _narrowed(self, name: str, array: Array) -> Array:
         if name not in self.integers or array.dtype.kind != "f":
             return array
-        dtype, initial = self.integers[name]
+        dtype, initial_checksum = self.integers[name]
         is_counter = dtype == "int64" and array.size == 1 and np.abs(array).max() < 2**40
-        is_whole = is_counter and np.allclose(array, np.rint(array), rtol=_ROUNDING, atol=0)
-        if is_whole or checksum(array) == initial:
+        is_integral = is_counter and np.allclose(array, np.rint(array), rtol=_ROUNDING, atol=0)
+        if is_integral or checksum(array) == initial_checksum:
             return np.asarray(np.rint(array), dtype)
         return array
 
 
-def omitted_arrays(names: Names, whole: Signature) -> set[str]:
-    """Return the initial arrays that a reply with these names lacks."""
-    return {spec.name for spec in whole} - {name for _, name in names} if names else set()
+def omitted_arrays(names: Names, signature: Signature) -> set[str]:
+    """Return the names of the initial arrays that a reply with these ``names`` omits."""
+    return {spec.name for spec in signature} - {name for _, name in names} if names else set()
 
 
 def widened(array: Array) -> Array | None:
-    """Return an integer or bool array as floats; None for others, or if a number would change."""
+    """Cast an integer or bool array to float64. Return None for other dtypes or a lossy cast."""
     if array.dtype.kind not in "biu":
         return None
     wide = array.astype(np.float64)
@@ -150,14 +158,14 @@ def check_shapes(shapes: Signature, max_bytes: int) -> None:
         raise ValueError(f"it has {signature_bytes(shapes)} bytes, above the limit of {max_bytes}")
 
 
-def check_names(names: Names, whole: Signature) -> None:
+def check_names(names: Names, signature: Signature) -> None:
     """Raise ``ValueError`` unless a reply in a run with this signature can have these names."""
-    free = {spec.name for spec in whole}
-    for outer, name in names:
-        if name not in free:
+    unmatched = {spec.name for spec in signature}
+    for alias, name in names:
+        if name not in unmatched:
             raise ValueError(f"the model has no further array {sanitize(name)!r}")
-        if len(outer) > MAX_NAME or SEPARATOR in outer:
-            raise ValueError(f"{sanitize(outer)!r} is no valid name of an array")
-        free.remove(name)
+        if len(alias) > MAX_NAME or SEPARATOR in alias:
+            raise ValueError(f"{sanitize(alias)!r} is no valid name of an array")
+        unmatched.remove(name)
     if len(dict(names)) < len(names):
         raise ValueError("two arrays have the same name")

@@ -1,4 +1,8 @@
-"""Models: named numpy arrays in a fixed order, with their metadata, signatures and validation."""
+"""The ``Model`` type that the whole package uses: named numpy arrays in a fixed order.
+
+A model's *signature* lists the name, shape and dtype of each array. This module computes signatures
+and digests, attaches metadata to models, and validates them.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +23,13 @@ Model = Mapping[str, NDArray[np.generic]]
 """Tensor name -> array of any shape (0-d and empty included) and of a bool or numeric dtype."""
 
 SEPARATOR = "\x1f"
-"""Stands between the names of a further record and of its array; no ordinary name contains it."""
+"""Separates the name of an extra record from its array's name; no ordinary name contains it."""
 
 MIN_SHARED_BYTES = 64
-"""Smaller arrays are sent and copied even if they are unchanged: a note would save nothing."""
+"""Smaller arrays are sent and copied even if unchanged: marking them would save nothing."""
 
 _FIRST = 16
-"""Most arrays that differ do so in this many numbers."""
+"""Most arrays that differ already do so in this many leading numbers."""
 
 _BLOCK = 1 << 16
 _FINITE_BLOCK = 1 << 18
@@ -39,7 +43,7 @@ class ReadOnlyModel(dict[str, NDArray[np.generic]]):
     Attributes
     ----------
     metadata : mapping of str to str
-        What the publishing node says about the model, such as how it is compressed.
+        The publishing node's description of the model, such as how it is compressed.
     valid_signature : tuple of TensorSpec or None
         The signature against which the model was validated; None before that.
     decoded : ReadOnlyModel or None
@@ -127,13 +131,13 @@ def content_digest(model: Model) -> str:
     """
     if isinstance(model, ReadOnlyModel) and model.content_digest:
         return model.content_digest
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     for name, array in sorted(model.items()):
-        found.update(repr((name, array.shape, array.dtype.name)).encode())
-        found.update(np.ascontiguousarray(array).data)
+        hasher.update(repr((name, array.shape, array.dtype.name)).encode())
+        hasher.update(np.ascontiguousarray(array).data)
     if isinstance(model, ReadOnlyModel):
-        model.content_digest = found.hexdigest()
-    return found.hexdigest()
+        model.content_digest = hasher.hexdigest()
+    return hasher.hexdigest()
 
 
 def short(digest: str) -> str:
@@ -141,20 +145,21 @@ def short(digest: str) -> str:
     return digest[:12]
 
 
-def same_bits(one: NDArray[Any], other: NDArray[Any]) -> bool:
+def same_bits(a: NDArray[Any], b: NDArray[Any]) -> bool:
     """Return whether two arrays have the same shape, dtype and bytes."""
-    if one is other:
+    if a is b:
         return True
-    if (one.shape, one.dtype) != (other.shape, other.dtype):
+    if (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
-    if one.flat[:_FIRST].tobytes() != other.flat[:_FIRST].tobytes():
+    if a.flat[:_FIRST].tobytes() != b.flat[:_FIRST].tobytes():
         return False
-    if one.nbytes > _BLOCK and (one.ctypes.data, one.strides) == (other.ctypes.data, other.strides):
+    if a.nbytes > _BLOCK and (a.ctypes.data, a.strides) == (b.ctypes.data, b.strides):
         return True  # such as the same slice of a frozen array, in the parts of two models
-    left, right = (np.ascontiguousarray(array).reshape(-1).view(np.uint8) for array in (one, other))
+    left, right = (np.ascontiguousarray(array).reshape(-1).view(np.uint8) for array in (a, b))
     starts = range(0, left.size, _BLOCK)
     return all(
-        left[at : at + _BLOCK].tobytes() == right[at : at + _BLOCK].tobytes() for at in starts
+        left[start : start + _BLOCK].tobytes() == right[start : start + _BLOCK].tobytes()
+        for start in starts
     )
 
 
@@ -177,12 +182,12 @@ def check_signature(model: Model, expected: Signature, whose: str) -> None:
 
 def difference(model: Model, expected: Signature, whose: str) -> str:
     """Describe the first difference between a model's signature and the ``expected`` one."""
-    names, allowed = list(model), [spec.name for spec in expected]
-    if names != allowed:
-        odd = sorted(set(names) ^ set(allowed)) or names
+    names, initial = list(model), [spec.name for spec in expected]
+    if names != initial:
+        diff = sorted(set(names) ^ set(initial)) or names
         return (
-            f"{whose} has other tensors than the initial model, which differ in {odd[:5]}: it has "
-            f"{len(names)} tensors instead of {len(allowed)} ({allowed[:5]}...). Every node must "
+            f"{whose} has other tensors than the initial model, which differ in {diff[:5]}: it has "
+            f"{len(names)} tensors instead of {len(initial)} ({initial[:5]}...). Every node must "
             "use the same model, and the initial arrays need all of its tensors."
         )
     for spec in expected:
@@ -191,7 +196,7 @@ def difference(model: Model, expected: Signature, whose: str) -> str:
             advice = "Every node must use the same model."
             if array.dtype.kind == "f" and np.dtype(spec.dtype).kind in "biu":
                 advice += " For fractions, give this array as floats in initial_arrays."
-            if any(one.shape == (0,) and model[one.name].size for one in expected):
+            if any(s.shape == (0,) and model[s.name].size for s in expected):
                 advice = (
                     "With robust or a mixer, no array may get its length in the training, as "
                     "observers do: run one batch through the model before you take its initial "
@@ -229,4 +234,4 @@ def _is_finite(array: NDArray[Any]) -> bool:
     if array.size <= _FINITE_BLOCK or not array.flags.c_contiguous:
         return bool(np.isfinite(array).all())
     flat, starts = array.reshape(-1), range(0, array.size, _FINITE_BLOCK)
-    return all(np.isfinite(flat[at : at + _FINITE_BLOCK]).all() for at in starts)
+    return all(np.isfinite(flat[start : start + _FINITE_BLOCK]).all() for start in starts)

@@ -1,29 +1,29 @@
-"""Parts of models, for nodes that average exactly.
+"""Splits models into parts for an all-reduce, and decides when an all-reduce pays off.
 
-In a round in which g nodes mix the same models with equal weights, whole models would cost each of
-them g - 1 transfers. Instead, the models are cut into parts, and each part is averaged once, for
-all; :mod:`.trees` says by whom. That costs a node 2 (g - 1) / g models on average. With one part
-for each node, it is a reduce-scatter and an all-gather (P. Patarasuk, X. Yuan, "Bandwidth optimal
-all-reduce algorithms for clusters of workstations", 2009).
+A *group* of g nodes *averages exactly* if all mix the same models with equal weights. Whole models
+would cost each node g - 1 transfers. Instead, the models are cut into parts, and each part is
+averaged once for all nodes, by an owner that :mod:`.trees` chooses. That costs a node 2 (g - 1) / g
+models on average. With one part for each node, it is a reduce-scatter and an all-gather (P.
+Patarasuk, X. Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
 
 Whole models are still exchanged
 
-- by few nodes with a small model on fast lines: parts would save each of them less than
-  ``MIN_SAVED_BYTES``, and none needs more than ``MOST_WHOLE_S`` to send its model to all (four
-  nodes do so up to 260 kB, in half the CPU time). The occasional rounds of ``average_every`` can
-  afford a second transfer, so there one node averages uncompressed models as a single part,
+- by a few nodes with a small model on fast links: parts would save each node less than
+  ``MIN_SAVED_BYTES``, and none needs more than ``MAX_WHOLE_S`` to send its model to all (four nodes
+  do so up to 260 kB, in half the CPU time). The occasional rounds of ``average_every`` can afford a
+  second transfer, so there one node averages uncompressed models as a single part,
 - by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
 - with ``robust``, ``mixer``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco``
   codec,
-- in simulations without a simulated network, where a transfer costs nothing, although their
-  traffic is counted in parts,
+- in simulations without a simulated network, where a transfer costs nothing, although their traffic
+  is counted in parts,
 - in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.
 
-The size of a model is that of its arrays that travel. The ServerApp learns these and the rates of
-the lines from the reports, so they count from the next order on (:class:`Cutting`). Such a change
-alters the order of the additions, and a codec's random rounding. A simulated clock knows both from
-the first round on.
+A model's size counts only the arrays that are sent. The ServerApp learns these arrays and the
+bandwidths from the nodes' reports, so they take effect with the next order (:class:`Cutting`). Such
+a change alters the order of the additions, and a codec's stochastic rounding. A simulated clock
+knows both facts from the first round on.
 """
 
 from __future__ import annotations
@@ -49,30 +49,31 @@ MIN_PART_BYTES = 1 << 14
 MIN_SAVED_BYTES = 24 << 14
 """The bytes that parts must save each node of a small group.
 
-Their second transfer begins only after the first, and doubles the CPU time of the exchange. A home
-line of 20 Mbit/s sends this much in 0.16 s.
+An all-reduce has a second transfer, which begins only after the first and doubles the CPU time of
+the exchange. A home link of 20 Mbit/s sends this many bytes in 0.16 s.
 """
 
-MOST_WHOLE_S = 0.1
-"""A line is fast if it sends a small model to all other nodes of the group in this time."""
+MAX_WHOLE_S = 0.1
+"""A link is fast if it sends a small model to all other nodes of the group in this time."""
 
 _MIN_STRIPE_BYTES = 1 << 16
-"""A tensor whose slices would be smaller is not cut by itself, since each slice costs time."""
+"""A tensor is not spread over all parts if its slices would be smaller: each slice costs time."""
 
 Array = NDArray[np.generic]
 
 
 class Cutting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The facts about a run by which its models are cut.
+    """The facts about a run that determine how its models are split into parts.
 
     Attributes
     ----------
     omitted : frozenset of int
-        The places in the signature of the arrays that no node sends: frozen ones and copies.
+        The indices in the signature of the arrays that no node sends: frozen arrays and tied
+        copies.
     sent_bytes : int, optional
-        The size of the other arrays, before any compression. By default that of the whole model.
+        The size of the other arrays, before any compression. By default the whole model's size.
     line_rate : float, optional
-        The bytes per second that the slowest node can send. By default all lines count as fast.
+        The slowest node's upload bandwidth in bytes per second. By default all links count as fast.
     """
 
     omitted: frozenset[int] = frozenset()
@@ -80,33 +81,34 @@ class Cutting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     line_rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
 
     def size(self, model_bytes: int) -> int:
-        """Return the bytes that travel of a model of this size."""
+        """Return the number of bytes that are sent for a model of this size."""
         return model_bytes if self.sent_bytes is None else self.sent_bytes
 
 
 NOTHING_KNOWN = Cutting()
 
 Cuttings = Mapping[int, Cutting]
-"""First round -> the cutting from then on. A model keeps that of its round, whenever it is read."""
+"""First round -> the cutting from then on. A model always keeps the cutting of its own round."""
 
 
 def cutting_in(cuttings: Cuttings, round: int) -> Cutting:
     """Return the cutting of the models of a round."""
-    firsts = [first for first in cuttings if first <= round]
-    return cuttings[max(firsts)] if firsts else NOTHING_KNOWN
+    first_rounds = [first for first in cuttings if first <= round]
+    return cuttings[max(first_rounds)] if first_rounds else NOTHING_KNOWN
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
     """Part number ``index`` of ``count`` of a model with the signature ``full_signature``.
 
-    A part has a slice of some of the float tensors, flattened. All parts have about the same size.
-    Each large tensor is spread over all of them, and so are the small ones that travel, apart from
-    those that are ``omitted``. So the parts are equal both with a frozen backbone and after it has
-    thawed. Parts that are ``one_each`` (see :func:`count`) are cut from end to end.
+    A part has slices of the flattened float tensors, and all parts have about the same size. Each
+    large tensor is spread over all parts. The small tensors are spread as two concatenated
+    sequences: the ``omitted`` tensors, and the rest. So the parts are equal both with a frozen
+    backbone and after it is unfrozen. With ``one_each`` (see :func:`count`), all tensors count as
+    small.
 
-    Bool and integer tensors are not averaged, so they are whole and only in one part of each model
-    (``has_rest``), which the next holder of its slot reads.
+    Bool and integer tensors are not averaged, so they are not split. They are in only one part of
+    each model (``has_rest``), which the next holder of the model's slot reads.
     """
 
     full_signature: Signature
@@ -117,22 +119,21 @@ class Part:
     omitted: frozenset[int] = frozenset()
 
     def number(self, slot: int, num_slots: int) -> int:
-        """Return the number that selects the random bits for this part of the model of ``slot``.
+        """Return the id that seeds the stochastic rounding of this part of the model of ``slot``.
 
-        No two messages of a round may share it, and whole models have the number of their slot.
+        No two messages of a round may share an id, and whole models use their slot as the id.
         """
         return (1 + self.index) * num_slots + slot
 
     def slices(self) -> tuple[tuple[str, slice], ...]:
-        """Return the name of each tensor, and the slice of it when it is flattened."""
+        """Return the name and the flat slice of each float tensor in this part."""
         return _slices(self.full_signature, self.count, self.one_each, self.omitted)[self.index]
 
     def signature(self) -> Signature:
         """Return the names, shapes and dtypes of its tensors."""
         dtypes = {spec.name: spec.dtype for spec in self.full_signature}
         floats = (
-            TensorSpec(name, (part.stop - part.start,), dtypes[name])
-            for name, part in self.slices()
+            TensorSpec(name, (cut.stop - cut.start,), dtypes[name]) for name, cut in self.slices()
         )
         return (
             *floats,
@@ -141,7 +142,7 @@ class Part:
 
     def of(self, model: Model) -> dict[str, Array]:
         """Return this part of ``model``, without a copy if the tensors are contiguous."""
-        part = {name: model[name].reshape(-1)[place] for name, place in self.slices()}
+        part = {name: model[name].reshape(-1)[cut] for name, cut in self.slices()}
         if self.has_rest:
             part |= {
                 spec.name: model[spec.name] for spec in self.full_signature if not _is_float(spec)
@@ -149,12 +150,12 @@ class Part:
         return part
 
     def write(self, part: Model, model: Model) -> None:
-        """Copy a ``part`` to its place in ``model``, whose tensors are in C order.
+        """Copy ``part`` into its slices of ``model``, whose tensors must be in C order.
 
-        numpy skips the slices that are views of that place already.
+        numpy skips the copy if a slice is already a view of its destination.
         """
-        for name, place in self.slices():
-            model[name].reshape(-1)[place] = part[name]
+        for name, cut in self.slices():
+            model[name].reshape(-1)[cut] = part[name]
         for spec in self.full_signature if self.has_rest else ():
             if not _is_float(spec):
                 model[spec.name][...] = part[spec.name]
@@ -170,14 +171,14 @@ def group(
     one_each: bool = False,
     is_uncompressed: bool = False,
 ) -> tuple[int, ...]:
-    """Return the slots whose models of ``round`` are averaged in parts with that of ``slot``.
+    """Return the group of slots that all-reduce their models of ``round`` together with ``slot``.
 
-    The result is empty if they average nothing exactly, if more than models is averaged, or if
-    they exchange whole models.
+    The result is empty if the slot is in no group that averages exactly, if the algorithm also
+    mixes its state, or if the group exchanges whole models.
     """
     if not plan._is_linear or plan.algorithm.mixed or not model_bytes:
         return ()
-    if has_repeats(plan, round):  # a part is known by its node, and not by its slot
+    if has_repeats(plan, round):  # a part is identified by its node, not by its slot
         return ()
     slots = plan.group(slot, round)
     # With a codec, whole models can cost less than a mean, which is passed on uncompressed.
@@ -199,8 +200,8 @@ def count(
 ) -> int:
     """Return the number of parts in which a group averages its models; 0 if it sends them whole.
 
-    ``model_bytes`` is the size of a whole model without compression. Trainings that began before
-    version 0.9 have stored ``one_each``: a part for each slot, or whole models.
+    ``model_bytes`` is the size of a whole model without compression. Runs that began before version
+    0.9 have stored ``one_each``, which means either a part for each slot or whole models.
     """
     if num_slots < 3 or not model_bytes:
         return 0
@@ -208,56 +209,56 @@ def count(
         return num_slots if model_bytes >= num_slots * MIN_PART_BYTES else 0
     size = cutting.size(model_bytes)
     num_parts = max(1, min(num_slots, trees.MAX_SUBGROUP_SIZE, size // MIN_PART_BYTES))
-    as_whole = (num_slots - 1) * size
-    saved = as_whole * (num_slots - 2) / num_slots
-    if num_slots > trees.MAX_SUBGROUP_SIZE or saved >= MIN_SAVED_BYTES:
+    unsplit_bytes = (num_slots - 1) * size
+    saved_bytes = unsplit_bytes * (num_slots - 2) / num_slots
+    if num_slots > trees.MAX_SUBGROUP_SIZE or saved_bytes >= MIN_SAVED_BYTES:
         return num_parts
-    is_slow = as_whole / (cutting.line_rate or inf) > MOST_WHOLE_S
+    is_slow = unsplit_bytes / (cutting.line_rate or inf) > MAX_WHOLE_S
     # The owner of a single part would send as much as with whole models, only later.
     return num_parts if is_slow and num_parts > 1 else 0
 
 
-def empty(whole: Signature) -> dict[str, Array]:
+def empty(signature: Signature) -> dict[str, Array]:
     """Return a model with this signature and arbitrary values."""
-    return {spec.name: np.empty(spec.shape, spec.dtype) for spec in whole}
+    return {spec.name: np.empty(spec.shape, spec.dtype) for spec in signature}
 
 
 @lru_cache(maxsize=64)
 def _slices(
-    whole: Signature, count: int, end_to_end: bool, omitted: frozenset[int]
+    signature: Signature, count: int, end_to_end: bool, omitted: frozenset[int]
 ) -> tuple[tuple[tuple[str, slice], ...], ...]:
     """Return the slices of all parts, in the order of the tensors."""
-    floats = [spec for spec in whole if _is_float(spec)]
-    least = inf if end_to_end else count * _MIN_STRIPE_BYTES
-    small = [spec for spec in floats if signature_bytes((spec,)) < least]
-    at_rest = {spec.name for place, spec in enumerate(whole) if place in omitted}
-    cuts = _cuts([spec for spec in small if spec.name not in at_rest], count)
-    cuts |= _cuts([spec for spec in small if spec.name in at_rest], count)
+    floats = [spec for spec in signature if _is_float(spec)]
+    min_large_bytes = inf if end_to_end else count * _MIN_STRIPE_BYTES
+    small = [spec for spec in floats if signature_bytes((spec,)) < min_large_bytes]
+    omitted_names = {spec.name for i, spec in enumerate(signature) if i in omitted}
+    cuts = _cuts([spec for spec in small if spec.name not in omitted_names], count)
+    cuts |= _cuts([spec for spec in small if spec.name in omitted_names], count)
     for spec in floats:
         if spec.name not in cuts:
             cuts |= _cuts([spec], count)
     return tuple(
         tuple(
-            (spec.name, slice(*cuts[spec.name][place : place + 2]))
+            (spec.name, slice(*cuts[spec.name][index : index + 2]))
             for spec in floats
-            if cuts[spec.name][place] < cuts[spec.name][place + 1]
+            if cuts[spec.name][index] < cuts[spec.name][index + 1]
         )
-        for place in range(count)
+        for index in range(count)
     )
 
 
 def _cuts(specs: Sequence[TensorSpec], count: int) -> dict[str, list[int]]:
-    """Return for each tensor where its parts begin, and its size; the bytes divide evenly."""
+    """Return each tensor's ``count + 1`` part boundaries, which divide the total bytes evenly."""
     total = signature_bytes(tuple(specs))
     cuts = {}
-    begins = 0  # the first byte of a tensor
+    offset = 0  # of the current tensor, in bytes
     for spec in specs:
-        size, width = int(np.prod(spec.shape, dtype=np.int64)), np.dtype(spec.dtype).itemsize
+        size, itemsize = int(np.prod(spec.shape, dtype=np.int64)), np.dtype(spec.dtype).itemsize
         cuts[spec.name] = [
-            min(size, max(0, -(-(total * place // count - begins) // width)))
-            for place in range(count + 1)
+            min(size, max(0, -(-(total * index // count - offset) // itemsize)))
+            for index in range(count + 1)
         ]
-        begins += size * width
+        offset += size * itemsize
     return cuts
 
 

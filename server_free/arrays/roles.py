@@ -1,25 +1,19 @@
-"""The roles of a model's arrays, which algorithms, codecs, mixing and validation all ask.
+"""Classifies a model's arrays as weights, statistics, optimizer state, counters or constants.
 
-The ServerApp decides them from the initial arrays and sends them with every request. So all nodes
-decide alike, in every runtime and after a resume. Two things cannot be known in advance. For them,
+This *role* decides how algorithms, codecs, mixing and validation treat an array. For example, a
+BatchNorm variance must not be pushed below zero by momentum or rounding.
+
+The ServerApp assigns the roles from the initial arrays and sends them with every request. So all
+nodes agree, in every runtime and after a resume. Two things cannot be known in advance. For them,
 each node applies a rule that depends only on the array at hand:
 
 - An array is a constant for as long as it has its initial bits.
-- Weights without a negative number at first may be a variance with an unusual name. While the
-  training keeps them so, neither an algorithm nor a codec takes them to zero or below.
+- Weights that start without a negative number may be a variance with an unusual name. While
+  training keeps them non-negative, neither an algorithm nor a codec takes them to zero or below.
 
-Roles are guesses unless the user gives them. So a run that only does what Flower's strategy would
-does not use them (:func:`as_at_a_server`), and other runs watch the arrays that are in doubt.
-
-The guesses:
-
-- "statistics": ``running_mean``, ``moving_variance``, ``var``, ``std``, the observers of
-  quantization-aware training, and the like. In a list, two vectors where PyTorch, Keras or Flax put
-  those of BatchNorm.
-- "optimizer": the records in ``travelling``, and names such as ``optimizer.*`` and ``exp_avg_sq``.
-- "counters": bools, integers in ``travelling``, and single numbers with names such as ``step`` and
-  ``num_batches_tracked``.
-- "constants": arrays with an infinity, the lowest number of their dtype, or -1e9 and below.
+Roles are guessed (:func:`find_roles`) unless the user sets the option ``roles``. So a run that only
+does what Flower's strategy would do ignores them (:func:`as_at_a_server`), and other runs watch the
+arrays whose role is in doubt.
 
 Algorithms and codecs recognize unchanged arrays by their CRC-32. So with a chance of one in four
 billion, a changed array misses the algorithm's step for one round. Arrays in float16 are added up
@@ -53,7 +47,7 @@ Array = NDArray[Any]
 
 
 class Role(StrEnum):
-    """The role of an array. Algorithms change only weights, and codecs round only them freely."""
+    """An array's role. Algorithms change only weights, and codecs round only weights freely."""
 
     WEIGHTS = "weights"
     STATISTICS = "statistics"
@@ -73,42 +67,43 @@ _VARIANCE = re.compile(
     r"(^|[._/'])(?<!log_)(var|variance|std|stddev|cov|covariance)s?_?('])?([./]value)?$", re.I
 )
 _COUNTER = re.compile(r"(^|[._/])(num_batches_tracked|iterations?|steps?|count(er)?s?|n_iter)_?$")
-_OF_A_LIBRARY = re.compile(r"(exp_avg(_sq)?|momentum_buffer|num_batches_tracked)$")
+_LIBRARY_NAME = re.compile(r"(exp_avg(_sq)?|momentum_buffer|num_batches_tracked)$")
 _PARAMETER = re.compile(r"(weight|bias|kernel|gamma|beta)$|^[wWb]\d*$")
 _SIGNED = re.compile(r"^.$|^[\d_]+$|:0$|bias|coef|intercept|theta|log|mean")
 
 _NORMALIZATION = re.compile(r".P$|(?<=[ZN]).P|ZP(?=ZP)")
-"""Finds a mean and a variance among consecutive vectors of one length; see :func:`_sign`.
+"""Finds a mean and a variance in the :func:`_sign` letters of consecutive vectors of one length.
 
-They end such a run (PyTorch, Keras), follow the layer's shift, or come in pairs (Flax). The scale
-of LayerNorm is positive too, but comes right after one bias and is followed by another.
+The pair ends such a sequence (PyTorch, Keras), follows the layer's shift, or precedes another pair
+(Flax). The scale of LayerNorm is positive too, but comes right after one bias and is followed by
+another.
 """
 
 _BATCH_NORM = [Role.STATISTICS, Role.STATISTICS, Role.COUNTERS]
 
 _MASKED = -1e9
-"""Attention masks have such numbers, or the lowest one of their dtype. Weights do not."""
+"""Attention masks have numbers this low, or the minimum of their dtype. Weights do not."""
 
-_MANY = 8
+_MIN_VARIANCE_SIZE = 8
 _SAMPLE = 64
 
 
 @dataclass(frozen=True, slots=True)
 class Handling:
-    """The arrays of one model that a codec must treat differently from the others.
+    """The arrays of one model that a codec must not round like ordinary weights.
 
     Attributes
     ----------
     exact : frozenset of str
-        Those that are sent as they are.
+        Arrays that are never compressed.
     unchanged : frozenset of str
-        Those that are compressed only if no bit changes.
+        Arrays that are compressed only if that is lossless.
     fragile : frozenset of str
-        Those that are compressed only if each of their numbers keeps its sign and about its size.
+        Arrays that are compressed only if each number keeps its sign and roughly its magnitude.
     tied : mapping of str to str
-        Name -> an earlier array with the same bits, from which it must not come to differ.
+        Name -> an earlier array with the same bits. The two must stay equal.
     initial : frozenset of str
-        Those of ``unchanged`` that seem to have their initial bits. They are not compressed, so
+        The ``unchanged`` arrays that seem to have their initial bits. They are not compressed, so
         that the message can omit them.
     """
 
@@ -125,18 +120,20 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes
     ----------
     found : dict of str to Role
-        The role of each array of the model. One that is not listed has that of its name and dtype.
+        The role of each array of the model. An unlisted array's role follows from its name and
+        dtype.
     checksums : dict of str to (int, int)
-        The CRC-32 of a sample of each initial array, and of all of it.
+        For each initial array, the CRC-32 of a sample and of the whole array.
     positive : frozenset of str
         The weights that may be variances.
     infinities : dict of str to tuple of int
         The signs of the infinities in the initial arrays that have some. They may keep them.
     travelling : tuple of str
-        The records that travel beside the model. Their arrays are optimizer state or counters.
+        The extra records that are sent with the model. Their arrays are optimizer state or
+        counters.
     growing : dict of str to int
-        The initial lengths of vectors that get their real ones in the first training, as those of
-        the observers in quantization-aware training do.
+        The initial lengths of vectors that get their real lengths in the first local update, such
+        as the observers' vectors in quantization-aware training.
     named : frozenset of str
         The arrays whose roles the user has given by their full names.
     watched : frozenset of str
@@ -153,17 +150,17 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     watched: frozenset[str] = frozenset()
 
     def of(self, name: str, array: Array) -> Role:
-        """Return the role of an array. An algorithm's state has that of the array it is for."""
-        record, _, plain = name.rpartition(SEPARATOR)
+        """Return an array's role. An algorithm's state has the role of the array it belongs to."""
+        record, _, bare = name.rpartition(SEPARATOR)
         if record in self.travelling:
             is_float = array.dtype.kind in "fc"
             return Role.OPTIMIZER if is_float and array.size > 1 else Role.COUNTERS
-        if (role := self.found.get(plain)) is not None:
+        if (role := self.found.get(bare)) is not None:
             return role
-        return _by_name(plain) if array.dtype.kind in "fc" else Role.COUNTERS
+        return _by_name(bare) if array.dtype.kind in "fc" else Role.COUNTERS
 
     def is_averaged(self, name: str, array: Array) -> bool:
-        """Return False for an array of which each slot keeps its own: bools and whole counters."""
+        """Return False for bools and integer counters, of which each slot keeps its own copy."""
         kind = array.dtype.kind
         return kind in "fc" or (kind != "b" and self.of(name, array) != Role.COUNTERS)
 
@@ -173,27 +170,27 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         return [name for name in integers if self.is_averaged(name, model[name])]
 
     def is_trained(self, name: str, array: Array) -> bool:
-        """Return True for an array with which algorithms compute: weights that are no integers."""
+        """Return whether algorithms may update an array, which holds for non-integer weights."""
         return array.dtype.kind in "fc" and self.of(name, array) == Role.WEIGHTS
 
     def is_unchanged(self, name: str, array: Array) -> bool:
-        """Return whether an array has its initial bits. For most others, a sample shows it."""
-        known = self.checksums.get(name)
-        return known is not None and known[0] == _sampled(array) and known[1] == checksum(array)
+        """Return whether an array has its initial bits. A sample rules out most changed arrays."""
+        crcs = self.checksums.get(name)
+        return crcs is not None and crcs[0] == _sample_crc(array) and crcs[1] == checksum(array)
 
     def watched_checksums(self, model: Model) -> dict[str, int]:
         """Return the CRC-32 of each watched array of a model."""
         return {name: checksum(model[name]) for name in sorted(self.watched)}
 
     def handling(self, model: Model, frozen: Collection[str] = ()) -> Handling:
-        """Return what a codec must observe for a model and the records beside it.
+        """Return the arrays of a model and its extra records that a codec must treat specially.
 
-        ``frozen`` are arrays that the last training has not changed, although an earlier one has.
+        ``frozen`` names arrays that the last local update has not changed, but an earlier one has.
         """
         exact, unchanged, fragile = set[str](), set[str](), set[str]()
         initial: set[str] = set()
         tied: dict[str, str] = {}
-        first: dict[object, str] = {}
+        first_of: dict[object, str] = {}
         for name, array in model.items():
             role = self.of(name, array)
             if role not in (Role.WEIGHTS, Role.OPTIMIZER):
@@ -207,10 +204,12 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
                 unchanged.add(name)
             if role == Role.OPTIMIZER or self.is_positive(name, array):
                 fragile.add(name)
-            record, _, plain = name.rpartition(SEPARATOR)
-            if plain in self.checksums:
+            record, _, bare = name.rpartition(SEPARATOR)
+            if bare in self.checksums:
                 # Equal initial arrays prove nothing: many layers begin as copies of one.
-                other = first.setdefault((record, self.checksums[plain], _sampled(array)), name)
+                other = first_of.setdefault(
+                    (record, self.checksums[bare], _sample_crc(array)), name
+                )
                 if other != name and same_bits(array, model[other]):
                     tied[name] = other
         return Handling(
@@ -218,28 +217,30 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     def is_positive(self, name: str, array: Array) -> bool:
-        """Return whether an array may be a variance, although its role is not that of one."""
+        """Return whether an array is a possible variance without the role of a statistic."""
         may_be = name in self.positive or self.of(name, array) == Role.OPTIMIZER
         return may_be and array.dtype.kind == "f" and bool(array.min(initial=0) >= 0)
 
     def unprotected(self, model: Model) -> list[str]:
-        """Return the named weights that begin as too few zeros to tell a variance from a bias."""
+        """Return the small all-zero weights whose names do not rule out that they are variances."""
         return [
             name
             for name, array in model.items()
-            if self.is_trained(name, array) and 0 < array.size < _MANY and not array.any()
+            if self.is_trained(name, array)
+            and 0 < array.size < _MIN_VARIANCE_SIZE
+            and not array.any()
             if not (name in self.named or _PARAMETER.search(name) or _SIGNED.search(name))
         ]
 
-    def kept_positive(self, name: str, moved: Array, valid: Array) -> Array:
-        """Return ``moved`` itself, or a copy with numbers of ``valid`` for an invalid variance."""
-        if not self.is_positive(name, valid):
-            return moved
-        is_invalid = (moved <= 0) & (moved != valid)
-        return np.where(is_invalid, valid, moved) if is_invalid.any() else moved
+    def kept_positive(self, name: str, new: Array, fallback: Array) -> Array:
+        """Return ``new``, with ``fallback`` where a possible variance is not positive."""
+        if not self.is_positive(name, fallback):
+            return new
+        is_invalid = (new <= 0) & (new != fallback)
+        return np.where(is_invalid, fallback, new) if is_invalid.any() else new
 
     def measured(self, model: Model) -> dict[str, Array]:
-        """Return the arrays by which the distance between models is measured, as real floats."""
+        """Return the arrays that count in the distance between models, as real floats."""
         return {
             name: _real(array)
             for name, array in model.items()
@@ -252,7 +253,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     def aliases(
         self, model: Model, names: Collection[str], private: Collection[str]
     ) -> Iterator[tuple[str, str]]:
-        """Yield those of ``names`` that equal weights that are not ``private``, with the latter."""
+        """Yield (name, alias) for each of ``names`` that equals a non-private weight ``alias``."""
         for name in names:
             array = model[name]
             # Vectors of one repeated number are equal by chance.
@@ -277,9 +278,9 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         """Raise ``ModelError`` for NaN, and for infinities that the initial array does not have."""
         finite = {}
         for name, array in model.items() if self.infinities else ():
-            record, _, plain = name.rpartition(SEPARATOR)  # an algorithm's state may have them too
-            if plain in self.infinities and record not in self.travelling:
-                finite[name] = array[~np.isin(array, np.multiply(self.infinities[plain], np.inf))]
+            record, _, bare = name.rpartition(SEPARATOR)  # an algorithm's state may have them too
+            if bare in self.infinities and record not in self.travelling:
+                finite[name] = array[~np.isin(array, np.multiply(self.infinities[bare], np.inf))]
         check_finite({**model, **finite} if finite else model, whose)
 
 
@@ -287,6 +288,7 @@ BY_NAME = Roles()
 """The roles if no initial arrays are known."""
 
 ALL_WEIGHTS = Handling()
+"""The handling in which no array needs special treatment."""
 
 
 def check_option(roles: object) -> dict[str, str]:
@@ -312,24 +314,33 @@ def matching(option: str, pattern: str, model: Model) -> list[str]:
     )
 
 
-def chosen_roles(model: Model, given: Mapping[str, str]) -> dict[str, Role]:
+def chosen_roles(model: Model, patterns: Mapping[str, str]) -> dict[str, Role]:
     """Return the role of each array that a pattern of the option ``roles`` matches."""
-    return {n: Role(role) for key, role in given.items() for n in matching("roles", key, model)}
+    return {n: Role(role) for key, role in patterns.items() for n in matching("roles", key, model)}
 
 
-def find_roles(model: Model, given: Mapping[str, str], travelling: Sequence[str] = ()) -> Roles:
-    """Return the roles of the initial arrays, by their names, dtypes, values and order.
+def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[str] = ()) -> Roles:
+    """Guess the roles of the initial arrays from their names, dtypes, values and order.
 
-    ``given`` is the option ``roles``; of its patterns, the last one that matches decides. Raises
-    ``PlanError`` for a pattern that matches no array, and ``ModelError`` for NaN.
+    - "statistics": ``running_mean``, ``moving_variance``, ``var``, ``std``, the observers of
+      quantization-aware training, and the like. In a list, two vectors at the positions where
+      PyTorch, Keras or Flax put BatchNorm's statistics.
+    - "optimizer": the records in ``travelling``, and names such as ``optimizer.*`` and
+      ``exp_avg_sq``.
+    - "counters": bools, integers in ``travelling``, and single numbers with names such as ``step``
+      and ``num_batches_tracked``.
+    - "constants": arrays with an infinity, the lowest number of their dtype, or -1e9 and below.
+
+    ``patterns`` is the option ``roles``, which overrides the guesses; the last matching pattern
+    wins. Raises ``PlanError`` for a pattern that matches no array, and ``ModelError`` for NaN.
     """
-    found = {name: _by_itself(name, array) for name, array in model.items()}
+    guessed = {name: _by_name_and_values(name, array) for name, array in model.items()}
     growing = _growing(model)
     observed = ((name, Role.STATISTICS) for name in growing)
     for name, role in (*_by_order(model), *observed):
-        if found[name] == Role.WEIGHTS:
-            found[name] = role
-    chosen = chosen_roles(model, given)
+        if guessed[name] == Role.WEIGHTS:
+            guessed[name] = role
+    explicit = chosen_roles(model, patterns)
     floats = {name: array for name, array in model.items() if array.dtype.kind == "f"}
     infinities = {
         name: tuple(sign for sign in (-1, 1) if (array == sign * np.inf).any())
@@ -337,50 +348,52 @@ def find_roles(model: Model, given: Mapping[str, str], travelling: Sequence[str]
         if np.isinf(array).any()
     }
     for name in infinities:
-        if chosen.get(name) in (Role.WEIGHTS, Role.OPTIMIZER):
+        if explicit.get(name) in (Role.WEIGHTS, Role.OPTIMIZER):
             raise ModelError(
                 f"initial_arrays has infinite values in {name!r}, with which algorithms and codecs "
-                f"cannot compute: give it the role 'constants', not '{chosen[name]}'."
+                f"cannot compute: give it the role 'constants', not '{explicit[name]}'."
             )
     roles = Roles(
-        found=found | chosen,
-        checksums={name: (_sampled(array), checksum(array)) for name, array in model.items()},
-        positive=frozenset(n for n in floats if n not in chosen and _may_be_variance(n, model[n])),
+        found=guessed | explicit,
+        checksums={name: (_sample_crc(array), checksum(array)) for name, array in model.items()},
+        positive=frozenset(
+            n for n in floats if n not in explicit and _may_be_variance(n, model[n])
+        ),
         infinities=infinities,
         travelling=tuple(travelling),
         growing=growing,
-        named=frozenset(given.keys() & model.keys()),
+        named=frozenset(patterns.keys() & model.keys()),
     )
     roles.check_values(model, "initial_arrays")
     return roles
 
 
-def in_doubt(model: Model, roles: Roles, chosen: Collection[str]) -> set[str]:
-    """Return the arrays that are no weights by a guess which no library's convention confirms."""
+def in_doubt(model: Model, roles: Roles, explicit: Collection[str]) -> set[str]:
+    """Return the arrays that are guessed not to be weights, with no library convention as proof."""
     names = list(model)
-    doubted = {name for name in names if roles.found[name] != Role.WEIGHTS and name not in chosen}
-    for place, name in enumerate(names):
-        if _STATISTICS.search(name.removesuffix(":0")) or _OF_A_LIBRARY.search(name):
+    doubted = {name for name in names if roles.found[name] != Role.WEIGHTS and name not in explicit}
+    for index, name in enumerate(names):
+        if _STATISTICS.search(name.removesuffix(":0")) or _LIBRARY_NAME.search(name):
             doubted.discard(name)
         # In a list, only PyTorch's BatchNorm has a counter right after a mean and a variance.
-        three = names[max(0, place - 2) : place + 1]
-        if name[-1:].isdigit() and [roles.found[one] for one in three] == _BATCH_NORM:
-            doubted.difference_update(three)
+        triple = names[max(0, index - 2) : index + 1]
+        if name[-1:].isdigit() and [roles.found[n] for n in triple] == _BATCH_NORM:
+            doubted.difference_update(triple)
     return doubted - roles.infinities.keys() - roles.growing.keys()
 
 
-def as_at_a_server(model: Model, roles: Roles, chosen: Collection[str]) -> Roles:
-    """Return the roles with which a server optimizer steps all arrays, as Flower's does.
+def as_at_a_server(model: Model, roles: Roles, explicit: Collection[str]) -> Roles:
+    """Return roles with which a server optimizer updates all arrays, as it does in Flower.
 
-    Left out are the arrays with ``chosen`` roles, and those with which Flower could not compute.
-    ``positive`` then has the presumed variances, which are only watched.
+    Arrays keep their role if the user has set it (``explicit``), or if Flower could not compute
+    with them. ``positive`` then lists the presumed variances, which are only watched.
     """
-    stepped = model.keys() - chosen - roles.infinities.keys() - roles.growing.keys()
+    stepped = model.keys() - explicit - roles.infinities.keys() - roles.growing.keys()
     floats = {name for name in stepped if model[name].dtype.kind in "fc"}
     statistics = (name for name in floats if roles.found[name] == Role.STATISTICS)
     variances = frozenset(name for name in statistics if model[name].min(initial=1) > 0)
-    found = roles.found | dict.fromkeys(sorted(floats), Role.WEIGHTS)
-    return msgspec.structs.replace(roles, found=found, positive=variances)
+    new_roles = roles.found | dict.fromkeys(sorted(floats), Role.WEIGHTS)
+    return msgspec.structs.replace(roles, found=new_roles, positive=variances)
 
 
 @lru_cache(maxsize=4096)
@@ -393,7 +406,7 @@ def _by_name(name: str) -> Role:
     return Role.OPTIMIZER if _OPTIMIZER.search(name) else Role.WEIGHTS
 
 
-def _by_itself(name: str, array: Array) -> Role:
+def _by_name_and_values(name: str, array: Array) -> Role:
     kind, role = array.dtype.kind, _by_name(name)
     if kind == "b":
         return Role.COUNTERS
@@ -409,18 +422,22 @@ def _by_itself(name: str, array: Array) -> Role:
 
 
 def _by_order(model: Model) -> Iterator[tuple[str, Role]]:
-    """Yield the statistics and counters that only their neighbours in the model reveal."""
+    """Yield the statistics and counters that can be recognized only by the adjacent arrays."""
     names = list(model)
-    for place, name in enumerate(names[1:]):
-        before = names[place]
-        is_mean = "mean" in before and model[before].shape == model[name].shape
+    for index, name in enumerate(names[1:]):
+        previous = names[index]
+        is_mean = "mean" in previous and model[previous].shape == model[name].shape
         if is_mean and _VARIANCE.search(name):
-            yield before, Role.STATISTICS
+            yield previous, Role.STATISTICS
         # Flax NNX sorts the arrays of BatchNorm by name, so that the scale comes between the two.
         mean = "mean".join(name.rsplit("var", 1))
-        if mean != name and mean in model and _by_itself(name, model[name]) == Role.STATISTICS:
+        if (
+            mean != name
+            and mean in model
+            and _by_name_and_values(name, model[name]) == Role.STATISTICS
+        ):
             yield mean, Role.STATISTICS
-    # A list has numbers for names. With other names, the order would mislead more than it tells.
+    # The arrays of a list have numbers as names. With other names, the order would often mislead.
     start = 0
     for shape, group in groupby(names, key=lambda name: model[name].shape):
         run = list(group)
@@ -434,11 +451,11 @@ def _by_order(model: Model) -> Iterator[tuple[str, Role]]:
         for pair in _NORMALIZATION.finditer(signs):
             yield from ((name, Role.STATISTICS) for name in run[pair.start() : pair.end()])
             if pair.end() == len(run) and start < len(names) and model[names[start]].ndim == 0:
-                yield names[start], Role.COUNTERS  # FedAvg turns that of BatchNorm into a float
+                yield names[start], Role.COUNTERS  # FedAvg turns BatchNorm's counter into a float
 
 
 def _growing(model: Model) -> dict[str, int]:
-    """Return the lengths of two empty vectors in a row, and of up to three numbers before them.
+    """Find two empty vectors in a row and up to three numbers before them; return their lengths.
 
     These are an observer's minima and maxima, after the scale, the zero point and an epsilon.
     """
@@ -449,14 +466,14 @@ def _growing(model: Model) -> dict[str, int]:
 
 
 def _may_be_variance(name: str, array: Array) -> bool:
-    """Return whether an array has no negative number, and too many to stay so by chance."""
+    """Return whether an array is non-negative, and too large for that to be chance, or all ones."""
     if _PARAMETER.search(name) or not array.size or array.min() < 0:
         return False
-    return array.size >= _MANY or bool((array == 1).all())
+    return array.size >= _MIN_VARIANCE_SIZE or bool((array == 1).all())
 
 
 def _sign(array: Array) -> str:
-    """Return Z for floats that are all zero, P for others without a negative one, and else N."""
+    """Return Z for all-zero floats, P for other non-negative floats, and else N."""
     if array.dtype.kind != "f" or array.min(initial=0) < 0:
         return "N"
     return "P" if array.any() else "Z"
@@ -468,7 +485,7 @@ def _real(array: Array) -> Array:
     return array if array.dtype.kind == "f" else array.astype(np.float32)
 
 
-def _sampled(array: Array) -> int:
+def _sample_crc(array: Array) -> int:
     return crc32(array.flat[:: array.size // _SAMPLE | 1].tobytes())
 
 

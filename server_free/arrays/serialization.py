@@ -1,7 +1,9 @@
-"""Serialization of models: a header and checksummed chunks.
+"""Serializes models into checksummed chunks, for sending between peers and for storing on disk.
 
-The buffer of a model has its tensors one after another, each aligned to 8 bytes and little-endian.
-It is cut into chunks, which are sent or stored with their CRC-32.
+A model's *buffer* has its tensors one after another, each aligned to 8 bytes and little-endian. The
+buffer is cut into chunks, each with its CRC-32. A header lists the tensors' *specs*: name, shape
+and dtype. :class:`Decoder` validates and deserializes the chunks as they arrive. Nodes in one
+process skip the serialization, and pass a :class:`SharedModel`.
 """
 
 from __future__ import annotations
@@ -72,7 +74,7 @@ class StoredChunks(Sequence[Chunk]):
 class EncodedModel:
     """A serialized model: its tensor specs, the size of its buffer in bytes, and the chunks.
 
-    ``metadata`` is that of :class:`.ReadOnlyModel`.
+    ``metadata`` is the model's ``ReadOnlyModel.metadata``.
     """
 
     tensors: tuple[TensorSpec, ...]
@@ -103,7 +105,7 @@ class EncodedModel:
         return b"".join(c.data for c in self.chunks) == b"".join(c.data for c in other.chunks)
 
     def encoded(self) -> EncodedModel:
-        """Return this model itself, as :class:`SharedModel` returns its serialized form."""
+        """Return this model itself, to match the interface of :class:`SharedModel`."""
         return self
 
     def decoded(self) -> ReadOnlyModel:
@@ -133,7 +135,7 @@ def stream(
     """
     specs = signature(model)
     nbytes = encoded_bytes(specs)
-    pieces = _cut(model, chunk_bytes or nbytes + 1)
+    pieces = _split_buffer(model, chunk_bytes or nbytes + 1)
     return specs, nbytes, (Chunk(piece, crc32(piece)) for piece in pieces)
 
 
@@ -173,8 +175,12 @@ def joined(chunks: Sequence[Chunk], start: int, stop: int) -> bytes:
     """Return the bytes of ``chunks[start:stop]``."""
     if isinstance(chunks, StoredChunks):
         return chunks.joined(start, stop)
-    some = chunks[start:stop]
-    return bytes(some[0].data) if len(some) == 1 else b"".join(chunk.data for chunk in some)
+    selected = chunks[start:stop]
+    return (
+        bytes(selected[0].data)
+        if len(selected) == 1
+        else b"".join(chunk.data for chunk in selected)
+    )
 
 
 @dataclass(slots=True)
@@ -191,8 +197,8 @@ class Decoder:
         Size of the buffer. It is allocated when the first chunk has arrived, so that a header alone
         cannot make this process allocate memory.
     into : Model (default: none)
-        Writable arrays that receive the tensors instead of a buffer, if there is one in C order
-        with the name, shape and dtype of each. After an error they may have any content.
+        Writable arrays to decode into. They replace the buffer only if each tensor has a
+        C-contiguous array of its name, shape and dtype. After an error they may have any content.
     """
 
     tensors: Sequence[TensorSpec]
@@ -202,7 +208,7 @@ class Decoder:
     _buffer: bytes | memoryview | NDArray[np.uint8] = b""
     _is_in_place: bool = False
     _unfilled: deque[tuple[int, memoryview]] = field(default_factory=deque)
-    """The memory for the bytes that are still to come, by offset."""
+    """The destinations that are not yet filled, as (offset in the buffer, memory)."""
 
     def feed(self, chunk: Chunk) -> None:
         """Validate and add the next chunk."""
@@ -225,7 +231,7 @@ class Decoder:
 
     def _choose_memory(self) -> None:
         self._unfilled.clear()
-        self._is_in_place = all(_can_hold(self.into.get(one.name), one) for one in self.tensors)
+        self._is_in_place = all(_can_hold(self.into.get(s.name), s) for s in self.tensors)
         if not self._is_in_place:
             self._buffer = np.empty(self.nbytes, np.uint8)
             self._unfilled.append((0, self._buffer.data))
@@ -234,14 +240,14 @@ class Decoder:
             self._unfilled.append((start, self.into[spec.name].reshape(-1).view(np.uint8).data))
 
     def _copy(self, data: memoryview) -> None:
-        """Copy the next bytes to their places; those between two tensors may have none."""
+        """Copy the next bytes to their destinations. Padding between tensors may have none."""
         begin, end = self._received, self._received + len(data)
         while self._unfilled:
-            start, place = self._unfilled[0]
-            stop = start + len(place)
+            start, target = self._unfilled[0]
+            stop = start + len(target)
             low, high = max(start, begin), min(stop, end)
             if low < high:
-                place[low - start : high - start] = data[low - begin : high - begin]
+                target[low - start : high - start] = data[low - begin : high - begin]
             if stop > end:
                 return
             self._unfilled.popleft()
@@ -310,31 +316,31 @@ def tensor_bytes(spec: TensorSpec) -> int:
 
 
 def raw_bytes(array: NDArray[np.generic]) -> memoryview:
-    """Return an array as it is in the buffer; a contiguous little-endian one is not copied."""
+    """Return an array's serialized bytes, without a copy if it is contiguous and little-endian."""
     contiguous = np.ascontiguousarray(array, array.dtype.newbyteorder("<"))
     return contiguous.reshape(-1).view(np.uint8).data
 
 
-def _cut(model: Model, chunk_bytes: int) -> Iterator[bytes | memoryview]:
+def _split_buffer(model: Model, chunk_bytes: int) -> Iterator[bytes | memoryview]:
     """Yield the buffer in pieces of ``chunk_bytes``; the last may be shorter.
 
     A piece within a contiguous array is not copied.
     """
-    parts: list[memoryview] = []
-    end, room = 0, chunk_bytes
+    pending: list[memoryview] = []
+    end, free_bytes = 0, chunk_bytes
     for array in model.values():
-        gap = bytes(-end % ALIGN_BYTES)
+        padding = bytes(-end % ALIGN_BYTES)
         raw = raw_bytes(array)
-        end += len(gap) + raw.nbytes
-        for part in (memoryview(gap), raw):
-            while len(part) >= room:
-                yield b"".join([*parts, part[:room]]) if parts else part[:room]
-                part, parts, room = part[room:], [], chunk_bytes
-            if len(part):
-                parts.append(part)
-                room -= len(part)
-    if parts:
-        yield b"".join(parts)
+        end += len(padding) + raw.nbytes
+        for view in (memoryview(padding), raw):
+            while len(view) >= free_bytes:
+                yield b"".join([*pending, view[:free_bytes]]) if pending else view[:free_bytes]
+                view, pending, free_bytes = view[free_bytes:], [], chunk_bytes
+            if len(view):
+                pending.append(view)
+                free_bytes -= len(view)
+    if pending:
+        yield b"".join(pending)
 
 
 class SharedModel(Struct, frozen=True):
@@ -353,9 +359,9 @@ class SharedModel(Struct, frozen=True):
         specs = signature(model)
         nbytes = encoded_bytes(specs)
         arrays = zip(specs, model.values(), strict=True)
-        own = ReadOnlyModel((spec.name, _frozen(array, spec)) for spec, array in arrays)
-        own.metadata = raw_metadata_of(model)
-        return SharedModel(specs, nbytes, own)
+        snapshot = ReadOnlyModel((spec.name, _freeze(array, spec)) for spec, array in arrays)
+        snapshot.metadata = raw_metadata_of(model)
+        return SharedModel(specs, nbytes, snapshot)
 
     def encoded(self) -> EncodedModel:
         """Return the serialized model."""
@@ -367,10 +373,10 @@ class SharedModel(Struct, frozen=True):
 
 
 ModelBuffer = EncodedModel | SharedModel
-"""A model in a mailbox. Both kinds have ``tensors``, ``nbytes``, ``encoded`` and ``decoded``."""
+"""A model in a peer's mailbox. Both have ``tensors``, ``nbytes``, ``encoded`` and ``decoded``."""
 
 
-def _frozen(array: NDArray[np.generic], spec: TensorSpec) -> NDArray[np.generic]:
+def _freeze(array: NDArray[np.generic], spec: TensorSpec) -> NDArray[np.generic]:
     dtype = DTYPES[spec.dtype]
     if array.dtype == dtype and array.flags.c_contiguous and _is_immutable(array):
         return array

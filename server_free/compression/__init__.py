@@ -1,4 +1,9 @@
-"""Lossy compression of the models that nodes exchange.
+"""Lossy compression (quantization) of the models that nodes exchange, set by the option ``codec``.
+
+A codec (:mod:`.codec`) combines a number format, the :class:`Quantizer`, with a :class:`Compressor`
+that decides what is rounded: the model itself (:mod:`.direct`), the change made by the local update
+(:mod:`.updates`), or a difference with error feedback (:mod:`.choco`). Clients encode a model
+before they publish it, and decode the models that they fetch.
 
 The rounding error of a number is less than 0.1 % with "fp16", and less than 0.8 % with "bf16". With
 "block-int8:lossy" it is less than 6.3 %, and than 0.8 % of the largest of the 256 numbers in its
@@ -6,34 +11,36 @@ block. "update:int8" has these bounds for the number's change. With "update:int4
 than the change, and than 15 % of the largest change in the block.
 
 A small weight may multiply a large feature, so these bounds hold whatever the shape of the array.
-The sender changes the format if the usual one is too coarse:
+The sender switches to a finer format if the default is too coarse:
 
-- int4 and int8 give a block four more bits if more than an eighth of its numbers are tiny beside
-  its largest, and so are their weights. int4 also does if a block's changes are about as large as
-  its weights, as in a first round from zeros.
+- int4 and int8 give a block four more bits if more than an eighth of its numbers are tiny compared
+  with its largest, and belong to tiny weights. int4 also does so if a block's changes are about as
+  large as its weights, as in a first round from zeros.
 - They use 12 bits or more for an array of fewer than 1,024 numbers. Fewer than 256 numbers are sent
   exactly, except that int8 rounds them if they are of similar size.
-- "bf16" and "fp16" send an array of at most 64 numbers exactly, and so a slice of that length if
-  the nodes average in parts. A regression with more coefficients can still be ruined by a column
-  that is far from zero, since its error is that of its coefficient times its values.
+- "bf16" and "fp16" send an array of at most 64 numbers exactly, and likewise such a slice in an
+  all-reduce. A regression with more coefficients can still be ruined by a column that is far from
+  zero, since the coefficient's error is multiplied by the column's values.
 - fp16 sends an array as bf16 if it has a number above 65504, or more than one in 1,000 below 1e-6.
 
-The size of an int4 or int8 message therefore varies, also because it has a Huffman code. Zeros make
+The size of an int4 or int8 message therefore varies, also because it is Huffman-coded. Zeros make
 it smaller. Weight decay makes it larger, since weights without a gradient then get tiny changes.
 Unscaled features can double it.
+
+Scope and limits:
 
 - Only floating-point weights are compressed, and only if they get smaller; float64 becomes as small
   as float32. Statistics, counters and frozen layers stay exact, and an optimizer's state keeps its
   small numbers.
 - A number beyond the range of float32 raises an error that names the tensor.
-- The simulated clock counts the bytes that clients really publish. It assumes the usual size for
+- The simulated clock counts the bytes that clients really publish. It assumes the typical size for
   the differences of ``choco``, and so do ``"auto"``, a rehearsal's forecast and the vectorized
-  simulation. The size of a Huffman code, unlike its numbers, may differ slightly between
+  simulation. The size of a Huffman code, but not the decoded numbers, may differ slightly between
   processors.
 - The momentum that a slot of Teleportation takes to its next node is not compressed.
 - The models that the server receives are not compressed.
-- Nodes that average in parts also compress the averages. So their numbers are rounded twice. With
-  momentum or exact diffusion, and after the last round of a plan, the averages are sent exactly.
+- An all-reduce also compresses the averages, so its numbers are rounded twice. With momentum or
+  exact diffusion, and after the last round of a plan, the averages are sent exactly.
 - A run warns once if its codec saves less than a tenth of the arrays that travel.
 
 Except with ``choco``, numbers are rounded up or down at random, so that their mean is preserved.
@@ -46,8 +53,9 @@ holds for every codec, for momentum, push-sum and overlap, from the round in whi
 begins. A weight that a training changes again grows back. Server optimizers keep Flower's formulas,
 which may move such weights.
 
-With exact diffusion and gradient tracking, they are zero in the mean only up to rounding. A node
-cannot tell whether the others prune too, and leaving its correction out would move the optimum.
+With exact diffusion and gradient tracking, pruned weights are zero in the mean only up to rounding.
+A node cannot tell whether the other nodes prune too, and omitting its correction would move the
+optimum.
 """
 
 from __future__ import annotations

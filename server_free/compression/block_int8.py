@@ -1,11 +1,12 @@
-"""Quantizers with a byte or half a byte per number: integers in blocks that share a scale.
+"""Block-wise linear quantization to 8 or 4 bits: integer *levels* times a scale for each block.
 
 It follows T. Dettmers et al., "8-bit Optimizers via Block-wise Quantization", ICLR 2022,
 arXiv:2110.02861, but with evenly spaced levels. The encoded array has the float32 scales of all
 blocks, followed by the integers.
 
-These levels lose the small numbers of a block, so the codecs use :mod:`.tapered` for all but short
-arrays of similar numbers. Models that earlier releases have stored are in these formats.
+Evenly spaced levels lose the small numbers of a block, so the codecs use :mod:`.tapered`, except
+for short arrays of similar numbers. Models that earlier releases have stored are also in this
+module's formats. The classes implement the :class:`.Quantizer` protocol.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _TINY = np.float32(2.0**-100)
 
 
 class BlockInt8:
-    """An int8 times the scale of its block, which is the block's largest magnitude / 127.
+    """Stores a number as an int8 times its block's scale, which is the largest magnitude / 127.
 
     The error is at most half the scale when rounding to nearest, and less than the scale when
     rounding stochastically, plus up to 2^-100. Magnitudes can be up to 3.4e38, as in float32.
@@ -49,7 +50,7 @@ class BlockInt8:
         return 4 * num_blocks(count) + -(-count // self._per_byte)
 
     def allows_size(self, size: int, count: int) -> bool:
-        """Return whether that is the size of ``count`` numbers."""
+        """Return whether ``size`` is the encoded size of ``count`` numbers."""
         return size == self.size(count)
 
     def for_values(self, values: Array) -> BlockInt8:
@@ -59,17 +60,17 @@ class BlockInt8:
     def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Return scales and numbers as bytes."""
         coded = np.empty(self.size(len(values)), np.uint8)
-        scales, codes = _parts(coded, len(values))
+        scales, codes = _split(coded, len(values))
         for piece in pieces(len(values)):
-            found, levels = scaled(in_blocks(values[piece]), self._top)
-            scales[piece.start // BLOCK : piece.stop // BLOCK] = found
+            piece_scales, levels = scaled(in_blocks(values[piece]), self._top)
+            scales[piece.start // BLOCK : piece.stop // BLOCK] = piece_scales
             target = codes[piece]
             target[:] = self._packed(levels, bits)[: len(target)]
         return coded
 
     def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
         """Return the numbers, level times scale, computed in float32."""
-        scales, codes = _parts(coded, count)
+        scales, codes = _split(coded, count)
         decoded = np.empty(count, dtype)
         for piece in pieces(count):
             packed = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
@@ -79,7 +80,7 @@ class BlockInt8:
         return decoded
 
     def _packed(self, levels: NDArray[np.float32], bits: Words | None) -> NDArray[np.int8]:
-        """Round the levels, (b, BLOCK), which are overwritten, and return them as bytes."""
+        """Round the (b, BLOCK) levels in place, stochastically if given ``bits``; return bytes."""
         if bits is None:
             np.rint(levels, out=levels)
         else:
@@ -93,7 +94,7 @@ class BlockInt8:
 
 
 class BlockInt4(BlockInt8):
-    """The levels -7 to 7, of which a byte has two: the first one in its low four bits.
+    """Packs two levels from -7 to 7 into each byte, the first level in the low four bits.
 
     It is only decoded, for the updates that release 0.8 has stored.
     """
@@ -105,7 +106,7 @@ class BlockInt4(BlockInt8):
     _per_byte: ClassVar[int] = 2
 
     def for_values(self, values: Array) -> BlockInt8:
-        """Return the format with whole bytes, since nothing new is encoded in this one."""
+        """Return the 8-bit format, since the 4-bit format is only decoded."""
         return BlockInt8()
 
     def _unpacked(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
@@ -119,7 +120,7 @@ def num_blocks(count: int) -> int:
     return -(-count // BLOCK)
 
 
-def _parts(coded: Array, count: int) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
+def _split(coded: Array, count: int) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
     """Return views of the scales and of the levels in an encoded array."""
     split = 4 * num_blocks(count)
     return coded[:split].view("<f4"), coded[split:].view(np.int8)
@@ -137,18 +138,18 @@ def in_blocks(values: Array) -> NDArray[np.float32]:
 
 def peaks_of(blocks: NDArray[np.float32]) -> NDArray[np.float32]:
     """Return the largest magnitude of each of b blocks, (b,)."""
-    # Magnitudes have the order of their bits, and numpy compares integers faster.
+    # Non-negative floats sort like their bit patterns, and numpy compares integers faster.
     magnitudes = np.abs(blocks).reshape(-1).view(np.int32)
     return np.maximum.reduceat(magnitudes, np.arange(0, blocks.size, BLOCK)).view(np.float32)
 
 
 def scaled(
-    blocks: NDArray[np.float32], top: np.float32
+    blocks: NDArray[np.float32], limit: np.float32
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
-    """Return the scales, (b,), and the unrounded levels, (b, BLOCK) in -top..top, of b blocks."""
+    """Return the scales, (b,), and the unrounded levels, (b, BLOCK) in -limit..limit."""
     peaks = peaks_of(blocks)
     if not np.isfinite(peaks).all():
         raise OverflowError("3.4e38")
     tiny = peaks <= _TINY
-    scales = np.where(tiny, np.float32(0), peaks / top)
-    return scales, blocks * np.where(tiny, np.float32(0), top / np.maximum(peaks, _TINY))[:, None]
+    scales = np.where(tiny, np.float32(0), peaks / limit)
+    return scales, blocks * np.where(tiny, np.float32(0), limit / np.maximum(peaks, _TINY))[:, None]

@@ -1,4 +1,4 @@
-"""CHOCO: compressed differences with error feedback, for Gossip over a fixed topology.
+"""CHOCO-SGD: compressed differences with error feedback, for Gossip over a fixed topology.
 
 A. Koloskova, S. U. Stich, M. Jaggi, "Decentralized Stochastic Optimization and Gossip Algorithms
 with Compressed Communication", ICML 2019, arXiv:1902.00340, Algorithm 2, with the public copies
@@ -14,13 +14,14 @@ copies start at the initial arrays.
 
 A reader that missed a difference cannot apply the next one, so the model counts as missing until a
 whole copy arrives. Whole copies are sent every ``WHOLE_EVERY`` rounds and in the last round of each
-segment, because the next segment may run in new processes, which have no copies. They equal the
-copies that the other readers already have, so the results do not depend on when they are sent.
+segment, because the next segment may run in new processes, which have no copies. A whole copy
+equals the copy that the other readers already have, so the results do not depend on when it is
+sent.
 
-Each node holds a copy of its own model and of that of every neighbour. A model that cannot be
-applied has the kind ``no-base`` in ``result.missing_models``. In a simulation whose clients run in
-turn, every message covers one round, so only whole copies are sent. The results and the reported
-traffic are still those of a deployment.
+Each node keeps the public copies of its own model and of every neighbour's model. A difference that
+cannot be applied has the kind ``no-base`` in ``result.missing_models``. In a simulation whose
+clients run one after another, every Flower message covers one round, so only whole copies are sent.
+The results and the reported traffic still match a deployment.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ WHOLE_EVERY = 64
 
 @dataclass
 class Choco(Compressor):
-    """Keeps the public copies of one node and of those it reads.
+    """Keeps the public copies of this node's model and of its neighbours' models.
 
     The quantizer Q rounds to nearest. The initial arrays are the copy of every slot before round 1.
     """
@@ -96,25 +97,25 @@ class Choco(Compressor):
         return message
 
     def corrected(
-        self, mixed: dict[str, Array], residual: Model, seen: Model, roles: Roles
+        self, mixed: dict[str, Array], residual: Model, decoded: Model, roles: Roles
     ) -> dict[str, Array]:
-        """Add what the slot's public copy lacks of its model."""
-        return with_residual(mixed, residual, seen, roles)
+        """Add the slot's rounding error, H - X, to its mixed model."""
+        return with_residual(mixed, residual, decoded, roles)
 
     def _before(self, slot: int, round: int) -> Model | None:
         """Return the public copy of the previous round, or None if it is missing."""
         if round == 1:
             self._start = self.initial() if self._start is None else self._start
             return self._start
-        held = self._held.get(slot)
-        return held[1] if held is not None and held[0] == round - 1 else None
+        latest = self._held.get(slot)
+        return latest[1] if latest is not None and latest[0] == round - 1 else None
 
 
 def with_residual(mixed: Model, h: Model, copy: Model, roles: Roles = BY_NAME) -> dict[str, Array]:
     """Return Z = W X + (H - X) for one slot; ``mixed`` is its row of W X, ``copy`` its X.
 
-    Float tensors keep their dtype and are computed in float32 or wider. Those that were sent
-    without an error have no residual. Bools and whole counters are those of ``h``.
+    Float tensors keep their dtype and are computed in float32 or wider. Tensors that were sent
+    losslessly have no residual. Bools and integer counters are copied from ``h``.
     """
     corrected = dict(mixed)
     for name, array in mixed.items():
@@ -129,8 +130,8 @@ def with_residual(mixed: Model, h: Model, copy: Model, roles: Roles = BY_NAME) -
             continue
         if array.dtype.kind != "f" or same_bits(h[name], copy[name]):
             continue
-        wide = np.result_type(array.dtype, np.float32)
-        residual = np.subtract(h[name], copy[name], dtype=wide)
-        total = np.asarray(np.add(array, residual, dtype=wide))
+        wide_dtype = np.result_type(array.dtype, np.float32)
+        residual = np.subtract(h[name], copy[name], dtype=wide_dtype)
+        total = np.asarray(np.add(array, residual, dtype=wide_dtype))
         corrected[name] = roles.kept_positive(name, total.astype(array.dtype, copy=False), array)
     return corrected

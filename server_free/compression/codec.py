@@ -1,9 +1,11 @@
-"""The ``codec`` argument of the strategies: names such as ``bf16``, and the choice for ``auto``.
+"""Parses the strategies' option ``codec``, which selects how exchanged models are compressed.
 
-Each codec is a :class:`.Compressor` with a number format of :mod:`.quantizers`.
+Each name, such as ``bf16``, stands for a :class:`.Compressor`, which decides what is rounded, and a
+number format from :mod:`.quantizers`. Clients build their compressor with :func:`compressor_for`.
+For ``auto``, the ServerApp calls :func:`choose_codec` between segments.
 
-Nodes that average in parts round the mean too, except after the last planned round. So a run that
-stops early ends with the rounded mean that it has evaluated.
+An all-reduce rounds the mean too, except after the last planned round. So a run that stops early
+ends with the rounded mean that it has evaluated.
 
 To keep their error bounds, the codecs give more bits to small arrays, and to blocks with very
 different numbers.
@@ -62,11 +64,11 @@ CHOICE = (NONE, "bf16", _direct_name("block-int8"))
 """The codecs that "auto" may choose, from the most exact one to the smallest."""
 
 EXACT_CHOICE = (NONE, "bf16", *UPDATES)
-"""The same for nodes that all compute the same exact average."""
+"""The codecs that "auto" may choose if all nodes compute the same exact average."""
 
-_LEAST_SAVING = 0.1
+_MIN_SAVING = 0.1
 
-_SHORT_S, _FAST = 0.1, 200e6
+_SHORT_S, _FAST_BYTES_PER_S = 0.1, 200e6
 """Transfers that take less than this many seconds, or are faster than this many bytes per second,
 are never compressed: that would take about as long as it saves."""
 
@@ -120,7 +122,7 @@ class Codec(OldCodec):
 
     @property
     def sends_updates(self) -> bool:
-        """True if only the change that a training has made is sent."""
+        """True if only the change made by the local update is sent."""
         return _CODECS[self.text][0].needs_base
 
     @property
@@ -130,49 +132,51 @@ class Codec(OldCodec):
 
 
 def compressor_for(codec: Codec, seed: int, initial: Callable[[], Model]) -> Compressor:
-    """Return a new compressor of this codec, for one node during one message."""
-    kind, quantizer = _CODECS[codec.text]
-    return kind(quantizer, seed, initial)
+    """Return a new compressor for this codec, which one node uses during one request."""
+    compressor_type, quantizer = _CODECS[codec.text]
+    return compressor_type(quantizer, seed, initial)
 
 
 def coded_sizes(
     model: Model, roles: Roles = BY_NAME, codecs: Iterable[str] = CHOICE
 ) -> dict[str, int]:
-    """Return the usual bytes of a model with each of the codecs."""
+    """Return codec -> the typical size in bytes of a model compressed with it."""
     return {codec: coded_bytes(model, Codec(codec).quantizer, roles) for codec in codecs}
 
 
-def warn_if_useless(codec: str, coded: int, exact: int) -> None:
+def warn_if_useless(codec: str, coded_size: int, exact_size: int) -> None:
     """Warn if a model has almost as many bytes with the user's codec as without it."""
-    if codec not in (NONE, AUTO) and coded > (1 - _LEAST_SAVING) * exact:
-        text = (
+    if codec not in (NONE, AUTO) and coded_size > (1 - _MIN_SAVING) * exact_size:
+        warning = (
             "The codec %r saves almost nothing: a model has %s with it, and %s without. Small "
             "arrays, statistics and numbers that are short already stay as they are. Leave it out."
         )
-        log(WARNING, text, codec, size_text(coded), size_text(exact))
+        log(WARNING, warning, codec, size_text(coded_size), size_text(exact_size))
 
 
-def choose_codec(used: str, sizes: Mapping[str, int], training_s: float, transfer_s: float) -> str:
+def choose_codec(
+    current: str, sizes: Mapping[str, int], training_s: float, transfer_s: float
+) -> str:
     """Return the most exact codec with which a transfer takes no longer than the training.
 
     Parameters
     ----------
-    used : str
+    current : str
         The codec with which the time of a transfer was measured.
     sizes : dict of str to int
-        The result of :func:`coded_sizes`, or its first entries if the others must not be chosen.
+        The result of :func:`coded_sizes`, or its first entries if only these may be chosen.
     training_s, transfer_s : float
         Seconds of the training between two exchanges, and of the transfer of a model.
     """
-    limit_s = max(training_s, _SHORT_S, sizes[NONE] / _FAST)
+    limit_s = max(training_s, _SHORT_S, sizes[NONE] / _FAST_BYTES_PER_S)
     order = list(sizes)
     smallest = min(sizes, key=lambda codec: sizes[codec])
 
     def first_within(limit_s: float) -> int:
-        fits = (codec for codec in sizes if transfer_s * sizes[codec] <= limit_s * sizes[used])
+        fits = (codec for codec in sizes if transfer_s * sizes[codec] <= limit_s * sizes[current])
         return order.index(next(fits, smallest))
 
-    # Go back to larger models only if their transfer takes at most half of the limit. Otherwise,
-    # small changes of the measured times would make the run switch back and forth.
-    now, least, most = order.index(used), first_within(limit_s), first_within(limit_s / 2)
-    return order[min(max(now, least), most)]
+    # Hysteresis: go back to larger models only if their transfer takes at most half of the limit.
+    # Otherwise, small changes of the measured times would make the run switch back and forth.
+    index, lowest, highest = order.index(current), first_within(limit_s), first_within(limit_s / 2)
+    return order[min(max(index, lowest), highest)]

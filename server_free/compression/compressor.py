@@ -1,4 +1,10 @@
-"""The interface of the codecs: ``direct.py``, ``choco.py`` and ``updates.py``."""
+""":class:`Compressor`, the interface through which a client compresses and decompresses models.
+
+A subclass decides what is quantized: the model itself (:mod:`.direct`), its difference to the
+readers' copy, with error feedback (:mod:`.choco`), or its difference to the *base*, the model from
+which the local update began (:mod:`.updates`). A ``Handling`` names the arrays that must not be
+rounded like ordinary weights.
+"""
 
 from __future__ import annotations
 
@@ -15,29 +21,29 @@ from .encoding import decompress, is_compressed
 from .quantizers import Quantizer
 
 BASE = "base"
-"""Name of the metadata with ``Base.name``, in a message that is a difference to that base."""
+"""The metadata key for ``Base.name``, in a message that is a difference to that base."""
 
 
 class Base(NamedTuple):
-    """The weights from which a training began, and the name by which readers find them."""
+    """The weights from which a local update began, and the name by which readers find them."""
 
     name: str
     arrays: Model
 
 
 class Encoded(NamedTuple):
-    """A model in the form in which it travels."""
+    """The message to send for a model, and what the sender needs to know about its rounding."""
 
     message: Model
     decoded: Model
-    """The model that readers decode; the very one that was given if nothing is rounded."""
+    """The model that readers decode; the input object itself if nothing is rounded."""
     residual: Mapping[str, Array] = MappingProxyType({})
-    """The arrays with which the slot's next holder makes up for the rounding."""
+    """The arrays with which the slot's next holder compensates for the rounding error."""
 
 
 @dataclass
 class Compressor(ABC):
-    """Encodes the models that a node publishes, and decodes those that it fetches.
+    """Encodes the models that a node publishes, and decodes the models that it fetches.
 
     An instance is used for one segment or evaluation only.
 
@@ -70,7 +76,7 @@ class Compressor(ABC):
 
     @property
     def is_exact(self) -> bool:
-        """True if readers get every model as it was given."""
+        """True if the compressor is lossless."""
         return self.quantizer is None
 
     @abstractmethod
@@ -86,14 +92,14 @@ class Compressor(ABC):
     ) -> Encoded:
         """Encode the model ``h`` of ``slot``; for a part, ``slot`` is :meth:`.Part.number`.
 
-        If ``whole``, the message must not depend on earlier ones.
+        If ``whole``, the message must not depend on earlier messages.
         """
 
     def decode(self, slot: int, round: int, message: Model, base: Base | None = None) -> Model:
         """Return the model in a message; raises ``WireError`` if it is invalid.
 
-        ``base`` is the one that the message names. This reads the messages of all codecs without
-        feedback, since "auto" may have changed the codec after they were published.
+        ``base`` is the base that the message names. This method decodes the messages of all codecs
+        without error feedback, since "auto" may have changed the codec after they were published.
         """
         if not is_compressed(message):
             return message
@@ -105,17 +111,17 @@ class Compressor(ABC):
         return message.decoded
 
     def corrected(
-        self, mixed: dict[str, Array], residual: Model, seen: Model, roles: Roles
+        self, mixed: dict[str, Array], residual: Model, decoded: Model, roles: Roles
     ) -> dict[str, Array]:
-        """Return a slot's mixed model, given what :meth:`encode` has returned for that slot."""
+        """Apply error feedback, if any, to a slot's mixed model, given that slot's ``Encoded``."""
         return mixed
 
     def handling(self, h: Model, roles: Roles, frozen: Collection[str] = ()) -> Handling:
-        """Return :meth:`.Roles.handling`, unless nothing is rounded: it takes time."""
+        """Return :meth:`.Roles.handling`, but skip that slow call if nothing is rounded."""
         return ALL_WEIGHTS if self.is_exact else roles.handling(h, frozen)
 
-    def for_slices(self, handling: Handling, left_out: Collection[str]) -> Handling:
-        """Return the handling of a model's parts, in which the tied arrays ``left_out`` are not."""
+    def for_slices(self, handling: Handling, omitted: Collection[str]) -> Handling:
+        """Return the handling for a model's parts, which lack the tied arrays ``omitted``."""
         # Tied arrays are cut in different places, so they cannot be rounded alike.
         exact = handling.exact.union(*handling.tied.items())
         return Handling(exact | handling.unchanged, fragile=handling.fragile)

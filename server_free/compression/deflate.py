@@ -1,4 +1,7 @@
-"""Lossless compression of bytes, as raw DEFLATE (RFC 1951), whose Huffman codes do the work."""
+"""Lossless entropy coding of quantized numbers and pruning masks, as raw DEFLATE (RFC 1951).
+
+The saving comes from DEFLATE's Huffman codes, not from its matching of repeated strings.
+"""
 
 from __future__ import annotations
 
@@ -20,23 +23,23 @@ except ImportError:  # isal is three times as fast, but not built for all platfo
 
 Bytes = NDArray[np.uint8]
 
-_RAW = -9
-"""No header, and the smallest window: repetitions in noise are chance, and cost bits."""
+_RAW_WBITS = -9
+"""No header, and the smallest window: repetitions in noise are accidental, and cost bits."""
 
 
 def deflate(data: Bytes) -> Bytes:
-    """Return contiguous bytes in compressed form. Its size depends on the library."""
+    """Compress contiguous bytes. The result's size depends on the library."""
     if _library is zlib:
-        packer = zlib.compressobj(1, wbits=_RAW, strategy=zlib.Z_RLE)
+        packer = zlib.compressobj(1, wbits=_RAW_WBITS, strategy=zlib.Z_RLE)
         return np.frombuffer(packer.compress(data.data) + packer.flush(), np.uint8)
-    return np.frombuffer(_library.compress(data.data, 1, _RAW), np.uint8)
+    return np.frombuffer(_library.compress(data.data, 1, _RAW_WBITS), np.uint8)
 
 
 def inflate(packed: Bytes, size: int) -> Bytes:
-    """Return the ``size`` bytes in ``packed``; raises ``WireError`` if it has any other content."""
+    """Decompress ``packed``; raises ``WireError`` unless it unpacks to exactly ``size`` bytes."""
     unpacker = _library.decompressobj(-zlib.MAX_WBITS)
     try:
-        data = unpacker.decompress(packed.tobytes(), size + 1)  # so that a bomb does not unpack
+        data = unpacker.decompress(packed.tobytes(), size + 1)  # guards against zip bombs
     except _library.error as error:
         raise WireError(f"its compressed numbers cannot be read: {error}") from None
     if len(data) != size or not unpacker.eof:

@@ -1,4 +1,6 @@
-"""The codecs that round each model by itself, and "none".
+"""The stateless compressor, which quantizes each published model independently.
+
+It implements the codecs "fp16", "bf16" and "block-int8:lossy" and, without a quantizer, "none".
 
 The rounding is stochastic, so that its errors average out. The random bits are a function of
 (seed, round, slot), so that a run is reproducible.

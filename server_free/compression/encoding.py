@@ -1,12 +1,15 @@
-"""Compression of whole models.
+"""The message format of compressed models: applies a quantizer to each tensor, and reverses that.
+
+All compressors call :func:`compress` and :func:`decompress`. A tensor is quantized either directly
+or as its difference to a *base*, a model that the reader has too.
 
 A compressed model has the same tensor names as the original, and the metadata ``COMPRESSION``. This
 is JSON with an entry for each tensor: its quantizer, original dtype and shape, or null if the
 tensor is not compressed.
 
 A rounded difference would not take a weight to exactly zero. So if weights were pruned, the
-compressed tensor consists of bytes, and ends with a deflated bit for each number, which is set for
-those weights. The size of that mask is a fourth element of the entry.
+compressed tensor consists of bytes, and ends with a deflated bit mask of the pruned weights. The
+size of that mask is a fourth element of the entry.
 """
 
 from __future__ import annotations
@@ -58,7 +61,7 @@ class NoBase(WireError):
 
 
 class _Stated(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
-    """An entry as it is in a message. The ``label`` of a difference begins with a plus."""
+    """An unvalidated entry of a message. ``label`` names the quantizer; "+" marks a difference."""
 
     label: str
     dtype: str
@@ -87,12 +90,12 @@ class _Entry:
         return (*fields, self.mask_bytes) if self.mask_bytes else fields
 
     def fits(self, array: Array) -> bool:
-        """Return whether a compressed tensor has a dtype and a size that go with this entry."""
+        """Return whether a compressed tensor's dtype and size match this entry."""
         dtype = self.quantizer.dtype
         if array.ndim != 1 or array.dtype != (np.uint8 if self.mask_bytes else dtype):
             return False
-        size, rest = divmod(array.nbytes - self.mask_bytes, dtype.itemsize)
-        return not rest and self.quantizer.allows_size(size, self.count)
+        size, remainder = divmod(array.nbytes - self.mask_bytes, dtype.itemsize)
+        return not remainder and self.quantizer.allows_size(size, self.count)
 
 
 def is_compressed(model: Model) -> bool:
@@ -107,9 +110,9 @@ def compress(
     base: Model | None = None,
     handling: Handling = ALL_WEIGHTS,
 ) -> ReadOnlyModel:
-    """Compress the float tensors of a model, except for those that would not get smaller.
+    """Compress the float tensors of a model, skipping tensors that would not get smaller.
 
-    The quantizer may choose another format for a tensor. Zeros stay exact in all of them.
+    The quantizer may choose another format for a tensor. Zeros stay exact in all formats.
 
     Parameters
     ----------
@@ -134,28 +137,30 @@ def compress(
     for name, array in model.items():
         if name in handling.exact or not _is_supported(array):
             continue
-        if name in handling.tied and (base is None or bits):  # other random bits would untie it
+        if name in handling.tied and (base is None or bits):  # keep tied tensors equal
+            # Reuse the first copy's encoding, since other random bits would round differently.
             first = handling.tied[name]
             tensors[name], entries[name] = tensors[first], entries[first]
             continue
-        is_checked = name in handling.fragile or name in handling.unchanged
+        must_verify = name in handling.fragile or name in handling.unchanged
         old = _counterpart(base, name, array.shape, array.dtype)
         try:
             compressed = _compress_tensor(array, old, quantizer, bits)
         except OverflowError as error:
-            if is_checked:
+            if must_verify:
                 continue
             raise _too_large(name, error) from None
-        # An initial array is skipped only now, so that the others keep their random bits.
+        # Skip an array with its initial bits only after it has consumed its random bits, so that
+        # the rounding of the later arrays does not change.
         if compressed is None or name in handling.initial:
             continue
-        if is_checked:
-            seen = _decompress_tensor(name, *compressed, base)
-            if not (same_bits if name in handling.unchanged else _is_close)(seen, array):
+        if must_verify:
+            decoded = _decompress_tensor(name, *compressed, base)
+            if not (same_bits if name in handling.unchanged else _is_close)(decoded, array):
                 continue
         tensors[name], entries[name] = compressed
-    stated = [entry and entry.stated() for entry in entries.values()]
-    return with_metadata(tensors, **{COMPRESSION: to_json(stated).decode()})
+    wire_entries = [entry and entry.stated() for entry in entries.values()]
+    return with_metadata(tensors, **{COMPRESSION: to_json(wire_entries).decode()})
 
 
 def _compress_tensor(
@@ -165,15 +170,15 @@ def _compress_tensor(
     values = weights = array.ravel()
     pruned = None
     if old is not None:
-        values = _wide(array) - _wide(old)
+        values = _widen(array) - _widen(old)
         pruned = _pruned(weights, values)
         if pruned is not None:
-            values[pruned] = 0  # they would also make the levels coarse for all others
-    chosen = quantizer.for_values(values)
-    if chosen is None or not _would_shrink(array, chosen):
+            values[pruned] = 0  # large changes would coarsen the levels of their block
+    tensor_format = quantizer.for_values(values)
+    if tensor_format is None or not _would_shrink(array, tensor_format):
         return None
-    coded = chosen.encode(values, bits, weights)
-    entry = _Entry(chosen, old is not None, array.dtype, array.shape)
+    coded = tensor_format.encode(values, bits, weights)
+    entry = _Entry(tensor_format, old is not None, array.dtype, array.shape)
     if pruned is None:
         return coded, entry
     mask = deflate(np.packbits(pruned))
@@ -189,7 +194,7 @@ def _pruned(weights: Array, changes: Array) -> NDArray[np.bool_] | None:
 
 
 def coded_bytes(model: Model, quantizer: Quantizer | None, roles: Roles = BY_NAME) -> int:
-    """Return the usual size of a model whose weights are compressed, if there is a quantizer."""
+    """Return a model's typical size in bytes, with its weights compressed by ``quantizer``."""
     return sum(
         quantizer.size(array.size) * quantizer.dtype.itemsize
         if quantizer and roles.is_trained(name, array) and _would_shrink(array, quantizer)
@@ -200,7 +205,7 @@ def coded_bytes(model: Model, quantizer: Quantizer | None, roles: Roles = BY_NAM
 
 def rounded_names(message: Model) -> set[str]:
     """Return the names of the compressed tensors of a valid message."""
-    described = _described(message) if is_compressed(message) else ()
+    described = _tensor_entries(message) if is_compressed(message) else ()
     return {name for name, _, entry in described if entry is not None}
 
 
@@ -216,38 +221,39 @@ def claimed_signature(model: Model) -> tuple[TensorSpec, ...]:
         TensorSpec(name, array.shape, array.dtype.name)
         if entry is None
         else TensorSpec(name, entry.shape, entry.dtype.name)
-        for name, array, entry in _described(model)
+        for name, array, entry in _tensor_entries(model)
     )
 
 
 def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[Words]) -> Array:
-    """Round one tensor of m models, (m, count). Each row has its own stream of random words.
+    """Quantize and decode one tensor of m models, (m, count), for the vectorized simulation.
 
-    The result is that of :func:`compress` and :func:`decompress` for each row. For many small
-    tensors it is much faster. The quantizer must be one for whole models.
+    Each row has its own stream of random words. The result equals :func:`compress` followed by
+    :func:`decompress` for each row, but is much faster for many small tensors. The quantizer must
+    be meant for whole models.
     """
     by_format = defaultdict[str, list[int]](list)
     formats: dict[str, Quantizer] = {}
-    for place, row in enumerate(rows):
-        if (chosen := quantizer.for_values(row)) is not None:
-            formats[chosen.name] = chosen
-            by_format[chosen.name].append(place)
-    seen, count = rows.copy(), rows.shape[1]
-    for label, places in by_format.items():
-        chosen = formats[label]
-        if not _would_shrink(rows[0], chosen):
+    for index, row in enumerate(rows):
+        if (fmt := quantizer.for_values(row)) is not None:
+            formats[fmt.name] = fmt
+            by_format[fmt.name].append(index)
+    decoded, count = rows.copy(), rows.shape[1]
+    for label, indices in by_format.items():
+        fmt = formats[label]
+        if not _would_shrink(rows[0], fmt):
             continue
-        padded = np.zeros((len(places), -(-count // chosen.unit) * chosen.unit), rows.dtype)
-        padded[:, :count] = rows[places]
-        words = [streams[place](padded.shape[1] // WORD) for place in places]
+        padded = np.zeros((len(indices), -(-count // fmt.unit) * fmt.unit), rows.dtype)
+        padded[:, :count] = rows[indices]
+        words = [streams[index](padded.shape[1] // WORD) for index in indices]
         try:
-            coded = chosen.encode(padded.reshape(-1), _joined(words))
+            coded = fmt.encode(padded.reshape(-1), _join_words(words))
         except OverflowError as error:
             raise _too_large(name, error) from None
-        seen[places] = chosen.decode(coded, padded.size, rows.dtype).reshape(padded.shape)[
+        decoded[indices] = fmt.decode(coded, padded.size, rows.dtype).reshape(padded.shape)[
             :, :count
         ]
-    return seen
+    return decoded
 
 
 def decompress(model: Model, base: Model | None = None) -> ReadOnlyModel:
@@ -262,16 +268,16 @@ def decompress(model: Model, base: Model | None = None) -> ReadOnlyModel:
     """
     return ReadOnlyModel(
         (name, array if entry is None else _decompress_tensor(name, array, entry, base))
-        for name, array, entry in _described(model)
+        for name, array, entry in _tensor_entries(model)
     )
 
 
-def _described(model: Model) -> list[tuple[str, Array, _Entry | None]]:
+def _tensor_entries(model: Model) -> list[tuple[str, Array, _Entry | None]]:
     """Return (name, array, entry) of all tensors, after checking that they match."""
-    entries = _parsed(raw_metadata_of(model)[COMPRESSION])
+    entries = _parse_entries(raw_metadata_of(model)[COMPRESSION])
     if len(model) != len(entries):
         raise WireError(f"a compressed model describes {len(entries)} tensors but has {len(model)}")
-    described = [(*item, entry) for item, entry in zip(model.items(), entries, strict=True)]
+    described = [(*pair, entry) for pair, entry in zip(model.items(), entries, strict=True)]
     for name, array, entry in described:
         if entry and not entry.fits(array):
             raise WireError(
@@ -289,17 +295,17 @@ def _too_large(name: str, error: OverflowError) -> ModelError:
     )
 
 
-def _is_close(seen: Array, array: Array) -> bool:
-    return bool((np.abs(seen - array) <= _FRAGILE_ERROR * np.abs(array)).all())
+def _is_close(decoded: Array, array: Array) -> bool:
+    return bool((np.abs(decoded - array) <= _FRAGILE_ERROR * np.abs(array)).all())
 
 
-def _joined(words: Sequence[NDArray[np.uint64]]) -> Words:
+def _join_words(words: Sequence[NDArray[np.uint64]]) -> Words:
     """Return one stream with all these random words."""
-    left = np.concatenate(words)
+    remaining = np.concatenate(words)
 
     def take(count: int) -> NDArray[np.uint64]:
-        nonlocal left
-        taken, left = left[:count], left[count:]
+        nonlocal remaining
+        taken, remaining = remaining[:count], remaining[count:]
         return taken
 
     return take
@@ -325,7 +331,7 @@ def _decompress_tensor(name: str, array: Array, entry: _Entry, base: Model | Non
         old = _counterpart(base, name, entry.shape, dtype)
         if old is None:
             raise NoBase(f"received a difference for {name!r}, but the previous model is missing")
-        start = _wide(old)
+        start = _widen(old)
         change = quantizer.decode(array, entry.count, start.dtype)
         values = np.add(start, change, out=change).astype(dtype, copy=False)
     if entry.mask_bytes:
@@ -334,7 +340,7 @@ def _decompress_tensor(name: str, array: Array, entry: _Entry, base: Model | Non
     return read_only(values).reshape(entry.shape)
 
 
-def _wide(array: Array) -> Array:
+def _widen(array: Array) -> Array:
     """Return the values in float32 or wider, the precision in which differences are computed."""
     return array.ravel().astype(np.result_type(array.dtype, np.float32), copy=False)
 
@@ -347,15 +353,15 @@ def _counterpart(
 
 
 @lru_cache(maxsize=16)
-def _parsed(text: str) -> tuple[_Entry | None, ...]:
+def _parse_entries(text: str) -> tuple[_Entry | None, ...]:
     try:
         described = msgspec.json.decode(text, type=list[_Stated | None])
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
         raise WireError(f"the description of a compressed model cannot be read: {error}") from error
-    return tuple(None if one is None else _entry(one) for one in described)
+    return tuple(None if stated is None else _validate_entry(stated) for stated in described)
 
 
-def _entry(stated: _Stated) -> _Entry:
+def _validate_entry(stated: _Stated) -> _Entry:
     label, dtype, shape, mask_bytes = msgspec.structs.astuple(stated)
     if dtype not in FLOATS:
         raise WireError(f"a compressed tensor must have one of the dtypes {FLOATS}, got {dtype!r}")
@@ -368,5 +374,5 @@ def _entry(stated: _Stated) -> _Entry:
 
 
 def coding_words(seed: int, round: int, slot: int) -> Words:
-    """Return the random words with which the model of a slot is rounded."""
+    """Return the stream of random 64-bit words for stochastically rounding a slot's model."""
     return random_words(seed, round, f"coding {slot}")

@@ -1,8 +1,11 @@
 """Quantizers with two bytes per number: IEEE half precision and bfloat16.
 
 bfloat16 is the upper half of a float32 (Kalamkar et al. 2019, arXiv:1905.12322). numpy does not
-have it. Stochastic rounding adds random bits to those that are cut off, so that a number is rounded
-up with the probability that makes its expected value exact.
+have it. Stochastic rounding adds random bits to the low bits before they are truncated, so that a
+number is rounded up with the probability that makes its expected value exact.
+
+The classes implement the :class:`.Quantizer` protocol. Their argument ``bits`` is a stream of
+random 64-bit words, or None to round to nearest.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ _FP16_SMALL = 2.0**-20
 
 @dataclass(frozen=True)
 class _Half:
-    """A format with one element for each number."""
+    """A format with one element per number. Arrays of up to ``max_exact`` numbers stay exact."""
 
     max_exact: int = 0
 
@@ -60,7 +63,7 @@ class Float16(_Half):
     def for_values(self, values: Array) -> Float16 | BFloat16:
         """Return bfloat16 if a number is too large, or if more than one in 1000 is too small.
 
-        Ordinary weights have a few that small by chance.
+        Ordinary weights have a few such small numbers by chance.
         """
         num_small = 0
         for piece in pieces(len(values)):
@@ -78,11 +81,11 @@ class Float16(_Half):
                 if bits is None:
                     coded[piece] = values[piece]
                 else:
-                    whole = _as_words(values[piece])
-                    whole += sixteen_bits(bits, len(whole)) >> 3
-                    whole &= ~np.uint32(0x1FFF)
-                    coded[piece] = whole.view(np.float32)
-        if _any_of_exponent(coded.view("<u2"), 0x7C00):
+                    words = _as_words(values[piece])
+                    words += sixteen_bits(bits, len(words)) >> 3
+                    words &= ~np.uint32(0x1FFF)
+                    coded[piece] = words.view(np.float32)
+        if _any_non_finite(coded.view("<u2"), 0x7C00):
             raise OverflowError("65504")
         return coded
 
@@ -110,11 +113,11 @@ class BFloat16(_Half):
         """Return the rounded upper halves of the numbers' float32 representation."""
         coded = np.empty(len(values), self.dtype)
         for piece in pieces(len(values)):
-            whole = _as_words(values[piece])
-            whole += _half_up_to_even(whole) if bits is None else sixteen_bits(bits, len(whole))
-            whole >>= 16
-            coded[piece] = whole
-        if _any_of_exponent(coded, 0x7F80):
+            words = _as_words(values[piece])
+            words += _half_up_to_even(words) if bits is None else sixteen_bits(bits, len(words))
+            words >>= 16
+            coded[piece] = words
+        if _any_non_finite(coded, 0x7F80):
             raise OverflowError("3.38e38")
         return coded
 
@@ -122,9 +125,9 @@ class BFloat16(_Half):
         """Return the numbers without further rounding."""
         decoded = np.empty(count, dtype)
         for piece in pieces(count):
-            whole = coded[piece].astype(np.uint32)
-            whole <<= 16
-            decoded[piece] = whole.view(np.float32)
+            words = coded[piece].astype(np.uint32)
+            words <<= 16
+            decoded[piece] = words.view(np.float32)
         return decoded
 
 
@@ -144,15 +147,15 @@ def _as_words(values: Array) -> NDArray[np.uint32]:
         return values.astype(np.float32).view(np.uint32)
 
 
-def _half_up_to_even(whole: NDArray[np.uint32]) -> NDArray[np.uint32]:
+def _half_up_to_even(words: NDArray[np.uint32]) -> NDArray[np.uint32]:
     """Return the addend that rounds the upper half of each word to nearest, ties to even."""
-    rounding: NDArray[np.uint32] = whole >> np.uint32(16)
+    rounding: NDArray[np.uint32] = words >> np.uint32(16)
     rounding &= 1
     rounding += 0x7FFF
     return rounding
 
 
-def _any_of_exponent(words: Array, mask: int) -> bool:
+def _any_non_finite(words: Array, mask: int) -> bool:
     """Return True if a 16-bit number has all exponent bits set, that is, is infinite or NaN."""
-    wide = words.view("<u2")
-    return any(bool(((wide[piece] & mask) == mask).any()) for piece in pieces(len(wide)))
+    halves = words.view("<u2")
+    return any(bool(((halves[piece] & mask) == mask).any()) for piece in pieces(len(halves)))

@@ -1,4 +1,8 @@
-"""The :class:`Quantizer` protocol, and the registry of quantizers by name."""
+"""The :class:`Quantizer` protocol for the codecs' number formats, and the registry of formats.
+
+A quantizer encodes one flat float array. A message names the format of each tensor, and the reader
+looks it up with :func:`get_quantizer`.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,8 @@ class Quantizer(Protocol):
     dtype : numpy dtype
         Dtype of the encoded array.
     unit : int
-        Numbers that are encoded together, independently of others: with a common scale, or with the
-        bits of the same random word.
+        How many numbers are encoded together, independently of the rest: with a common scale, or
+        with the bits of the same random word.
     has_error_floor : bool
         Whether the rounding errors are so large that training stops improving at some error. Users
         must accept this explicitly.
@@ -55,15 +59,16 @@ class Quantizer(Protocol):
         """Return whether an encoded array of ``size`` elements can hold ``count`` numbers."""
 
     def for_values(self, values: Array) -> Quantizer | None:
-        """Return the format for these (count,) floats: this one, another, or None to send them."""
+        """Return the format for these (count,) floats, which may be ``self``; None to keep them."""
 
     def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Encode (count,) floats as a vector of dtype ``dtype``.
 
-        Without ``bits``, numbers are rounded to nearest. With it, a stream of random words, they
-        are rounded stochastically, so that the expected value is exact. Raises ``OverflowError``
-        with the largest allowed magnitude if a value exceeds it. If the values are changes,
-        ``weights`` are their (count,) results, by which a format may judge its errors.
+        Without ``bits``, numbers are rounded to nearest. With ``bits``, a stream of random words,
+        they are rounded stochastically, so that the expected value is exact. Raises
+        ``OverflowError`` with the largest allowed magnitude if a value exceeds it. If the values
+        are differences, ``weights`` are the (count,) new weights, against which a format may judge
+        its errors.
         """
 
     def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
@@ -77,13 +82,14 @@ class ModelFormat(NamedTuple):
     works_with_choco: bool = False
     """Whether CHOCO converges with this quantizer at a step size of 1. Top-k would diverge."""
     without_feedback: Quantizer | None = None
-    """The variant that rounds whole models directly, if it is not ``quantizer`` itself."""
+    """The variant for rounding whole models without error feedback, if not ``quantizer``."""
 
 
 _MAX_EXACT = 64
 """Arrays of up to this many numbers are not rounded to 16 bits, unless errors are fed back.
 
-That would save at most 128 bytes of float32, and ruin a regression on a column such as the year.
+Rounding them would save at most 128 bytes of float32, and ruin a regression on a column such as the
+year.
 """
 
 TAPERED_INT8 = Tapered("tapered-int8", refinements=1)

@@ -1,12 +1,12 @@
-"""Recognizes replies that are changes or gradients instead of weights.
+"""Detects whether the user's train function returns deltas or gradients instead of weights.
 
-Update codecs and secure sums round h - z, the reply minus the model that the client got. If the
-reply is itself a change or a gradient, that difference is as large as the weights, and its rounding
-error can exceed the reply. Such a reply is rounded directly. Both ways are unbiased, so the choice
-affects only the size of the error.
+Update codecs and secure sums quantize h - z: the function's *reply* minus the *base*, the model
+that it got. If the reply is itself a delta or a gradient, that difference is as large as the
+weights, and its rounding error can exceed the reply. Such a reply is quantized directly. Both ways
+are unbiased, so the choice affects only the size of the error.
 
-Always rounding the smaller of the two would change the bits of most ordinary runs, in which a bias
-now and then passes zero. So the message as a whole must first show that it is no model.
+Always quantizing the smaller of the two would change the bits of most ordinary runs, in which a
+bias now and then passes zero. So the message as a whole must first show that it is not a model.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from flwr_gossip.server_free.arrays.roles import Array
 from .block_int8 import BLOCK, in_blocks, peaks_of
 
 _MARGIN = 4
-"""A reply is hardly a model if it is this many times smaller than its difference to the base."""
+"""A reply is unlikely to be a model if its difference to the base is this many times larger."""
 
-_SAMPLE = 16 * BLOCK
+_SAMPLE_SIZE = 16 * BLOCK
 
 
 class Magnitudes(NamedTuple):
-    """The largest numbers of one array in a reply, and in its difference to the base."""
+    """The size of one array's largest numbers in a reply, and in its difference to the base."""
 
     is_telling: bool
     """See :func:`is_telling`."""
@@ -38,7 +38,7 @@ class Magnitudes(NamedTuple):
 
 
 def is_telling(base: Array) -> bool:
-    """Return whether a far smaller reply than this array shows by itself that it is no model.
+    """Return whether a reply far smaller than this array is enough evidence against a model.
 
     A short array may be near zero by chance, and a variance often shrinks in its first round.
     """
@@ -46,8 +46,8 @@ def is_telling(base: Array) -> bool:
 
 
 def is_no_model(arrays: Collection[Magnitudes]) -> bool:
-    """Return whether a telling array, or all together, are far smaller than their differences."""
-    if any(tells and _MARGIN * reply < difference for tells, reply, difference in arrays):
+    """Return whether a telling array, or the total, is far smaller than its difference."""
+    if any(telling and _MARGIN * reply < difference for telling, reply, difference in arrays):
         return True
     return _MARGIN * fsum(array.reply for array in arrays) < fsum(a.difference for a in arrays)
 
@@ -59,9 +59,9 @@ def rounded_directly(reply: Model, base: Model) -> set[str]:
         for name, array in reply.items()
         if array.dtype.kind == "f" and array.size and array.shape == base[name].shape
     }
-    # Every ordinary message passes this test too, so it looks only at a sample of each array.
+    # This test also runs on every ordinary message, so it looks only at a sample of each array.
     if not is_no_model(
-        [_magnitudes(*pair, pair[0].size // _SAMPLE | 1) for pair in pairs.values()]
+        [_magnitudes(*pair, pair[0].size // _SAMPLE_SIZE | 1) for pair in pairs.values()]
     ):
         return set()
     measured = {name: _magnitudes(*pair) for name, pair in pairs.items()}
@@ -69,7 +69,7 @@ def rounded_directly(reply: Model, base: Model) -> set[str]:
 
 
 def _magnitudes(reply: Array, base: Array, stride: int = 1) -> Magnitudes:
-    """Return the mean peaks of the blocks, which the rounding errors follow."""
+    """Return the mean of the blocks' largest magnitudes, which determine the rounding errors."""
     if reply[::stride].any():  # else the sample has missed all numbers of a sparse reply
         reply, base = reply[::stride], base[::stride]
     with np.errstate(all="ignore"):

@@ -1,22 +1,22 @@
-"""The codecs ``update:...``: a node sends only what its training has changed.
+"""Delta compression, the codecs ``update:...``: a node sends only what its training has changed.
 
-The message for the half-step model h is Q(h - z), where the base z is the model from which the
-training began, and Q rounds at random. After an exact average, all nodes have the same z, so it
-seldom has to travel; see ``clients/exchange/bases.py``.
+The message for the half-step model h is Q(h - z), where the *base* z is the model from which the
+local update began, and Q rounds stochastically. After an exact average, all nodes have the same z,
+so the base seldom has to be sent; see ``clients/exchange/bases.py``.
 
-- A reader with another base, or none, fetches the sender's, uncompressed. This happens after a
+- A reader with another base, or none, fetches the sender's base, uncompressed. This happens after a
   failure, and to a node that is new or returns. It costs traffic for a round or two, until all
-  nodes have averaged the same models again, but changes no number. If the sender goes down just
-  then, two other nodes are asked. Only if these lack the base too, the model counts as missing,
-  with the kind ``no-base``.
+  nodes have averaged the same models again, but does not change the result. If the sender goes down
+  just then, the reader asks two other nodes. Only if these lack the base too does the model count
+  as missing, with the kind ``no-base``.
 - Unreliable links take the saving away: nodes that have missed different models have different
   bases. With ``weighting="equal"``, that also holds while a node is down, until the next segment.
   ``weighting="examples"`` avoids this.
 - Teleportation saves less, since each node that was idle has to fetch the base.
 - Segments and resuming change no bit of the result. The base stays in the node's peer.
-- Averages in parts are sent as updates too, so a deployment rounds twice where a simulation rounds
-  once. With momentum the averages are sent exactly, and about half of the traffic remains.
-- A client keeps the base while it trains, which is one more model.
+- An all-reduce sends its averages as updates too, so a deployment rounds twice where a simulation
+  rounds once. With momentum the averages are sent exactly, and about half of the traffic remains.
+- A client keeps the base while it trains, which takes the memory of one more model.
 - A layer that is frozen during the run travels as an update of zeros, which takes 0.2 bits per
   number with ``"update:int4"``.
 - A reply that is a change or a gradient is rounded directly, with eight bits under either codec;
@@ -65,7 +65,7 @@ class Updates(Compressor):
         old = base.arrays
         exact = (h.keys() - old.keys()) | handling.exact
         for name, first in handling.tied.items():
-            # One update keeps them equal only if they were equal before.
+            # The same update keeps tied arrays equal only if their bases are equal.
             if name in exact or first in exact or not same_bits(old[name], old[first]):
                 exact |= {first, *(n for n, other in handling.tied.items() if other == first)}
         if exact >= h.keys():
@@ -74,11 +74,11 @@ class Updates(Compressor):
         direct = rounded_directly({name: h[name] for name in h.keys() - exact}, old)
         old = {name: array for name, array in old.items() if name not in direct}
         message = compress(h, self.quantizer, bits, old, replace(handling, exact=frozenset(exact)))
-        seen = LazyModel(partial(decompress, message, old))
-        return Encoded(with_metadata(message, **{BASE: base.name}), seen)
+        decoded = LazyModel(partial(decompress, message, old))
+        return Encoded(with_metadata(message, **{BASE: base.name}), decoded)
 
-    def for_slices(self, handling: Handling, left_out: Collection[str]) -> Handling:
-        """Round the first of tied arrays too, if the others are copied from it."""
-        sent = (pair for pair in handling.tied.items() if pair[0] not in left_out)
+    def for_slices(self, handling: Handling, omitted: Collection[str]) -> Handling:
+        """Return the handling for parts. A tied array is rounded if all its copies are omitted."""
+        sent = (pair for pair in handling.tied.items() if pair[0] not in omitted)
         # An update of zeros keeps the bits of a frozen array.
         return Handling(handling.exact.union(*sent), handling.unchanged, handling.fragile)
