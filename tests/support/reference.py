@@ -66,6 +66,33 @@ def dense(
     return z
 
 
+def with_mixing(
+    plan: Plan,
+    x0: ArrayLike,
+    train: Train,
+    num_rounds: int,
+    mix: Callable[[Vector, Vector], ArrayLike],
+) -> Vector:
+    """Return Z as :func:`dense` does, with ``mix(W, H)`` in place of W H. No model is missing."""
+    z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
+    for round in range(1, num_rounds + 1):
+        z = np.asarray(mix(weights(plan, round), _trained(plan, z, train, round)))
+    return z
+
+
+def server_momentum(
+    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, beta: ArrayLike, sizes: ArrayLike
+) -> Vector:
+    """Return Z with FedAvgM: m <- beta m + mean(h) - z; z' = z + m. Node i has ``sizes[i]``."""
+    z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
+    m = np.zeros_like(z)
+    for round in range(1, num_rounds + 1):
+        q = np.asarray(sizes, np.float64)[list(plan.active(round))]
+        m = np.multiply(beta, m) + q @ _trained(plan, z, train, round) / q.sum() - z
+        z = z + m
+    return z
+
+
 def by_examples(
     plan: Plan, x0: ArrayLike, train: Train, sizes: ArrayLike, missing: Missing = ()
 ) -> tuple[Vector, Vector]:
