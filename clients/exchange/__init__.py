@@ -1,4 +1,4 @@
-"""The exchange of models between clients; :class:`Exchange` publishes and mixes them."""
+"""A client's model exchange: :class:`Exchange` publishes its models and mixes its neighbours'."""
 
 from __future__ import annotations
 

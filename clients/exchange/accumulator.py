@@ -1,4 +1,7 @@
-"""The sum of the answers of a fetch, of which some may be missing or unfit."""
+"""Accumulates fetched models into a weighted average, and records the missing or rejected models.
+
+Clients use it to average whole models, parts and partial sums. A *mixture* does the arithmetic.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +25,17 @@ AnyMixture = Mixture | RobustMixture | WeightedMixture
 
 
 def new_mixture(
-    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool, is_periodic: bool
+    options: ExchangeOptions, local_slot: int, is_exact: bool, in_parts: bool, is_periodic: bool
 ) -> Mixture | WeightedMixture:
-    """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so.
+    """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages exactly.
 
     ``is_periodic`` marks an average of ``average_every``, which must be the same for all slots even
     if models are missing.
     """
     if options.weighted_by:
-        return WeightedMixture(own, is_exact, options.roles, in_parts, by_number=is_periodic)
+        return WeightedMixture(local_slot, is_exact, options.roles, in_parts, by_number=is_periodic)
     return Mixture(
-        own,
+        local_slot,
         local_gets_rest=not is_periodic,
         roles=options.roles,
         in_parts=in_parts,
@@ -40,24 +43,24 @@ def new_mixture(
     )
 
 
-def mean_examples(terms: Iterable[tuple[ModelMetadata, int]]) -> float | None:
-    """Return the examples per model of a sum, from each term's notes and number of models."""
-    known = [(notes.examples, count) for notes, count in terms if notes.examples is not None]
-    if not known:
+def mean_examples(inputs: Iterable[tuple[ModelMetadata, int]]) -> float | None:
+    """Return the mean number of examples per model, given (metadata, number of models) pairs."""
+    sizes = [(meta.examples, count) for meta, count in inputs if meta.examples is not None]
+    if not sizes:
         return None
-    mean = sum(q * count for q, count in known) / sum(count for _, count in known)
-    return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit
+    mean = sum(q * count for q, count in sizes) / sum(count for _, count in sizes)
+    return min(mean, max(q for q, _ in sizes))  # rounding must not take it beyond the limit
 
 
-def mean_late_share(terms: Iterable[tuple[ModelMetadata, int]]) -> float:
-    """Return ``ModelMetadata.late_share`` of a sum, from each term's notes and number of models."""
-    weighted = [((notes.examples or 0.0) * count, notes.late_share) for notes, count in terms]
+def mean_late_share(inputs: Iterable[tuple[ModelMetadata, int]]) -> float:
+    """Return a sum's ``ModelMetadata.late_share``, given (metadata, number of models) pairs."""
+    weighted = [((m.examples or 0.0) * count, m.late_share) for m, count in inputs]
     total = sum(weight for weight, _ in weighted)
     return sum(weight * share for weight, share in weighted) / total if total else 0.0
 
 
 class Accumulator(Struct):
-    """Adds answers to a mixture one by one, and lists those that are ``missing``."""
+    """Adds fetched models to a mixture one by one, and lists the ``missing`` models."""
 
     mixture: AnyMixture
     missing: NotArrived = []
@@ -66,36 +69,36 @@ class Accumulator(Struct):
 
     @property
     def received_metadata(self) -> ReceivedMetadata:
-        """The notes of all answers."""
+        """The metadata of all answers so far."""
         return ReceivedMetadata(self._notes)
 
     def add(self, source: Source, answer: ValidModel | Missing) -> bool:
-        """Add the answer of a source, and return whether its model counts.
+        """Add a source's answer, and return whether its model was accepted.
 
         The model itself was validated on arrival. The records that travel with it have no signature
-        to compare with, so their arrays must have the shapes and dtypes of the first model added,
-        which is usually that of the own slot.
+        to compare with, so their arrays must match the shapes and dtypes of the first model added,
+        which is usually the local slot's.
         """
         if isinstance(answer, ValidModel | Unusable):
             self._notes[answer.id] = answer.metadata
         if isinstance(answer, Missing):
             self.missing.append((source, answer))
             return False
-        found = {
+        specs = {
             name: (array.shape, array.dtype)
             for name, array in answer.model.items()
             if not self.mixture.roles.is_placeholder(name, array)
         }
-        for name, (shape, dtype) in found.items():
-            others = self._expected.get(name, (shape, dtype))
-            if others != (shape, dtype):
+        for name, (shape, dtype) in specs.items():
+            expected = self._expected.get(name, (shape, dtype))
+            if expected != (shape, dtype):
                 reason = (
                     f"node {source.node} sent {display_name(name)!r} of shape {shape} and dtype "
-                    f"{dtype}, others have {others[0]} and {others[1]}"
+                    f"{dtype}, others have {expected[0]} and {expected[1]}"
                 )
                 self.missing.append((source, Missing(answer.id, "refused", reason)))
                 return False
-        self._expected.update(found)
+        self._expected.update(specs)
         examples, late_share = answer.metadata.examples or 0.0, answer.metadata.late_share
         self.mixture.add(source.slot, answer.model, source.weight, examples, late_share)
         return True

@@ -1,4 +1,7 @@
-"""The interface of the ways in which nodes average their models, and the values that they pass."""
+"""The :class:`Averaging` interface through which a client publishes and mixes, and its value types.
+
+:class:`.Exchange` calls the run's implementation, such as whole-model gossip or an all-reduce.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,11 @@ from .metadata import NO_METADATA, NOTHING_RECEIVED, ModelMetadata, ReceivedMeta
 
 
 class MixingScope(Enum):
-    """The nodes that mix a round at the same time as this one, so that they can share the work."""
+    """Which nodes mix a round at the same time as this node, and can therefore share the work."""
 
     NEXT_HOLDERS = auto()
     HOLDERS = auto()
-    """Those of the round itself, after their segment."""
+    """The round's own holders, at the end of their segment."""
     ALONE = auto()
 
 
@@ -40,25 +43,25 @@ class Mixed(Struct, frozen=True):
     clipped: Sequence[int] = ()
     """The nodes whose models were clipped by more than half of their distance."""
     stale: Sequence[StaleModel] = ()
-    """The models of other rounds that were used."""
+    """The models of other rounds that were used instead of this round's."""
     missing: Sequence[MissingModel] = ()
     """The models that did not arrive."""
     missing_slots: Sequence[int] = ()
-    """The slots whose models are not in an ordered mean, also if another node has computed it."""
+    """The slots missing from a server-directed mean, even if another node computed it."""
     is_average: bool = True
-    """False if none did, so that ``model`` is a replacement."""
+    """False if no model arrived, so that ``model`` is a fallback."""
     received_metadata: ReceivedMetadata = NOTHING_RECEIVED
-    """The notes of the models that were read."""
+    """The metadata of the models that were read."""
     findings: Findings = frozenset()
-    """Those of a server optimizer's step."""
+    """The findings of a server optimizer's step."""
     metadata: ModelMetadata = NO_METADATA
-    """The notes of ``model`` itself, for the next publication of the slot."""
+    """The metadata of ``model`` itself, for the slot's next publication."""
     is_common: bool = False
-    """True if it is the average of a team, with nothing that only this slot has."""
+    """True if ``model`` is a group's common average, with nothing specific to this slot."""
     metrics: Mapping[str, float] = {}
-    """Those of the user's mixer."""
+    """The metrics that the user's mixer returned."""
     error: Exception | None = None
-    """That of the user's mixer. ``model`` is then one of those that have arrived."""
+    """The exception that the user's mixer raised. ``model`` is then one of its inputs."""
 
 
 class HalfStep(Struct, frozen=True):
@@ -75,13 +78,13 @@ class HalfStep(Struct, frozen=True):
     names: Names = ()
     """``ArrayLayout.names`` after the training."""
     frozen: Model = {}
-    """The result of :func:`.frozen_arrays`."""
+    """The arrays that training has left unchanged; see :func:`.frozen_arrays`."""
     absent: tuple[int, ...] | None = None
-    """If ``model`` is the mean of a secure sum: the slots whose models are not in it."""
+    """If ``model`` is the mean of a secure sum: the slots missing from it."""
     failed: tuple[int, ...] = ()
-    """Those of them whose training has failed."""
+    """The ``absent`` slots whose training has failed."""
     metrics: Mapping[str, float] = {}
-    """As in :class:`.ModelMetadata`."""
+    """The training metrics that the user's mixer has asked for."""
     local: Mapping[str, Model] = {}
     """``State.local``, which is not published."""
 
@@ -90,34 +93,34 @@ class Published(Struct, frozen=True):
     """The size of a publication."""
 
     sizes: tuple[int, int]
-    """The bytes of the model, and those that only a new holder of the slot fetches."""
+    """The bytes of the model, and the extra bytes that only a new holder of the slot fetches."""
     omitted: tuple[str, ...] = ()
-    """The arrays that the message has left out; known only in the last round of a segment."""
+    """The arrays omitted from the message; known only in the last round of a segment."""
 
 
 class SentModel(NamedTuple):
-    """A publication, and what the node keeps of it until it has mixed the round."""
+    """A publication's size, and the copy that the node caches until it has mixed the round."""
 
     published: Published
     latest: LatestPublication
 
 
 class Averaging(Protocol):
-    """A form in which half-step models are published, and the way to average them.
+    """A method of publishing half-step models and of averaging them.
 
     No trained model reaches a peer except through :meth:`publish`, and none is read except in
-    :meth:`average`. So each way decides by itself what others get to see, and what happens if
+    :meth:`average`. So each implementation decides what other nodes get to see, and what happens if
     models are missing.
     """
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
         """Publish the half-step model ``h``; only the slot's next holder may get ``private``."""
 
-    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``."""
 
     def logical_traffic(self, traffic: Traffic) -> Traffic:
-        """Return the traffic of a link as that of a node which fetches the models of the plan."""
+        """Return ``traffic`` as if this node had fetched each model of the plan in one transfer."""
         return traffic

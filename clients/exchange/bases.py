@@ -1,10 +1,11 @@
-"""The bases of updates: the models from which trainings began.
+"""Publishes and looks up the base models for delta compression, on the client's side.
 
+Some codecs send an *update*: the difference from the *base*, the model from which training began.
 Each update names its base by a digest, and the base stays in the sender's peer. A reader whose own
-base has another digest fetches that one. So a message means the same model to all readers, and only
-the traffic depends on what they have.
+base has another digest fetches the sender's. So all readers decode the same model, and only the
+traffic depends on what they already have.
 
-A model in parts has a base for each part. The average of a part is sent as an update too.
+In an all-reduce, each part has its own base, and a part's average is sent as an update too.
 """
 
 from __future__ import annotations
@@ -34,12 +35,12 @@ _NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
 """The name of a base: its slot, its node and its digest."""
 
 _SPARE_HOLDERS = 2
-"""Other nodes that are asked for a base if the sender of the update does not deliver it."""
+"""How many other nodes are asked for a base if the update's sender does not deliver it."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
-    """The weights to which an update is added, and the id under which a peer has them."""
+    """A base: the weights to which an update is added, and their id at a peer."""
 
     id: ModelId
     arrays: Model
@@ -52,10 +53,10 @@ class _Stored:
 
 @dataclass(slots=True)
 class Bases:
-    """Publishes a node's own bases, and finds those that other nodes name.
+    """Publishes this node's bases, and finds the bases that other nodes' updates name.
 
-    It finds them whatever the codec is, since "auto" may have changed that after an update was
-    published. ``bytes_fetched`` counts the bases that have come from other nodes.
+    Lookups work with any codec, since "auto" may have switched codecs after an update was
+    published. ``bytes_fetched`` counts the bases fetched from other nodes.
     """
 
     plan: Plan
@@ -67,18 +68,18 @@ class Bases:
     _transfers: Counter[int] = field(default_factory=Counter)  # by holder
     _start: Model | None = None
     _own: dict[ModelId, _Stored | None] = field(default_factory=dict)  # None if the peer lacks it
-    _fetched: dict[int, _Stored] = field(default_factory=dict)  # the latest one for each part
+    _fetched: dict[int, _Stored] = field(default_factory=dict)  # the latest base for each part
 
     def begin(self, start: Model | None) -> None:
-        """Free the bases of the round before; keep the ``start`` of a training that needs one."""
+        """Free the previous round's bases, and keep ``start``, the next training's base, if any."""
         self._start = None if start is None else dict(start)
         self._own.clear()
         self._fetched.clear()
 
     def publish(self, slot: int, round: int, h: Model) -> dict[int, Base]:
-        """Store the base of ``h`` in the own peer. It must be there before the update is.
+        """Store the base of ``h`` in the local peer. Call this before publishing the update.
 
-        Returns it by the slot of each message: that of the model, or those of its parts.
+        Returns the bases, keyed by the model's slot or by the slots that name its parts.
         """
         if self._start is None:
             return {}
@@ -90,18 +91,18 @@ class Bases:
             if h[name].shape == self._start[name].shape
         }
         readers: dict[int, Collection[int]] = {**self.parts.readers(slot, round)}
-        pieces = {} if readers else {slot: weights}
+        base_arrays = {} if readers else {slot: weights}
         for part_slot in readers:
             slices = self.parts.part(round, part_slot).slices()
-            pieces[part_slot] = {
+            base_arrays[part_slot] = {
                 n: weights[n].reshape(-1)[cut] for n, cut in slices if n in weights
             }
         readers = readers or {slot: self.plan.readers(context.node, round)}
         bases, publications = {}, []
-        for part_slot, arrays in pieces.items():
+        for part_slot, arrays in base_arrays.items():
             id = ModelId(round, part_slot, context.node, Kind.BASE)
-            others = set(readers[part_slot]) - {context.node}
-            publications.append(Publication(id, arrays, others))
+            remote_readers = set(readers[part_slot]) - {context.node}
+            publications.append(Publication(id, arrays, remote_readers))
             stored = _Stored(id, arrays, quick_digest(arrays))
             self._own[id] = stored
             bases[part_slot] = stored.base
@@ -111,31 +112,32 @@ class Bases:
     def named(self, name: str, round: int) -> Base:
         """Return the base that an update of ``round`` names; raises ``NoBase`` if it is missing."""
         active = self.plan.active(round)
-        if found := _NAME.fullmatch(name):
-            slot, node = int(found[1]), int(found[2])
+        if match := _NAME.fullmatch(name):
+            slot, node = int(match[1]), int(match[2])
             if slot < len(active) and active[slot] != VACANT and node in active:
-                return self._find(ModelId(round, slot, node, Kind.BASE), found[3]).base
+                return self._find(ModelId(round, slot, node, Kind.BASE), match[3]).base
         raise WireError(f"its base is {sanitize(name)!r}, which no node of round {round} can have")
 
     def logical_traffic(self, traffic: Traffic) -> Traffic:
-        """Return the traffic in which a base does not count as a further model."""
+        """Return ``traffic`` without counting the bases as further models."""
         return in_models(traffic, self._transfers)
 
     def _find(self, id: ModelId, digest: str) -> _Stored:
-        """Return the base with this digest, which is fetched only if this node lacks it."""
+        """Return the base with this digest, and fetch it only if this node does not have it."""
         reader = self.peer_client.context.node
-        own_id = self._counterpart(id, reader)
+        local_id = self._counterpart(id, reader)
         part = id.slot if self.parts.group(id.slot, id.round) else 0
-        if own_id and own_id not in self._own:  # after the end of a segment, only the peer has it
-            self._own[own_id] = self._fetch(own_id, waits=False)
-        for known in (own_id and self._own[own_id], self._fetched.get(part)):
-            if known and known.digest == digest:
-                return replace(known, id=id)
+        # After the end of a segment, only the peer still has the local base.
+        if local_id and local_id not in self._own:
+            self._own[local_id] = self._fetch(local_id, waits=False)
+        for cached in (local_id and self._own[local_id], self._fetched.get(part)):
+            if cached and cached.digest == digest:
+                return replace(cached, id=id)
         # The sender may have gone down since it delivered the update.
-        others = (n for n in self.plan.active(id.round) if n not in (id.node, reader, VACANT))
-        for node in (id.node, *islice(others, _SPARE_HOLDERS)):
-            wanted = self._counterpart(id, node)
-            base = self._fetch(wanted, waits=node == id.node) if wanted else None
+        spare_nodes = (n for n in self.plan.active(id.round) if n not in (id.node, reader, VACANT))
+        for node in (id.node, *islice(spare_nodes, _SPARE_HOLDERS)):
+            base_id = self._counterpart(id, node)
+            base = self._fetch(base_id, waits=node == id.node) if base_id else None
             if base and base.digest == digest:
                 self.roles.check_values(base.arrays, str(base.id))
                 self._fetched[part] = base
@@ -143,14 +145,14 @@ class Bases:
         raise NoBase(f"it is an update, and node {id.node} has not delivered the model before it")
 
     def _counterpart(self, id: ModelId, node: int) -> ModelId | None:
-        """Return the id that the base ``id`` would have at ``node``; None if that was idle."""
+        """Return the id that the base ``id`` would have at ``node``; None if the node was idle."""
         if (slot := self.plan.slot(node, id.round)) is None:
             return None
         is_part = self.parts.group(id.slot, id.round)
         return replace(id, node=node, slot=id.slot if is_part else slot)
 
     def _fetch(self, id: ModelId, waits: bool) -> _Stored | None:
-        """Return a base, or None. Only a node that has published an update is sure to have one."""
+        """Fetch a base, or return None. Only a node that published an update is sure to have it."""
         timeouts = self.timeouts if waits else without_waiting(self.timeouts)
         arrays = self.peer_client.fetch([id], timeouts)[0]
         if isinstance(arrays, Missing):

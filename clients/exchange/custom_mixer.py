@@ -1,9 +1,12 @@
-"""Mixes whole models by the user's rule, which gets all of them at the same time.
+"""Mixes models on a client with the user's aggregation rule, the *mixer*, instead of averaging.
 
-If the mixer has failed at a node and at all its neighbours, the next round calls it with the models
-that they have kept. Otherwise the nodes would train without mixing in every other round.
+The mixer gets the whole models of all neighbours in one call.
 
-In a project of scripts, a mixer has the modules, arguments and environment of its node's client.
+If the mixer has failed at a node and at all its neighbours, the next round retries it with the
+untrained models that they have kept. Otherwise the nodes would train without mixing in every other
+round.
+
+In a project of scripts, a mixer runs with its client's modules, arguments and environment.
 """
 
 from __future__ import annotations
@@ -51,49 +54,53 @@ class CustomMixer(Averaging):
     validator: ModelValidator
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
         """Publish the whole model."""
-        return self.whole_models.publish(slot, round, h, private, notes)
+        return self.whole_models.publish(slot, round, h, private, metadata)
 
-    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
-        """Return what the mixer makes of the models that arrive, or a replacement if none does."""
-        whole = self.whole_models
-        sources = in_fetch_order(whole.plan.row(slot, round), slot)
-        answers = whole.fetcher.fetch_each([ModelId(round, one.slot, one.node) for one in sources])
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
+        """Return the mixer's result for the models that arrive, or a fallback if none arrives."""
+        whole_models = self.whole_models
+        sources = in_fetch_order(whole_models.plan.row(slot, round), slot)
+        answers = whole_models.fetcher.fetch_each([ModelId(round, s.slot, s.node) for s in sources])
         arrived: dict[Source, ValidModel] = {}
         missing: NotArrived = []
-        heard = NOTHING_RECEIVED
+        received = NOTHING_RECEIVED
         for source, answer in zip(sources, answers, strict=True):
-            heard |= received_metadata_in(answer)
+            received |= received_metadata_in(answer)
             usable = self._usable(answer)
             if isinstance(usable, Missing):
                 missing.append((source, usable))
             else:
                 arrived[source] = usable
-        report_dead_nodes(whole.peer_client, missing)
+        report_dead_nodes(whole_models.peer_client, missing)
         is_average = bool(arrived)
         arrived = arrived or self._unmixed(missing, round)
         if not arrived:
-            return whole.fallback.replacement(slot, round, slot, missing, heard)
+            return whole_models.fallback.replacement(slot, round, slot, missing, received)
 
-        nearest = next(iter(arrived.values()))  # the own model, unless that is missing
+        nearest = next(iter(arrived.values()))  # the local model, unless it is missing
         error = None
         try:
             call = partial(
-                self._call, self._mixer(), arrived, slot, company == MixingScope.NEXT_HOLDERS
+                self._call, self._mixer(), arrived, slot, scope == MixingScope.NEXT_HOLDERS
             )
             model, metrics = self.code.as_client(self.code.ctxt, call)
         except Exception as raised:
             model, metrics, error = dict(nearest.model), {}, raised
-        own = nearest if nearest.id.slot == slot else None
-        used = Replacement(OTHER_MODELS) if is_average else Replacement.untrained(nearest.id.slot)
+        local_model = nearest if nearest.id.slot == slot else None
+        substitute = (
+            Replacement(OTHER_MODELS) if is_average else Replacement.untrained(nearest.id.slot)
+        )
         return Mixed(
-            whole.completed(model, slot, round, own),
+            whole_models.completed(model, slot, round, local_model),
             next_round=round + 1,
-            missing=missing_models(missing, whole.peer_client.context.node, slot, used),
+            missing=missing_models(
+                missing, whole_models.peer_client.context.node, slot, substitute
+            ),
             is_average=is_average,
-            received_metadata=heard,
+            received_metadata=received,
             metadata=ModelMetadata(metrics=nearest.metadata.metrics if error else {}),
             metrics=metrics,
             error=error,
@@ -101,16 +108,16 @@ class CustomMixer(Averaging):
 
     def _unmixed(self, missing: NotArrived, round: int) -> dict[Source, ValidModel]:
         """Return the models that the sources have kept because their mixers failed."""
-        found = {}
-        for source, why in missing:
-            if why.kind == FAILED and MIXER_FAILED in why.reason:
-                kept = self.whole_models.fetcher.untrained(source.slot, round)
-                if kept and self._usable(kept) is kept:
-                    found[source] = kept
-        return found
+        unmixed = {}
+        for source, answer in missing:
+            if answer.kind == FAILED and MIXER_FAILED in answer.reason:
+                untrained = self.whole_models.fetcher.untrained(source.slot, round)
+                if untrained and self._usable(untrained) is untrained:
+                    unmixed[source] = untrained
+        return unmixed
 
     def _mixer(self) -> rules.Mixer:
-        """Return a new object of the class, as the node's client would import it."""
+        """Instantiate the user's mixer class, imported as the node's client would import it."""
         try:
             mixer: rules.Mixer = self.code.as_client(self.code.ctxt, self.spec.make)
         except PlanError:
@@ -131,25 +138,27 @@ class CustomMixer(Averaging):
     def _call(
         self, mixer: rules.Mixer, arrived: Mapping[Source, ValidModel], slot: int, trains: bool
     ) -> tuple[dict[str, np.ndarray], dict[str, float]]:
-        by_slot = {source.slot: self._for_user(source, one) for source, one in arrived.items()}
-        like = dict(next(iter(by_slot.values())).arrays)
-        own = by_slot.pop(slot, None)
+        # Call the mixer, and validate the arrays and metrics that it returns.
+        by_slot = {source.slot: self._for_user(source, model) for source, model in arrived.items()}
+        template = dict(next(iter(by_slot.values())).arrays)
+        local_model = by_slot.pop(slot, None)
         context = self.code.ctxt
-        # How often a round is mixed again depends on the runtime, and must not change the training.
+        # Only mixing for a training may change the user's state. How often a round is mixed again
+        # depends on the runtime, and must not affect the training.
         if not trains:
             context = copy(context)
             context.state = deepcopy(context.state)
-        returned = mixer.mix(own, [by_slot[other] for other in sorted(by_slot)], context)
-        whose = f"{type(mixer).__name__}.mix{location_of(mixer.mix)}"
+        returned = mixer.mix(local_model, [by_slot[other] for other in sorted(by_slot)], context)
+        label = f"{type(mixer).__name__}.mix{location_of(mixer.mix)}"
         match returned:
             case (Mapping() as arrays, Mapping() as metrics):
-                model = _with_dtypes(arrays, like)
-                self.validator.check(model, f"the model of {whose}")
-                return model, _numbers(metrics, whose)
-        raise ModelError(f"{whose} must return two dicts: the arrays, and metrics or {{}}.")
+                model = _with_dtypes(arrays, template)
+                self.validator.check(model, f"the model of {label}")
+                return model, _validate_metrics(metrics, label)
+        raise ModelError(f"{label} must return two dicts: the arrays, and metrics or {{}}.")
 
     def _for_user(self, source: Source, received: ValidModel) -> rules.Received:
-        # By the signature, since another node may have sent further arrays.
+        # Pass only the signature's arrays, since another node may have sent further ones.
         names = [spec.name for spec in self.validator.signature]
         # Other nodes may read the same memory, and torch writes even into a read-only array.
         arrays = {name: received.model[name].copy() for name in names}
@@ -160,36 +169,36 @@ class CustomMixer(Averaging):
 
 @cache
 def _warn_of_servers_class(name: str) -> None:
-    text = (
+    warning = (
         "The clients' script cannot import the mixer %r, so it sees the server's variables and "
         "data, and will fail on real nodes. Move it to a module beside that script."
     )
-    log(WARNING, text, name)
+    log(WARNING, warning, name)
 
 
-def _with_dtypes(arrays: Mapping[str, Any], like: Model) -> dict[str, np.ndarray]:
-    """Return copies of the arrays in the order and the dtypes of ``like``, as far as they fit."""
+def _with_dtypes(arrays: Mapping[str, Any], template: Model) -> dict[str, np.ndarray]:
+    """Return copies of the arrays in the order and dtypes of ``template``, where possible."""
     model = {}
-    for name in [*(one for one in like if one in arrays), *(arrays.keys() - like.keys())]:
+    for name in [*(n for n in template if n in arrays), *(arrays.keys() - template.keys())]:
         array = np.asarray(arrays[name])
-        dtype = like[name].dtype if name in like else array.dtype
+        dtype = template[name].dtype if name in template else array.dtype
         if dtype.kind in "biu" and array.dtype.kind == "f":
-            # NaN has no integer, and so fails the check as a float.
+            # NaN cannot be cast to an integer, so it stays a float and fails validation.
             array, dtype = np.rint(array), dtype if np.isfinite(array).all() else array.dtype
-        with np.errstate(over="ignore"):  # the check finds the infinities
+        with np.errstate(over="ignore"):  # validation catches the infinities
             model[str(name)] = np.array(array, dtype)
     return model
 
 
-def _numbers(metrics: Mapping[Any, Any], whose: str) -> dict[str, float]:
+def _validate_metrics(metrics: Mapping[Any, Any], label: str) -> dict[str, float]:
     if len(metrics) > MOST_MIXER_METRICS:
         raise ModelError(
-            f"{whose} must return at most {MOST_MIXER_METRICS} metrics, got {len(metrics)}."
+            f"{label} must return at most {MOST_MIXER_METRICS} metrics, got {len(metrics)}."
         )
     for name, value in metrics.items():
         if not (isinstance(name, str) and len(name) <= MAX_METRIC_NAME and isinstance(value, Real)):
             raise ModelError(
-                f"{whose} must return metrics with short names and float values, "
+                f"{label} must return metrics with short names and float values, "
                 f"got {name!r:.80} with {value!r:.40}."
             )
     return {name: float(value) for name, value in metrics.items()}

@@ -1,8 +1,9 @@
-"""Models that do not arrive: who is told of them, and what replaces a whole row of them.
+"""Handles models that do not arrive at a client: reports them, and finds a fallback model.
 
-If all models of a sum are missing, these are tried in turn: the model with which a failed training
-began, in Gossip the model of a node further away, the slot's latest model that can still be
-fetched, the node's own last model, and the initial arrays.
+A slot's *row* is the set of models that it mixes. If the whole row is missing, these fallbacks are
+tried in turn: the model with which a failed training began, in Gossip the model of a node further
+away, the slot's latest model that can still be fetched, this node's last model, and the initial
+arrays.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ _SLOT_REACH = 4
 """Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
 
 _OWN_REACH = 64
-"""Rounds to search backwards for the node's own last model; a given sequence has no limit."""
+"""Rounds to search backwards for this node's last model; unlimited if the user gives the graphs."""
 
-_MOST_TIMEOUTS = 16
-"""Dead nodes beyond the neighbours after which no further one is asked for its model."""
+_MAX_TIMEOUTS = 16
+"""The search beyond the neighbours stops after this many nodes have not answered."""
 
 _NODE_IS_DOWN = frozenset({"unreachable", "silent", "not-started", "late", "gone"})
 """Values of ``Missing.kind`` that concern the whole node, and not just a single model."""
@@ -44,24 +45,26 @@ _NODE_IS_DOWN = frozenset({"unreachable", "silent", "not-started", "late", "gone
 NotArrived = list[tuple[Source, Missing]]
 
 
-def report_dead_nodes(link: PeerClient, missing: NotArrived) -> None:
-    """Report dead nodes to the own peer, so that other nodes need not wait for them too."""
+def report_dead_nodes(peer_client: PeerClient, missing: NotArrived) -> None:
+    """Report dead nodes to the local peer, so that other nodes need not wait for them too."""
     dead = {
         source.node: answer.reason
         for source, answer in missing
-        if answer.kind in _NODE_IS_DOWN and source.node != link.context.node
-        # A node whose client has failed in the segment before may have a new one in this.
-        if answer.kind != "gone" or answer.id.round >= link.context.first
+        if answer.kind in _NODE_IS_DOWN and source.node != peer_client.context.node
+        # A node whose client failed in the previous segment may have a new client by now.
+        if answer.kind != "gone" or answer.id.round >= peer_client.context.first
     }
-    new = {node: reason for node, reason in dead.items() if node not in link.known_missing}
-    if new:
-        link.report_missing(new)
+    new_dead = {
+        node: reason for node, reason in dead.items() if node not in peer_client.known_missing
+    }
+    if new_dead:
+        peer_client.report_missing(new_dead)
 
 
 def missing_models(
-    missing: NotArrived, reader: int, reader_slot: int, used: Replacement
+    missing: NotArrived, reader: int, reader_slot: int, replacement: Replacement
 ) -> list[MissingModel]:
-    """Return the entries for a report; ``used`` is what has replaced the models."""
+    """Return a report entry for each missing model, stating its ``replacement``."""
     return [
         MissingModel(
             round=answer.id.round,
@@ -71,17 +74,17 @@ def missing_models(
             reader_slot=reader_slot,
             kind=answer.kind,
             reason=answer.reason,
-            **used._asdict(),
+            **replacement._asdict(),
         )
         for source, answer in missing
     ]
 
 
 class Fallback(Struct, frozen=True):
-    """Finds a replacement for a mixed model without any source.
+    """Finds a replacement for a mixed model if none of its sources has arrived.
 
     On a simulated network, only the ServerApp knows in which rounds a slot was trained. It names
-    the latest one in ``arrived``.
+    the latest such round in ``arrived``.
     """
 
     plan: Plan
@@ -91,47 +94,54 @@ class Fallback(Struct, frozen=True):
     arrived: Arrived | None = None
 
     def replacement(
-        self, slot: int, round: int, reader_slot: int, missing: NotArrived, heard: ReceivedMetadata
+        self,
+        slot: int,
+        round: int,
+        reader_slot: int,
+        missing: NotArrived,
+        received: ReceivedMetadata,
     ) -> Mixed:
         """Return the model from which ``reader_slot`` continues if the row of ``slot`` is missing.
 
-        ``heard`` has the notes that have come instead of the models.
+        ``received`` is the metadata that arrived instead of the models, such as failure notices.
         """
-        # If every training has failed, the model stays as it was, as with FedAvg. The own slot
-        # comes first; a node that has just returned needs the model of another one.
-        if self.plan._averages(round):  # its sum begins with slot 0, but the models differ
+        # If every training has failed, the model stays as it was, as with FedAvg. The local slot
+        # comes first; a node that has just returned needs another slot's model.
+        if self.plan._averages(round):  # its sources begin with slot 0, whose model may differ
             missing = sorted(missing, key=lambda entry: entry[0].slot != slot)
-        for failed in (source.slot for source, why in missing if why.kind == FAILED):
-            untrained = self.fetcher.untrained(failed, round)
+        for failed_slot in (source.slot for source, answer in missing if answer.kind == FAILED):
+            untrained = self.fetcher.untrained(failed_slot, round)
             if untrained is not None:
-                model, found = untrained.model, received_metadata_in(untrained)
-                used = Replacement.untrained(failed)
-                missing = [(one, why) for one, why in missing if one.slot != failed] or missing
+                model, metadata = untrained.model, received_metadata_in(untrained)
+                substitute = Replacement.untrained(failed_slot)
+                missing = [(s, a) for s, a in missing if s.slot != failed_slot] or missing
                 break
         else:
-            model, used, found = self._other_model(reader_slot if self.arrived else slot, round)
+            model, substitute, metadata = self._other_model(
+                reader_slot if self.arrived else slot, round
+            )
         return Mixed(
             dict(model),
             next_round=round + 1,
-            missing=missing_models(missing, self.peer_client.context.node, reader_slot, used),
+            missing=missing_models(missing, self.peer_client.context.node, reader_slot, substitute),
             is_average=False,
-            received_metadata=heard | found,
+            received_metadata=received | metadata,
         )
 
     def _other_model(self, slot: int, round: int) -> tuple[Model, Replacement, ReceivedMetadata]:
-        """Return a model from outside the row, its description, and the notes read on the way."""
-        heard, node = NOTHING_RECEIVED, self.peer_client.context.node
-        # Neighbours that return together have only old models, while the run has gone on.
-        # They do so between two segments, when the others have published the round and keep it.
+        """Return a model from outside the row, its description, and the metadata read meanwhile."""
+        received, node = NOTHING_RECEIVED, self.peer_client.context.node
+        # Neighbours that return together have only old models, while the run has gone on. They
+        # return between two segments, when the other nodes have published the round and keep it.
         num_timeouts = 0
-        for other in () if self.arrived else further_away(self.plan, slot, round):
-            id = ModelId(round, other, other)
+        for far_node in () if self.arrived else further_away(self.plan, slot, round):
+            id = ModelId(round, far_node, far_node)
             answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
-            heard |= received_metadata_in(answer)
+            received |= received_metadata_in(answer)
             if isinstance(answer, ValidModel):
-                return answer.model, Replacement.trained(round, other, other), heard
+                return answer.model, Replacement.trained(round, far_node, far_node), received
             num_timeouts += answer.kind in NO_ANSWER
-            if num_timeouts == _MOST_TIMEOUTS:
+            if num_timeouts == _MAX_TIMEOUTS:
                 break
         holders = self.plan.holders_before(slot, round, _SLOT_REACH)
         if self.arrived:
@@ -139,42 +149,44 @@ class Fallback(Struct, frozen=True):
                 return (
                     initial_arrays(self.peer_client, self.timeouts),
                     Replacement(FROM_SCRATCH),
-                    heard,
+                    received,
                 )
             holders = (self.arrived.fallback,)
             if isinstance(self.plan.schedule, AllActive):  # the model may be of another slot
                 _, slot = self.arrived.fallback
-        for earlier, holder in holders:
-            # An idle node notices an absence ahead of its turn, when this model may still be due.
-            may_be_due = self.plan.has_idle_nodes and earlier >= self.peer_client.context.first > 0
+        for old_round, holder in holders:
+            # An idle node notices an absence before its turn, when this model may yet be published.
+            may_be_due = (
+                self.plan.has_idle_nodes and old_round >= self.peer_client.context.first > 0
+            )
             timeouts = self.timeouts if may_be_due else without_waiting(self.timeouts)
-            answer = self.fetcher.fetch(ModelId(earlier, slot, holder), timeouts)
-            heard |= received_metadata_in(answer)
+            answer = self.fetcher.fetch(ModelId(old_round, slot, holder), timeouts)
+            received |= received_metadata_in(answer)
             if isinstance(answer, ValidModel):
-                return answer.model, Replacement.trained(earlier, slot, holder), heard
-        own: ValidModel | Missing | None = self.fetcher.latest
-        if own is None:
-            own = self._own_last_model(round)
-            heard |= received_metadata_in(own) if own else NOTHING_RECEIVED
-        if isinstance(own, ValidModel):
-            text = f"this node's model of round {own.id.round}"
-            return own.model, Replacement(text, node, own.id.round), heard
+                return answer.model, Replacement.trained(old_round, slot, holder), received
+        last_model: ValidModel | Missing | None = self.fetcher.latest
+        if last_model is None:
+            last_model = self._own_last_model(round)
+            received |= received_metadata_in(last_model) if last_model else NOTHING_RECEIVED
+        if isinstance(last_model, ValidModel):
+            description = f"this node's model of round {last_model.id.round}"
+            return last_model.model, Replacement(description, node, last_model.id.round), received
         if node >= self.plan.num_nodes - len(self.plan.joined):
             # Its readers would mix an untrained model into theirs.
             raise PeerError(
                 f"node {node} has joined the run late and got no model of round {round} to "
                 "start from. Check that its peer can reach those of the other nodes."
             )
-        first = initial_arrays(self.peer_client, without_waiting(self.timeouts))
-        return first, Replacement(FROM_SCRATCH), heard
+        initial = initial_arrays(self.peer_client, without_waiting(self.timeouts))
+        return initial, Replacement(FROM_SCRATCH), received
 
     def _own_last_model(self, round: int) -> ValidModel | Missing | None:
-        """Ask the own peer for this node's last model; if that is gone, so are the older ones."""
+        """Ask the local peer for this node's last model; if it is gone, so are all older models."""
         node = self.peer_client.context.node
         reach = round if is_given_sequence(self.plan.topology) else _OWN_REACH
-        for earlier in range(round, max(0, round - reach), -1):
-            slot = self.plan.slot(node, earlier)
+        for old_round in range(round, max(0, round - reach), -1):
+            slot = self.plan.slot(node, old_round)
             if slot is not None:
-                id = ModelId(earlier, slot, node)
+                id = ModelId(old_round, slot, node)
                 return self.fetcher.fetch(id, without_waiting(self.timeouts))
         return None

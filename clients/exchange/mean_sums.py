@@ -1,9 +1,13 @@
-"""Adds up the offered models along the trees of :mod:`...server_free.arrays.mean_trees`.
+"""Computes the global model by a tree reduction of the mixed models that the nodes have stored.
 
-A sum is the weighted mean of its models, and notes which slots of its cell it lacks. If an owner
-does not deliver a sum, its reader computes that one. The holder of the mean then makes all parts
-agree: it adds the models that only some owners have missed, and leaves out of all parts those that
-it cannot get itself. So the mean has the models that would have arrived there whole.
+Clients run it after a segment, along the trees of :mod:`...server_free.arrays.mean_trees`. In each
+subgroup, one member *owns* a part of the model and reduces it. Its partial sum is a weighted mean,
+and lists the subgroup's slots that are missing from it.
+
+If an owner does not deliver, its reader computes that sum. The node that collects the mean then
+makes all parts agree: it adds the models that only some owners have missed, and excludes from all
+parts the models that it cannot get itself. So the mean includes the models that would have arrived
+there whole.
 """
 
 from __future__ import annotations
@@ -38,11 +42,11 @@ class Mean(NamedTuple):
 
     model: Model
     slots: list[int]
-    parts: MeanParts = ()  # none if the holder had to compute any in the place of its owner
+    parts: MeanParts = ()  # where they are stored; () if any was computed in place of its owner
 
 
-class _Term(NamedTuple):
-    """A part of the mean of the models of some slots; it has no arrays if there are none."""
+class _PartialSum(NamedTuple):
+    """One part of the mean over ``slots``; it has no arrays if ``slots`` is empty."""
 
     slots: frozenset[int]
     model: Model
@@ -52,7 +56,7 @@ class _Term(NamedTuple):
 
 @dataclass
 class MeanSums:
-    """One node's work on one mean."""
+    """One node's share in the reduction of one mean."""
 
     mean_group: MeanTeam
     offers: Offers
@@ -60,33 +64,36 @@ class MeanSums:
     _lost: set[int] = field(default_factory=set)  # the slots of which a part has not arrived here
 
     def add_up(self) -> None:
-        """Compute and store the sums that this node owns, from the lowest level upwards."""
-        for cell, place in self._owned():
-            found = self._computed(cell, place)
-            missing = tuple(sorted(set(self._slots(cell)) - found.slots))
-            notes = replace(found.notes, missing_slots=missing)
-            self.offers.store(place, ValidModel(self._id(cell, place), found.model, notes))
+        """Compute and store the partial sums that this node owns, from the lowest level upwards."""
+        for subgroup, index in self._owned():
+            reduced = self._computed(subgroup, index)
+            missing = tuple(sorted(set(self._slots(subgroup)) - reduced.slots))
+            metadata = replace(reduced.notes, missing_slots=missing)
+            self.offers.store(index, ValidModel(self._id(subgroup, index), reduced.model, metadata))
 
     def decline(self) -> None:
-        """Leave these sums to their readers."""
-        self.offers.decline([self._id(cell, place) for cell, place in self._owned()])
+        """Notify the readers of this node's partial sums that they must compute them instead."""
+        self.offers.decline([self._id(subgroup, i) for subgroup, i in self._owned()])
 
     def mean(self) -> Mean:
         """Return the mean of the models that arrive; call :meth:`add_up` first."""
-        found: dict[int, _Term] = {}
+        by_part: dict[int, _PartialSum] = {}
         pending = list(self.offers.part_indices)
         while pending:
-            sums = self._sums([(self._top, place) for place in pending])
-            for place in pending:
-                found[place] = self._completed(next(sums), place)
-            pending = [place for place, one in found.items() if one.slots & self._lost]
-        slots = sorted(found[0].slots)
+            sums = self._sums([(self._top, index) for index in pending])
+            for index in pending:
+                by_part[index] = self._completed(next(sums), index)
+            # Redo the parts that include a model which has since been lost.
+            pending = [i for i, part in by_part.items() if part.slots & self._lost]
+        slots = sorted(by_part[0].slots)
         if not slots:
             return Mean({}, [])
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
-        parts = [ValidModel(id, one.model, one.notes) for one in found.values()]
-        stored = tuple((at.node, at.slot) for one in found.values() if (at := one.stored_as))
-        found.clear()
+        parts = [ValidModel(id, part.model, part.notes) for part in by_part.values()]
+        stored = tuple(
+            (sum_id.node, sum_id.slot) for p in by_part.values() if (sum_id := p.stored_as)
+        )
+        by_part.clear()
         is_stored = len(stored) == len(parts)
         return Mean(self.offers.joined(parts), slots, stored if is_stored else ())
 
@@ -96,115 +103,122 @@ class MeanSums:
 
     @cached_property
     def _nodes(self) -> list[int]:
-        """Member -> its node."""
+        """The node of each member of the group."""
         active = self.offers.plan.active(self.offers.round)
         return [active[slot] for slot in self.mean_group.slots]
 
     @cached_property
     def _top(self) -> Subgroup:
-        adders, known = set(self.mean_group.adders), self.options.sharing.speeds
-        speeds = tuple(known.get(node, 1.0) if node in adders else 0.0 for node in self._nodes)
+        adders, by_node = set(self.mean_group.adders), self.options.sharing.speeds
+        speeds = tuple(by_node.get(node, 1.0) if node in adders else 0.0 for node in self._nodes)
         return mean_trees.tree(speeds, self.offers.num_parts)
 
-    def _slots(self, cell: Subgroup) -> list[int]:
-        return self.mean_group.slots[cell.members.start : cell.members.stop]
+    def _slots(self, subgroup: Subgroup) -> list[int]:
+        return self.mean_group.slots[subgroup.members.start : subgroup.members.stop]
 
     def _owned(self) -> Iterator[tuple[Subgroup, int]]:
         if self._node not in self._nodes:
             return
         member = self._nodes.index(self._node)
-        for cell in self._top.path(member):
-            yield from ((cell, place) for place, one in enumerate(cell.owners) if one == member)
+        for subgroup in self._top.path(member):
+            yield from ((subgroup, i) for i, owner in enumerate(subgroup.owners) if owner == member)
 
-    def _id(self, cell: Subgroup, place: int) -> ModelId:
-        """Return the id of an owner's sum. Number 0 is that of the mean itself."""
+    def _id(self, subgroup: Subgroup, index: int) -> ModelId:
+        """Return the id of an owner's partial sum. Number 0 is reserved for the mean itself."""
         # A round may have several means, also in several runs, and each has an order of its own.
         context = self.offers.peer_client.context
         order = context.run_no * _ORDERS + context.members.version
-        number = 1 + (order * _LEVELS + cell.level) * MAX_SUBGROUP_SIZE + place
-        return ModelId(self.offers.round, number, self._nodes[cell.owners[place]], Kind.MEAN)
+        number = 1 + (order * _LEVELS + subgroup.level) * MAX_SUBGROUP_SIZE + index
+        return ModelId(self.offers.round, number, self._nodes[subgroup.owners[index]], Kind.MEAN)
 
-    def _sums(self, wanted: Sequence[tuple[Subgroup, int]]) -> Iterator[_Term]:
-        """Yield the sum for each cell and place: that of its owner, or else one computed here."""
-        asked = [(cell, place) for cell, place in wanted if self._has_owner(cell, place)]
-        answers = self.offers.fetch([(self._id(cell, place), place) for cell, place in asked])
-        for cell, place in wanted:
-            found = self._valid(cell, next(answers)) if (cell, place) in asked else None
-            yield self._computed(cell, place) if found is None else found
+    def _sums(self, requests: Sequence[tuple[Subgroup, int]]) -> Iterator[_PartialSum]:
+        """Yield the sum for each (subgroup, part index), from its owner or else computed here."""
+        with_owner = [(group, i) for group, i in requests if self._has_owner(group, i)]
+        answers = self.offers.fetch([(self._id(group, i), i) for group, i in with_owner])
+        for subgroup, index in requests:
+            fetched = (
+                self._valid(subgroup, next(answers)) if (subgroup, index) in with_owner else None
+            )
+            yield self._computed(subgroup, index) if fetched is None else fetched
 
-    def _has_owner(self, cell: Subgroup, place: int) -> bool:
-        owner = cell.owners[place]
+    def _has_owner(self, subgroup: Subgroup, index: int) -> bool:
+        owner = subgroup.owners[index]
         return owner != NOBODY and self.mean_group.slots[owner] not in self._lost
 
-    def _valid(self, cell: Subgroup, answer: ValidModel | Missing) -> _Term | None:
-        """Return an owner's answer if it is a sum over the cell, without any of the lost models."""
+    def _valid(self, subgroup: Subgroup, answer: ValidModel | Missing) -> _PartialSum | None:
+        """Return an owner's answer if it is a sum over the subgroup that includes no lost model."""
         if isinstance(answer, Missing) or answer.metadata.missing_slots is None:
             return None
         if self.options.weighted_by and answer.metadata.examples is None:
             return None
-        slots = frozenset(self._slots(cell)).difference(answer.metadata.missing_slots)
+        slots = frozenset(self._slots(subgroup)).difference(answer.metadata.missing_slots)
         if not slots or slots & self._lost:
             return None
-        return _Term(slots, answer.model, answer.metadata, answer.id)
+        return _PartialSum(slots, answer.model, answer.metadata, answer.id)
 
-    def _computed(self, cell: Subgroup, place: int) -> _Term:
-        terms = self._new_terms()
-        if not cell.children:
-            self._add_models(terms, self._slots(cell), place, waits=True)
-        for found in self._sums([(child, place) for child in cell.children]):
-            terms.add(found)
-        return terms.finish()
+    def _computed(self, subgroup: Subgroup, index: int) -> _PartialSum:
+        accumulator = self._new_terms()
+        if not subgroup.children:
+            self._add_models(accumulator, self._slots(subgroup), index, waits=True)
+        for child_sum in self._sums([(child, index) for child in subgroup.children]):
+            accumulator.add(child_sum)
+        return accumulator.finish()
 
-    def _completed(self, found: _Term, place: int) -> _Term:
-        """Return a sum of the top cell with those further models that this node can get."""
-        lacking = sorted(set(self.mean_group.slots) - found.slots - self._lost)
-        if not lacking:
-            return found
-        terms = self._new_terms()
-        terms.add(found)
-        self._add_models(terms, lacking, place, waits=False)  # their owners have waited already
-        return terms.finish()
+    def _completed(self, top_sum: _PartialSum, index: int) -> _PartialSum:
+        """Add to the top subgroup's sum the missing models that this node can fetch itself."""
+        missing = sorted(set(self.mean_group.slots) - top_sum.slots - self._lost)
+        if not missing:
+            return top_sum
+        accumulator = self._new_terms()
+        accumulator.add(top_sum)
+        # Do not wait for these models: their owners have waited already.
+        self._add_models(accumulator, missing, index, waits=False)
+        return accumulator.finish()
 
-    def _add_models(self, terms: _Terms, slots: Sequence[int], place: int, waits: bool) -> None:
-        wanted = [slot for slot in slots if slot not in self._lost]
-        answers = self.offers.fetch([(self.offers.id(one, place), place) for one in wanted], waits)
-        for slot in wanted:
+    def _add_models(
+        self, accumulator: _SumAccumulator, slots: Sequence[int], index: int, waits: bool
+    ) -> None:
+        pending = [slot for slot in slots if slot not in self._lost]
+        answers = self.offers.fetch([(self.offers.id(s, index), index) for s in pending], waits)
+        for slot in pending:
             answer = next(answers)
-            counts = False
+            accepted = False
             if isinstance(answer, ValidModel):
-                counts = terms.add(_Term(frozenset({slot}), answer.model, answer.metadata))
-            if not counts:
+                accepted = accumulator.add(
+                    _PartialSum(frozenset({slot}), answer.model, answer.metadata)
+                )
+            if not accepted:
                 self._lost.add(slot)
             del answer  # before the next model is received
 
-    def _new_terms(self) -> _Terms:
+    def _new_terms(self) -> _SumAccumulator:
         in_parts = bool(self.offers.num_parts)
         is_periodic = self.offers.plan._averages(self.offers.round)
         mixture = new_mixture(
             self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
         )
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
-        return _Terms(
+        return _SumAccumulator(
             Accumulator(mixture), id, self.offers.validator.signature, len(self.mean_group.slots)
         )
 
 
 @dataclass(slots=True)
-class _Terms:
-    """Adds up models, or sums of them, for a mean of ``size`` slots.
+class _SumAccumulator:
+    """Adds up models or partial sums for a mean of ``size`` slots.
 
-    Bools and counters are those of the lowest slot.
+    Bools and counters come from the lowest slot.
     """
 
     sum: Accumulator
     id: ModelId
     signature: Signature
     size: int
-    _added: list[_Term] = field(default_factory=list)  # without their arrays
-    _frozen: Model = field(default_factory=dict)  # of the first term that has such arrays
+    _added: list[_PartialSum] = field(default_factory=list)  # without their arrays
+    _frozen: Model = field(default_factory=dict)  # from the first term that has frozen arrays
 
-    def add(self, term: _Term) -> bool:
-        """Add a term, and return whether it counts."""
+    def add(self, term: _PartialSum) -> bool:
+        """Add a term, and return whether it was accepted."""
         if not term.slots:
             return False
         source = Source(min(term.slots), self.id.node, len(term.slots) / self.size)
@@ -215,15 +229,15 @@ class _Terms:
             self._frozen = {n: term.model[n] for n in term.notes.frozen if n in term.model}
         return True
 
-    def finish(self) -> _Term:
+    def finish(self) -> _PartialSum:
         """Return the sum; can be called only once."""
         if not self._added:
-            return _Term(frozenset(), {}, ModelMetadata())
+            return _PartialSum(frozenset(), {}, ModelMetadata())
         mean = self.sum.finish()
         mean |= only_rounded(self._frozen, mean)
-        notes = ModelMetadata(
-            examples=mean_examples((one.notes, len(one.slots)) for one in self._added),
+        metadata = ModelMetadata(
+            examples=mean_examples((term.notes, len(term.slots)) for term in self._added),
             frozen=frozenset(self._frozen),
-            tied=ties.common([one.notes.tied for one in self._added], self.signature),
+            tied=ties.common([term.notes.tied for term in self._added], self.signature),
         )
-        return _Term(frozenset[int]().union(*(one.slots for one in self._added)), mean, notes)
+        return _PartialSum(frozenset[int]().union(*(t.slots for t in self._added)), mean, metadata)

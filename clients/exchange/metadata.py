@@ -1,6 +1,7 @@
-"""The notes that travel with a model, and their form as its metadata.
+"""The typed metadata that clients attach to published models, and its serialization as strings.
 
-Peers store the metadata with the models, so its keys and texts must stay as they are.
+Readers parse it as untrusted input. Peers store it with the models, so its keys and string formats
+must not change.
 """
 
 from __future__ import annotations
@@ -43,131 +44,131 @@ UNTRAINED = "untrained"
 WITNESSES = "witnesses"
 
 MAX_NOTE = 1 << 20
-"""Characters that a note may have."""
+"""The maximum length of one metadata value, in characters."""
 
 
 class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
-    """The statements of a model's holder about it. Those at their defaults are not sent."""
+    """What a model's holder states about the model. Fields at their defaults are not sent."""
 
     examples: float | None = None
     """The weight of the model in a run that weights models; None if there is no valid one."""
     late_share: float = 0.0
-    """The share of that weight which stand-ins for late nodes have; see :mod:`.stale_updates`."""
+    """The share of that weight that comes from late nodes; see :mod:`.stale_updates`."""
     is_trained: bool = True
     """False if the holder only passes the model on."""
     failure: str | None = None
-    """The error of the training, if the message is only a notice that there is no model."""
+    """The training error, if the message is only a failure notice without a model."""
     round: int | None = None
-    """The round of the model, if it may stand in for another one; 0 if that is no number."""
+    """The model's round, if it may be used for another round; 0 if the value is not a number."""
     names: Names = ()
     """``ArrayLayout.names`` after the training, for nodes that have not trained in that round."""
     frozen: frozenset[str] = frozenset()
-    """The arrays of :func:`.frozen_arrays`. False ones can change only the last bits of a mean."""
+    """See :func:`.frozen_arrays`. A false claim can change only the last bits of a mean."""
     start: str | None = None
     """With a server optimizer, the digest of the model from which the training began."""
     mean_round: int = 0
-    """In a notice of a secure run: the round of the latest mean that the untrained model has."""
+    """In a secure run's failure notice: the round of the latest mean in the untrained model."""
     missing: tuple[MissingModel, ...] = ()
-    """The models that were missing in the start of the training.
+    """The models that were missing from the mixed model with which training began.
 
-    To recompute a run, one must know them. A client reports them at the end of its message. In case
-    it dies before that, the nodes that fetch its model report them too.
+    They are needed to recompute a run. A client reports them at the end of its message. In case it
+    dies before that, the nodes that fetch its model report them too.
     """
     tied: Ties = {}
-    """In a part: the ties of the whole model; see :mod:`.ties`."""
+    """In a part: the tied (identical) arrays of the whole model; see :mod:`.ties`."""
     needs_whole: bool = False
-    """In a part or a sum: whether changed integers or unequal ties call for whole models."""
+    """In a part or a sum: whether changed integers or unequal ties require whole models."""
     has_records: bool = False
-    """In an ordered model: whether further arrays are stored beside it."""
+    """In a server-directed model: whether further arrays are stored beside it."""
     missing_slots: tuple[int, ...] | None = None
-    """In a sum or a secure mean: the slots whose models are not in it, sorted; None if unknown."""
+    """In a sum or a secure mean: the slots missing from it, sorted; None if unknown."""
     failed_slots: tuple[int, ...] = ()
-    """Those of them whose training has failed."""
+    """The ``missing_slots`` whose training has failed."""
     witnesses: tuple[int, ...] = ()
-    """In the sum of a part: some slots whose models are in it, and have its names and its start."""
+    """In a partial sum: a few included slots whose models have these ``names`` and ``start``."""
     is_minority: bool = False
-    """In a mean: whether it lacks at least half of the models that it was to have."""
+    """In a mean: whether at least half of the expected models are missing."""
     noise_key: bytes = b""
     """In a simulated sum without masks: the key of the holder's share of the noise."""
     metrics: Mapping[str, float] = {}
-    """Those of its training that the user's mixer has asked for."""
+    """The training metrics that the user's mixer has asked for."""
 
     def attached_to(self, message: Model, signature: Signature) -> Model:
-        """Return the message with these notes; ``signature`` is that of the run's models."""
-        texts: dict[str, str] = {}
+        """Return ``message`` with this metadata; ``signature`` describes the run's models."""
+        raw: dict[str, str] = {}
         if self.examples is not None:
-            texts[EXAMPLES] = repr(self.examples)
+            raw[EXAMPLES] = repr(self.examples)
         if self.late_share:
-            texts[LATE] = repr(self.late_share)
+            raw[LATE] = repr(self.late_share)
         if not self.is_trained:
-            texts[UNTRAINED] = "1"
+            raw[UNTRAINED] = "1"
         if self.failure is not None:
-            texts[FAILED] = sanitize(self.failure, MAX_REASON)
+            raw[FAILED] = sanitize(self.failure, MAX_REASON)
         if self.round is not None:
-            texts[ROUND] = str(self.round)
+            raw[ROUND] = str(self.round)
         if self.names:
-            texts[NAMES] = msgspec.json.encode(self.names).decode()
+            raw[NAMES] = msgspec.json.encode(self.names).decode()
         if self.frozen:
-            texts[FROZEN] = "".join("1" if one.name in self.frozen else "0" for one in signature)
+            raw[FROZEN] = "".join("1" if spec.name in self.frozen else "0" for spec in signature)
         if self.start is not None:
-            texts[START] = self.start
+            raw[START] = self.start
         if self.mean_round:
-            texts[MEAN_ROUND] = str(self.mean_round)
+            raw[MEAN_ROUND] = str(self.mean_round)
         if self.missing:
             table = MissingModel.dump(list(self.missing))
-            if len(table) <= MAX_NOTE:  # readers would refuse the model for a longer one
-                texts[MISSING] = table
+            if len(table) <= MAX_NOTE:  # readers would refuse a model with a longer table
+                raw[MISSING] = table
         if self.tied:
-            places = {spec.name: place for place, spec in enumerate(signature)}
-            texts[TIED] = ",".join(f"{places[a]}={places[b]}" for a, b in self.tied.items())
+            indices = {spec.name: i for i, spec in enumerate(signature)}
+            raw[TIED] = ",".join(f"{indices[a]}={indices[b]}" for a, b in self.tied.items())
         if self.needs_whole:
-            texts[INTEGERS] = "1"
+            raw[INTEGERS] = "1"
         if self.has_records:
-            texts[RECORDS] = "1"
+            raw[RECORDS] = "1"
         if self.missing_slots is not None:
-            texts[ABSENT] = ",".join(map(str, self.missing_slots))
+            raw[ABSENT] = ",".join(map(str, self.missing_slots))
         if self.failed_slots:
-            texts[FAILURES] = ",".join(map(str, self.failed_slots))
+            raw[FAILURES] = ",".join(map(str, self.failed_slots))
         if self.witnesses:
-            texts[WITNESSES] = ",".join(map(str, self.witnesses))
+            raw[WITNESSES] = ",".join(map(str, self.witnesses))
         if self.is_minority:
-            texts[MINORITY] = "1"
+            raw[MINORITY] = "1"
         if self.noise_key:
-            texts[NOISE] = self.noise_key.hex()
+            raw[NOISE] = self.noise_key.hex()
         if self.metrics:
-            texts[METRICS] = msgspec.json.encode(self.metrics).decode()
-        return with_metadata(message, **texts) if texts else message
+            raw[METRICS] = msgspec.json.encode(self.metrics).decode()
+        return with_metadata(message, **raw) if raw else message
 
     @staticmethod
     def of(message: Model, holder: int, signature: Signature) -> ModelMetadata:
-        """Return the notes in a message of ``holder``.
+        """Parse the metadata in a message from ``holder``.
 
-        Raises ``WireError`` if those of names, of metrics or of missing models are invalid.
+        Raises ``WireError`` if the names, the metrics or the missing models are invalid.
         """
-        texts = raw_metadata_of(message)
-        if not texts:
+        raw = raw_metadata_of(message)
+        if not raw:
             return NO_METADATA
-        marks = zip(signature, texts.get(FROZEN, ""), strict=False)
+        marks = zip(signature, raw.get(FROZEN, ""), strict=False)
         return ModelMetadata(
-            examples=_examples(texts[EXAMPLES]) if EXAMPLES in texts else None,
-            late_share=min(1.0, _examples(texts[LATE]) or 0.0) if LATE in texts else 0.0,
-            is_trained=UNTRAINED not in texts,
-            failure=sanitize(texts[FAILED], MAX_REASON) if FAILED in texts else None,
-            round=(_whole_number(texts[ROUND]) or 0) if ROUND in texts else None,
-            names=_names(texts[NAMES], signature) if NAMES in texts else (),
+            examples=_parse_examples(raw[EXAMPLES]) if EXAMPLES in raw else None,
+            late_share=min(1.0, _parse_examples(raw[LATE]) or 0.0) if LATE in raw else 0.0,
+            is_trained=UNTRAINED not in raw,
+            failure=sanitize(raw[FAILED], MAX_REASON) if FAILED in raw else None,
+            round=(_parse_int(raw[ROUND]) or 0) if ROUND in raw else None,
+            names=_names(raw[NAMES], signature) if NAMES in raw else (),
             frozen=frozenset(spec.name for spec, mark in marks if mark == "1"),
-            start=texts[START][:64] if START in texts else None,
-            mean_round=_whole_number(texts.get(MEAN_ROUND, "")) or 0,
-            missing=_missing(texts[MISSING], holder) if MISSING in texts else (),
-            tied=_ties(texts[TIED], signature) if TIED in texts else {},
-            needs_whole=INTEGERS in texts,
-            has_records=RECORDS in texts,
-            missing_slots=_slots(texts[ABSENT]) if ABSENT in texts else None,
-            failed_slots=_slots(texts.get(FAILURES, "")) or (),
-            witnesses=_slots(texts.get(WITNESSES, "")) or (),
-            is_minority=MINORITY in texts,
-            noise_key=_key(texts.get(NOISE, "")),
-            metrics=_metrics(texts[METRICS]) if METRICS in texts else {},
+            start=raw[START][:64] if START in raw else None,
+            mean_round=_parse_int(raw.get(MEAN_ROUND, "")) or 0,
+            missing=_missing(raw[MISSING], holder) if MISSING in raw else (),
+            tied=_ties(raw[TIED], signature) if TIED in raw else {},
+            needs_whole=INTEGERS in raw,
+            has_records=RECORDS in raw,
+            missing_slots=_slots(raw[ABSENT]) if ABSENT in raw else None,
+            failed_slots=_slots(raw.get(FAILURES, "")) or (),
+            witnesses=_slots(raw.get(WITNESSES, "")) or (),
+            is_minority=MINORITY in raw,
+            noise_key=_parse_key(raw.get(NOISE, "")),
+            metrics=_metrics(raw[METRICS]) if METRICS in raw else {},
         )
 
 
@@ -176,9 +177,9 @@ NO_METADATA = ModelMetadata()
 
 @dataclass(frozen=True)
 class ReceivedMetadata:
-    """The notes of the half-step models that were read for one mixed model.
+    """The metadata of the half-step models that were read for one mixed model.
 
-    The results are cached, since the nodes of a simulation may share one of these.
+    The properties are cached, since the nodes of a simulation may share an instance.
     """
 
     by_model: Mapping[ModelId, ModelMetadata] = field(default_factory=dict)
@@ -188,51 +189,51 @@ class ReceivedMetadata:
 
     @cached_property
     def by_slot(self) -> Mapping[int, ModelMetadata]:
-        """Slot -> the notes of its model that was read last."""
-        return {id.slot: notes for id, notes in self.by_model.items()}
+        """Slot -> the metadata of the slot's model that was read last."""
+        return {id.slot: metadata for id, metadata in self.by_model.items()}
 
     @cached_property
     def trained_by(self) -> frozenset[int]:
         """The holders of the trained models."""
-        return frozenset(id.node for id, notes in self.by_model.items() if notes.is_trained)
+        return frozenset(id.node for id, meta in self.by_model.items() if meta.is_trained)
 
     @cached_property
     def names(self) -> Names | None:
-        """The names that most trained models carry; None without any."""
-        by_node = {id.node: notes.names for id, notes in self.by_model.items() if notes.is_trained}
+        """The array names that most trained models carry; None if there is no trained model."""
+        by_node = {id.node: meta.names for id, meta in self.by_model.items() if meta.is_trained}
         counts = Counter(by_node[node] for node in sorted(by_node))
         return max(counts, key=counts.__getitem__, default=None)
 
     @cached_property
     def missing(self) -> tuple[MissingModel, ...]:
         """The models that the holders have missed."""
-        return tuple(one for notes in self.by_model.values() for one in notes.missing)
+        return tuple(entry for metadata in self.by_model.values() for entry in metadata.missing)
 
     def without_missing(self) -> ReceivedMetadata:
-        """Return the notes without the models that the holders have missed."""
+        """Return a copy that does not list the models that the holders have missed."""
         if not self.missing:
             return self
         return ReceivedMetadata(
-            {id: replace(notes, missing=()) for id, notes in self.by_model.items()}
+            {id: replace(metadata, missing=()) for id, metadata in self.by_model.items()}
         )
 
     def has_examples(self, without: Collection[int]) -> bool:
-        """Return whether a model has a weight, other than those of the slots ``without``."""
-        return any(notes.examples for slot, notes in self.by_slot.items() if slot not in without)
+        """Return whether any model outside the slots ``without`` has a nonzero weight."""
+        return any(meta.examples for slot, meta in self.by_slot.items() if slot not in without)
 
     def starts(self, round: int) -> dict[int, str]:
         """Return node -> ``ModelMetadata.start`` of its model of ``round``."""
         return {
-            id.node: notes.start
-            for id, notes in self.by_model.items()
-            if id.round == round and notes.start is not None
+            id.node: metadata.start
+            for id, metadata in self.by_model.items()
+            if id.round == round and metadata.start is not None
         }
 
 
 NOTHING_RECEIVED = ReceivedMetadata()
 
 
-def _examples(text: str) -> float | None:
+def _parse_examples(text: str) -> float | None:
     try:
         number = float(sanitize(text, 32))
     except ValueError:
@@ -240,19 +241,19 @@ def _examples(text: str) -> float | None:
     return number if is_examples(number) else None
 
 
-def _whole_number(text: str) -> int | None:
+def _parse_int(text: str) -> int | None:
     return int(text) if text.isdecimal() and len(text) < 16 else None
 
 
-def _key(text: str) -> bytes:
+def _parse_key(text: str) -> bytes:
     return bytes.fromhex(text) if re.fullmatch("[0-9a-f]{64}", text) else b""
 
 
 def _slots(text: str) -> tuple[int, ...] | None:
     if len(text) > MAX_NOTE:
         return None
-    numbers = [_whole_number(one) for one in text.split(",")] if text else []
-    slots = tuple(one for one in numbers if one is not None)
+    numbers = [_parse_int(digits) for digits in text.split(",")] if text else []
+    slots = tuple(number for number in numbers if number is not None)
     return slots if len(slots) == len(numbers) else None
 
 
@@ -280,19 +281,19 @@ def _missing(text: str, holder: int) -> tuple[MissingModel, ...]:
         missing = MissingModel.load(text)
     except PlanError as error:
         raise WireError(f"its note of missing models cannot be read: {error}") from None
-    if any(one.reader != holder for one in missing):
+    if any(entry.reader != holder for entry in missing):
         raise WireError("it notes models that were missing at other nodes")
     return tuple(missing)
 
 
 def _ties(text: str, signature: Signature) -> Ties:
-    """Return the ties in a note, without those of arrays that cannot be equal."""
-    specs = {str(place): spec for place, spec in enumerate(signature)}
+    """Parse ``index=index`` pairs of tied arrays, and skip pairs whose arrays cannot be equal."""
+    specs = {str(index): spec for index, spec in enumerate(signature)}
     ties = {}
     for pair in text.split(",", MAX_TIES):
-        place, _, first_place = pair.partition("=")
-        spec = specs.get(place)
-        first = specs.get(first_place)
+        index, _, first_index = pair.partition("=")
+        spec = specs.get(index)
+        first = specs.get(first_index)
         if spec and first and (spec.shape, spec.dtype) == (first.shape, first.dtype):
             ties[spec.name] = first.name
     return ties

@@ -1,7 +1,8 @@
-"""The parts in which half-step models are published, their ids, and the nodes that average them.
+"""Says how models are split into parts for an all-reduce, and which node reduces which part.
 
-All nodes derive the parts from the plan, the signature and the order, so they need not talk.
-In ids, a slot stands for a part: the group's first slot for the first part, and so on.
+A *group* is a set of slots that all need the same average. Every client derives the parts and their
+ids from the plan, the model's signature and the order, so clients need not coordinate. In ids, a
+slot names a part: the group's first slot names the first part, and so on.
 """
 
 from __future__ import annotations
@@ -21,52 +22,52 @@ from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
 from flwr_gossip.server_free.plans import VACANT, Plan
 
 _BASE = 1 << 20
-"""More than any slot. The id of a sum packs its attempt, level, cell and part into one number."""
+"""Larger than any slot. A sum's id packs its attempt, level, subgroup and part into one number."""
 
 _LEVELS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class ReduceGroup:
-    """The nodes that average the models which a group has trained in a ``round``."""
+    """The nodes that all-reduce the models which a group of slots has trained in ``round``."""
 
     round: int
     slots: tuple[int, ...]
-    """Member -> its slot."""
+    """The slot of each member."""
     nodes: tuple[int, ...]
-    """Member -> the node that works for it, or ``VACANT``."""
+    """The node that works for each member, or ``VACANT``."""
     top: trees.Subgroup
     at_segment_end: bool = False
-    """True if they are the round's own holders, at the end of their segment."""
+    """True if ``nodes`` are the round's own holders, and not the next round's."""
 
     @property
     def is_all_to_all(self) -> bool:
-        """True if each node fetches a part from each other one."""
+        """True if every node fetches a part from every other node."""
         owners = {self.nodes[member] for member in self.top.owners if member != trees.NOBODY}
         return not self.top.children and owners >= set(self.nodes) - {VACANT}
 
     def member(self, slot: int) -> int:
-        """Return the number of a slot, or of one next to it if it is not in the group."""
+        """Return the member index of ``slot``, or of an adjacent slot if it is not in the group."""
         return min(bisect_left(self.slots, slot), len(self.slots) - 1)
 
-    def owner(self, cell: trees.Subgroup, place: int) -> int:
-        """Return the node that adds up a part in a cell, or ``VACANT``."""
-        member = cell.owners[place]
+    def owner(self, subgroup: trees.Subgroup, index: int) -> int:
+        """Return the node that reduces part ``index`` in a subgroup, or ``VACANT``."""
+        member = subgroup.owners[index]
         return VACANT if member == trees.NOBODY else self.nodes[member]
 
-    def sum_id(self, node: int, place: int, cell: trees.Subgroup, attempt: int) -> ModelId:
-        """Return the id of a part's sum over a cell; that over the top cell is its average."""
-        step = attempt * _LEVELS + (0 if cell.level == self.top.level else 1 + cell.level)
-        number = (step * _BASE + cell.members.start) * _BASE + self.slots[place]
+    def sum_id(self, node: int, index: int, subgroup: trees.Subgroup, attempt: int) -> ModelId:
+        """Return the id of a part's sum over a subgroup. The top subgroup's sum is the average."""
+        step = attempt * _LEVELS + (0 if subgroup.level == self.top.level else 1 + subgroup.level)
+        number = (step * _BASE + subgroup.members.start) * _BASE + self.slots[index]
         return ModelId(self._id_round, 2 * number + self.at_segment_end, node, Kind.AVERAGE)
 
     def next_step_id(self, node: int, attempt: int) -> ModelId:
-        """Return the id under which a node says whether it goes on after an attempt."""
+        """Return the id under which a node announces whether it retries after ``attempt``."""
         return ModelId(self._id_round, 2 * attempt + self.at_segment_end, node, Kind.NEXT_STEP)
 
     @property
     def _id_round(self) -> int:
-        """The round in the ids of its messages, which must be one of the nodes' own segment.
+        """The round in the message ids, which must belong to the nodes' current segment.
 
         For any other round, a peer cannot tell a reader whether the message may still come.
         """
@@ -75,8 +76,8 @@ class ReduceGroup:
     @staticmethod
     def part_in(id: ModelId) -> tuple[int, int]:
         """Return the round of the models in a :meth:`sum_id`, and the slot that names its part."""
-        number, is_closing = divmod(id.slot, 2)
-        return id.round - (not is_closing), number % _BASE
+        number, at_segment_end = divmod(id.slot, 2)
+        return id.round - (not at_segment_end), number % _BASE
 
 
 class ModelParts(Struct, frozen=True):
@@ -114,46 +115,46 @@ class ModelParts(Struct, frozen=True):
         return group[:count]
 
     def with_rest(self, slot: int, round: int) -> int:
-        """Return the slot that names the part of a model with its bool and integer tensors."""
-        names = self.part_slots(slot, round)
-        return names[bisect_left(self.group(slot, round), slot) % len(names)]
+        """Return the slot that names the part which carries a model's bool and integer tensors."""
+        part_slots = self.part_slots(slot, round)
+        return part_slots[bisect_left(self.group(slot, round), slot) % len(part_slots)]
 
     def part(self, round: int, part_slot: int, of_slot: int | None = None) -> Part:
-        """Return the part that ``part_slot`` names, of a slot's model or else of an average."""
-        names = self.part_slots(part_slot, round)
+        """Return the part that ``part_slot`` names, of the model ``of_slot`` or of an average."""
+        part_slots = self.part_slots(part_slot, round)
         has_rest = of_slot is not None and part_slot == self.with_rest(of_slot, round)
-        place = names.index(part_slot)
+        index = part_slots.index(part_slot)
         omitted = cutting_in(self.cuttings, round).omitted
         one_each = self.sharing.one_part_each
-        return Part(self.signature, len(names), place, has_rest, one_each, omitted)
+        return Part(self.signature, len(part_slots), index, has_rest, one_each, omitted)
 
-    def reduce_group(self, slot: int, round: int, is_closing: bool = False) -> ReduceGroup:
+    def reduce_group(self, slot: int, round: int, at_segment_end: bool = False) -> ReduceGroup:
         """Return the nodes that average the models of a slot's group."""
         plan, slots, sharing = self.plan, self.group(slot, round), self.sharing
-        if is_closing:
+        if at_segment_end:
             active = plan.active(round)
-            nodes = tuple(active[one] for one in slots)
+            nodes = tuple(active[s] for s in slots)
         else:
-            nodes = tuple(plan.next_holder(one, round) for one in slots)
+            nodes = tuple(plan.next_holder(s, round) for s in slots)
         speeds = tuple(0.0 if node == VACANT else sharing.speeds.get(node, 1.0) for node in nodes)
         top = trees.tree(speeds, len(self.part_slots(slot, round)), sharing.is_flat)
-        return ReduceGroup(round, slots, nodes, top, is_closing)
+        return ReduceGroup(round, slots, nodes, top, at_segment_end)
 
     def readers(self, slot: int, round: int) -> dict[int, set[int]]:
-        """Return the slot that names each part of a model -> the nodes that will fetch it."""
+        """Map the slot that names each part of a model to the nodes that will fetch the part."""
         if not self.group(slot, round):
             return {}
-        team = self.reduce_group(slot, round)
-        member = team.member(slot)
-        cell = team.top.path(member)[0]
-        found = {team.slots[place]: {team.owner(cell, place)} for place in range(len(cell.owners))}
-        found[self.with_rest(slot, round)].add(team.nodes[member])
-        return {part_slot: nodes - {VACANT} for part_slot, nodes in found.items()}
+        group = self.reduce_group(slot, round)
+        member = group.member(slot)
+        subgroup = group.top.path(member)[0]
+        readers = {group.slots[i]: {group.owner(subgroup, i)} for i in range(len(subgroup.owners))}
+        readers[self.with_rest(slot, round)].add(group.nodes[member])
+        return {part_slot: nodes - {VACANT} for part_slot, nodes in readers.items()}
 
     def awaited(self, node: int, round: int) -> Collection[int]:
-        """Return the nodes for which a peer keeps all that ``node`` has published in a round.
+        """Return the readers for which a peer retains what ``node`` has published in ``round``.
 
-        It would wait in vain for most nodes of a tree, since they never ask it.
+        Most nodes of a tree never fetch from this peer, so it would wait for them in vain.
         """
         slot = self.plan.slot(node, round)
         if (
@@ -165,28 +166,28 @@ class ModelParts(Struct, frozen=True):
         return set[int]().union(*self.readers(slot, round).values()) - {node}
 
     def slices(self, id: ModelId) -> dict[str, slice]:
-        """Return the slices of the arrays that the message ``id`` has, if it is a part or a sum."""
+        """Return the array slices that the message ``id`` contains, if it is a part or a sum."""
         round, slot = ReduceGroup.part_in(id) if id.kind == Kind.AVERAGE else (id.round, id.slot)
         if id.kind not in (Kind.PART, Kind.AVERAGE) or not self.group(slot, round):
             return {}
         return dict(self.part(round, slot).slices())
 
     def ids(self, id: ModelId) -> list[ModelId]:
-        """Return the ids of the parts in which the model ``id`` was published, or itself."""
+        """Return the ids of the parts in which the model ``id`` was published, or ``[id]``."""
         may_have_parts = self.model_bytes and id.round > 0 and id.kind == Kind.HALF_STEP
-        names = self.part_slots(id.slot, id.round) if may_have_parts else ()
-        return [replace(id, slot=part_slot, kind=Kind.PART) for part_slot in names] or [id]
+        part_slots = self.part_slots(id.slot, id.round) if may_have_parts else ()
+        return [replace(id, slot=part_slot, kind=Kind.PART) for part_slot in part_slots] or [id]
 
 
-def in_models(traffic: Traffic, surplus: Counter[int]) -> Traffic:
-    """Return the traffic with the number of models instead of transfers, as in a forecast.
+def in_models(traffic: Traffic, extra_transfers: Counter[int]) -> Traffic:
+    """Return ``traffic`` with counts of models instead of transfers, as in a forecast.
 
-    ``surplus`` has, for each holder, how many more transfers it made than there are models.
+    ``extra_transfers`` says how many more transfers than models came from each holder.
     """
-    if not surplus:
+    if not extra_transfers:
         return traffic
     links = {
-        holder: (max(1, number - surplus[holder]), seconds)
+        holder: (max(1, number - extra_transfers[holder]), seconds)
         for holder, (number, seconds) in traffic.links.items()
     }
-    return replace(traffic, fetches=traffic.fetches - surplus.total(), links=links)
+    return replace(traffic, fetches=traffic.fetches - extra_transfers.total(), links=links)

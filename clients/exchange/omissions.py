@@ -1,22 +1,23 @@
-"""Leaves out of each message the arrays that its readers have already, and puts them in again.
+"""Deduplicates a client's messages: omits arrays that readers already have, and restores them.
 
-These are arrays that still have their initial bits, an algorithm's state for them, and arrays that
-equal an earlier one of the message. The sender compares all bits, so the reader gets exactly the
-message that was published; checksums only tell which arrays are worth a comparison. Each message
-stands for itself: a reader needs the initial arrays, but no earlier model.
+Omitted are arrays that still have their initial bits (such as a frozen backbone), an algorithm's
+state for them, and duplicates of an earlier array in the message (tied weights). The sender
+compares all bits, so the reader gets exactly the published message; checksums only select the
+arrays worth comparing. A reader needs the initial arrays, but no earlier model.
 
 In a simulation, all nodes share one copy of the unchanged arrays between their trainings. The
 limits:
 
-- Arrays of less than 64 bytes travel, and so do the records in ``travelling``.
-- Averages in parts follow the arrays that travel from the second order on. If many more begin to
-  travel, a segment with leases ends early; without them, the parts follow from the next one on.
-- In parts, ties beyond the first 256 hold only up to rounding, and tied arrays of less than 16 kB
-  may travel. In a round in which only some nodes tie a larger one, each node fetches the whole
-  models.
+- Arrays of less than 64 bytes are always sent, and so are the records in ``travelling``.
+- From the second order on, an all-reduce sizes its parts by the arrays that are sent. If many more
+  begin to be sent, a segment with leases ends early; without leases, the parts adapt in the next
+  segment.
+- In an all-reduce, ties beyond the first 256 hold only up to rounding, and tied arrays of less than
+  16 kB may be sent. In a round in which only some nodes tie a larger array, each node fetches the
+  whole models.
 - The final model travels whole if nodes pass it on, or if a node was away at the end. They pass it
   on only if one node would otherwise send more than two whole models.
-- The ServerApp sends and receives whole models, and your functions get them.
+- The ServerApp sends and receives whole models, and the user's functions get whole models.
 - A peer that is restarted without ``--store`` loses the initial arrays. Its node may then fail
   once, and gets them again when it returns.
 
@@ -62,17 +63,17 @@ from flwr_gossip.server_free.support.logs import sanitize
 from .model_parts import ModelParts
 
 OMITTED = "omitted"
-"""Name of the metadata that lists the arrays which a message leaves out."""
+"""The metadata key that lists the arrays omitted from a message."""
 
-_ENTRY_LENGTH = 100  # characters that the note may have for each array
-_FIRST = 16  # most arrays that differ do so in this many numbers
+_ENTRY_LENGTH = 100  # characters that this list may have for each array
+_PREFIX_SIZE = 16  # most arrays that differ do so within this many leading numbers
 
 
 class _Omitted(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The array at ``place`` in a message, whose name has this ``number`` among all names.
+    """An omitted array: ``place`` is its index in the message, and ``number`` its name's index.
 
-    It equals the array at the earlier place ``tied``. Without one, it is ``factor`` times the
-    initial array, or times the ``cut`` of it when it is flattened.
+    It equals the earlier array at index ``tied``. If ``tied`` is None, it is ``factor`` times the
+    initial array, or times the slice ``cut`` of the flattened initial array.
     """
 
     place: int
@@ -83,9 +84,9 @@ class _Omitted(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkno
 
 
 class OmittingPeerClient:
-    """A :class:`.PeerClient` that publishes and fetches short messages over another one.
+    """Wraps a :class:`.PeerClient`, omitting arrays on publishing and restoring them on fetching.
 
-    ``initial`` returns the initial arrays. Unless it ``omits_initial``, its readers may lack them.
+    ``initial`` returns the initial arrays. ``omits_initial`` is False if readers may not have them.
     """
 
     # A round reads these so often that __getattr__ would be slow.
@@ -94,7 +95,7 @@ class OmittingPeerClient:
 
     def __init__(
         self,
-        link: PeerClient,
+        peer_client: PeerClient,
         parts: ModelParts,
         roles: Roles,
         algorithm: Algorithm,
@@ -102,7 +103,7 @@ class OmittingPeerClient:
         omits_initial: bool = True,
     ) -> None:
         self._omits_initial = omits_initial
-        self._link = link
+        self._link = peer_client
         self._load = initial
         self._slices = parts.slices
         self._roles = roles
@@ -128,19 +129,19 @@ class OmittingPeerClient:
             if name in self._held or self._roles.is_unchanged(name, array):
                 try:
                     initial = self._initial(name)
-                except PeerError:  # the own peer has lost them, so the arrays travel
+                except PeerError:  # the local peer has lost the initial arrays, so send them all
                     break
                 if same_bits(array, initial):
                     same[name] = initial
         return {**model, **same} if same else model
 
     def hold_only(self, h: Model) -> Model:
-        """Return :meth:`shared` of a half-step model, and free the other initial arrays."""
+        """Apply :meth:`shared` to a half-step model, and free the unused initial arrays."""
         h = self.shared(h)
-        self._held = {name: one for name, one in self._held.items() if h.get(name) is one}
-        # They are views of one buffer. A model that is mostly trained should not keep it.
+        self._held = {name: array for name, array in self._held.items() if h.get(name) is array}
+        # The initial arrays are views of one buffer. Copy them out if they use under half of it.
         if 2 * num_bytes(self._held) < num_bytes(self._loaded):
-            self._held = {name: read_only(one.copy()) for name, one in self._held.items()}
+            self._held = {name: read_only(array.copy()) for name, array in self._held.items()}
             self._loaded = {}
         return {**h, **self._held} if self._held else h
 
@@ -162,9 +163,9 @@ class OmittingPeerClient:
         self._link.publish(id, self._message(id, model), readers, replaces, keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
-        """Do :meth:`publish` for several messages together."""
-        short = [one._replace(message=self._message(one.id, one.message)) for one in publications]
-        self._link.publish_all(short, keep=keep)
+        """Publish several messages together, each as in :meth:`publish`."""
+        shortened = [p._replace(message=self._message(p.id, p.message)) for p in publications]
+        self._link.publish_all(shortened, keep=keep)
 
     def publish_parts(
         self,
@@ -172,12 +173,12 @@ class OmittingPeerClient:
         slices: Sequence[Mapping[str, slice]],
         keep: bool = True,
     ) -> None:
-        """Publish messages whose ids do not tell which ``slices`` of arrays they have."""
-        short = [
-            one._replace(message=self._shortened(one.message, its))
-            for one, its in zip(publications, slices, strict=True)
+        """Publish parts whose array ``slices`` cannot be derived from their ids."""
+        shortened = [
+            publication._replace(message=self._shortened(publication.message, part_slices))
+            for publication, part_slices in zip(publications, slices, strict=True)
         ]
-        self._link.publish_all(short, keep=keep)
+        self._link.publish_all(shortened, keep=keep)
 
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the messages with all their arrays."""
@@ -190,7 +191,7 @@ class OmittingPeerClient:
         oldest: int = 0,
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
-        """Yield the messages with all their arrays; one with an invalid note counts as missing."""
+        """Yield the restored messages. A message with invalid omissions counts as missing."""
         return map(self._restored, self._link.fetch_each(wants, timeouts, oldest, into), wants)
 
     def _message(self, id: ModelId, model: Model) -> Model:
@@ -204,21 +205,22 @@ class OmittingPeerClient:
         return self._held[name]
 
     def _shortened(self, model: Model, slices: Mapping[str, slice]) -> Model:
+        """Drop the arrays that readers can restore, and list them in the message's metadata."""
         sent: dict[str, Array] = {}
         omitted: list[_Omitted] = []
-        first: dict[object, tuple[int, Array]] = {}
-        for place, (name, array) in enumerate(self.shared(model).items()):
+        first_seen: dict[object, tuple[int, Array]] = {}
+        for index, (name, array) in enumerate(self.shared(model).items()):
             sent[name] = array
             if array.nbytes < MIN_SHARED_BYTES or not self._may_omit(name, array):
                 continue
             part = slices.get(name)
-            entry = _Omitted(place, self._numbers[name], part and (part.start, part.stop))
+            entry = _Omitted(index, self._numbers[name], part and (part.start, part.stop))
             if (factor := self._factor(array, name, part)) is not None:
                 entry.factor = factor
             elif checksums := self._roles.checksums.get(bare_name(name)):
-                key = checksums, array.flat[:_FIRST].tobytes()
-                entry.tied, other = first.setdefault(key, (place, array))
-                if entry.tied == place or not same_bits(array, other):
+                key = checksums, array.flat[:_PREFIX_SIZE].tobytes()
+                entry.tied, original = first_seen.setdefault(key, (index, array))
+                if entry.tied == index or not same_bits(array, original):
                     continue
             else:
                 continue
@@ -226,17 +228,17 @@ class OmittingPeerClient:
             del sent[name]
         if not omitted:
             return model
-        note = msgspec.json.encode(omitted).decode()
-        return with_metadata(sent, **{**raw_metadata_of(model), OMITTED: note})
+        omitted_json = msgspec.json.encode(omitted).decode()
+        return with_metadata(sent, **{**raw_metadata_of(model), OMITTED: omitted_json})
 
     def _may_omit(self, name: str, array: Array) -> bool:
-        """Return whether the run has such an array. So a short note cannot claim a huge model."""
+        """Return whether the run has such an array, so a short list cannot claim a huge model."""
         if name not in self._numbers:
             return False
         return array.nbytes <= signature_bytes((self._specs[bare_name(name)],))
 
     def _factor(self, array: Array, name: str, part: slice | None) -> float | None:
-        """Return the factor by which a reader gets an array from the initial one, or None."""
+        """Return the factor that turns the initial array into ``array``, or None."""
         if (initial := self._held.get(bare_name(name))) is None:
             return None
         initial = initial if part is None else initial.reshape(-1)[part]
@@ -254,36 +256,38 @@ class OmittingPeerClient:
         try:
             restored = answer.restored or self._completed(answer)
         except (WireError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-            whose = f"the model of node {id.node} from round {id.round}"
-            reason = f"{whose} has an invalid note of omitted arrays: {sanitize(str(error), 200)}"
+            label = f"the model of node {id.node} from round {id.round}"
+            reason = f"{label} has an invalid note of omitted arrays: {sanitize(str(error), 200)}"
             return Missing(id, "damaged", reason)
         if id.kind != Kind.PRIVATE:  # readers in one process decode and validate it once
             answer.restored = restored
         return restored
 
     def _completed(self, message: ReadOnlyModel) -> ReadOnlyModel:
-        note, limit = message.metadata[OMITTED], _ENTRY_LENGTH * len(self._names)
-        if len(note) > limit:
-            raise WireError(f"it has {len(note)} characters, above the limit of {limit}")
-        items, earliest, names = list(message.items()), 0, set(message)
-        for entry in msgspec.json.decode(note, type=list[_Omitted]):
-            if not (earliest <= entry.place <= len(items) and 0 <= entry.number < len(self._names)):
+        omitted_json, limit = message.metadata[OMITTED], _ENTRY_LENGTH * len(self._names)
+        if len(omitted_json) > limit:
+            raise WireError(f"it has {len(omitted_json)} characters, above the limit of {limit}")
+        arrays, earliest, names = list(message.items()), 0, set(message)
+        for entry in msgspec.json.decode(omitted_json, type=list[_Omitted]):
+            if not (
+                earliest <= entry.place <= len(arrays) and 0 <= entry.number < len(self._names)
+            ):
                 raise WireError(f"there is no array {entry.number} at place {entry.place}")
             if (name := self._names[entry.number]) in names:
                 raise WireError(f"the model would have {name!r} twice")
-            items.insert(entry.place, (name, self._array(name, entry, items)))
+            arrays.insert(entry.place, (name, self._array(name, entry, arrays)))
             names.add(name)
             earliest = entry.place + 1
-        restored = ReadOnlyModel(items)
-        restored.metadata = {key: one for key, one in message.metadata.items() if key != OMITTED}
+        restored = ReadOnlyModel(arrays)
+        restored.metadata = {k: v for k, v in message.metadata.items() if k != OMITTED}
         restored.sent_bytes = sent_bytes(message)
         return restored
 
-    def _array(self, name: str, entry: _Omitted, items: Sequence[tuple[str, Array]]) -> Array:
+    def _array(self, name: str, entry: _Omitted, arrays: Sequence[tuple[str, Array]]) -> Array:
         if entry.tied is not None:
-            if not (0 <= entry.tied < entry.place and self._may_omit(name, items[entry.tied][1])):
+            if not (0 <= entry.tied < entry.place and self._may_omit(name, arrays[entry.tied][1])):
                 raise WireError(f"{name!r} cannot equal the array at place {entry.tied}")
-            return items[entry.tied][1]
+            return arrays[entry.tied][1]
         initial = self._initial(bare_name(name))
         if entry.cut is not None:
             start, stop = entry.cut
@@ -296,9 +300,9 @@ class OmittingPeerClient:
 
 
 def sent_bytes(message: Model) -> int:
-    """Return the size in which a fetched message has travelled."""
-    known = message.sent_bytes if isinstance(message, ReadOnlyModel) else None
-    return encoded_bytes(signature(message)) if known is None else known
+    """Return the size of a fetched message as it was sent, before its arrays were restored."""
+    recorded = message.sent_bytes if isinstance(message, ReadOnlyModel) else None
+    return encoded_bytes(signature(message)) if recorded is None else recorded
 
 
 def _times(factor: float, array: Array) -> Array:

@@ -1,4 +1,9 @@
-"""Stores a slot's messages in the own peer: its base, its model, and its private arrays."""
+"""Publishes the result of a client's round to its local peer, from which other nodes fetch it.
+
+There are up to three kinds of messages: the *base* against which a delta codec encodes, the model
+or its parts, and the *private* arrays that only the slot's next holder gets. After a failed
+training, a notice replaces the model.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ from .validator import ValidModel
 
 
 class Outgoing(NamedTuple):
-    """The messages of a half-step model and their notes; the rest is as in :class:`.Encoded`."""
+    """A half-step model's messages and metadata; the other fields are as in :class:`.Encoded`."""
 
     publications: list[Publication]
     metadata: ModelMetadata
@@ -38,11 +43,11 @@ class Outgoing(NamedTuple):
 
 
 Encoder = Callable[[int, int, Model, ModelMetadata, Mapping[int, Base]], Outgoing]
-"""Encodes for a slot and a round the half-step model, its notes, and :meth:`.Bases.publish`."""
+"""(slot, round, half-step model, metadata, result of :meth:`.Bases.publish`) -> the messages."""
 
 
 class Publisher(Struct, frozen=True):
-    """Publishes for those ways of averaging in which other nodes may read single models."""
+    """Publishes for every :class:`.Averaging` that lets other nodes read individual models."""
 
     plan: Plan
     peer_client: OmittingPeerClient
@@ -51,77 +56,90 @@ class Publisher(Struct, frozen=True):
     roles: Roles
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata, encode: Encoder
+        self,
+        slot: int,
+        round: int,
+        h: Model,
+        private: Model,
+        metadata: ModelMetadata,
+        encode: Encoder,
     ) -> SentModel:
-        """Do :meth:`.Averaging.publish` with the messages of ``encode``."""
-        link = self.peer_client
+        """Implement :meth:`.Averaging.publish` with the messages that ``encode`` returns."""
+        peer_client = self.peer_client
         # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
         # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
-        is_last = round == link.context.last
-        at_first = link.traffic.bytes_published
+        is_last = round == peer_client.context.last
+        before_base = peer_client.traffic.bytes_published
         bases = self.bases.publish(slot, round, h)
-        after_base = link.traffic.bytes_published
+        after_base = peer_client.traffic.bytes_published
 
-        outgoing = encode(slot, round, h, notes, bases)
-        own_parts = {}
+        outgoing = encode(slot, round, h, metadata, bases)
+        local_parts = {}
         publications = []
         for id, message, readers, _ in outgoing.publications:
-            noted = outgoing.metadata.attached_to(message, self.parts.signature)
-            publications.append(Publication(id, noted, readers))
+            annotated = outgoing.metadata.attached_to(message, self.parts.signature)
+            publications.append(Publication(id, annotated, readers))
             if id.kind == Kind.PART and (
                 not readers or id.slot == self.parts.with_rest(slot, round)
             ):
-                own_parts[id] = noted
-        link.publish_all(publications, keep=is_last)
-        after_model = link.traffic.bytes_published
+                local_parts[id] = annotated
+        peer_client.publish_all(publications, keep=is_last)
+        after_model = peer_client.traffic.bytes_published
 
-        # The private arrays are never compressed: an algorithm would keep the errors.
+        # The private arrays are never compressed: an algorithm would accumulate the errors.
         if outgoing.residual:
             private = {**private, **outgoing.residual}
         elif private and outgoing.decoded is not h and not self.plan.algorithm.steps_after_mixing:
             private = self._after_rounding(private, h, outgoing.decoded)
         self._hand_on(slot, round, private, is_last)
-        private_bytes = link.traffic.bytes_published - after_model
+        private_bytes = peer_client.traffic.bytes_published - after_model
 
         sizes = self._sizes(
-            slot, round, after_base - at_first, after_model - after_base, private_bytes
+            slot, round, after_base - before_base, after_model - after_base, private_bytes
         )
-        published = Published(sizes, tuple(link.omitted(h)) if is_last else ())
-        # The node has reported the missing models itself, and does not follow its own names.
-        own_notes = structs.replace(notes, missing=(), is_trained=False)
-        own = ValidModel(ModelId(round, slot, link.context.node), outgoing.decoded, own_notes)
-        return SentModel(published, LatestPublication(own, private, own_parts))
+        published = Published(sizes, tuple(peer_client.omitted(h)) if is_last else ())
+        # In the cached copy, drop the missing models, which this node has already reported. Mark it
+        # as untrained, so that the node does not adopt its own array names.
+        local_meta = structs.replace(metadata, missing=(), is_trained=False)
+        cached = ValidModel(
+            ModelId(round, slot, peer_client.context.node), outgoing.decoded, local_meta
+        )
+        return SentModel(published, LatestPublication(cached, private, local_parts))
 
     def publish_failure(
-        self, slot: int, round: int, untrained: Model, notes: ModelMetadata
+        self, slot: int, round: int, untrained: Model, metadata: ModelMetadata
     ) -> None:
-        """Publish a notice in place of the slot's model, or of each of its parts.
+        """Publish a failure notice in place of the slot's model, or of each of its parts.
 
-        The slot's next holder continues from the ``untrained`` model if no other one arrives.
-        ``notes`` are those of that model, with the failure.
+        The slot's next holder continues from the ``untrained`` model if no other model arrives.
+        ``metadata`` belongs to that model, and includes the failure.
         """
-        link, signature = self.peer_client, self.parts.signature
-        own = ModelId(round, slot, link.context.node)
-        is_last = round == link.context.last
-        # That may be this node: a peer that it shares with faster ones must not drop these early.
+        peer_client, signature = self.peer_client, self.parts.signature
+        model_id = ModelId(round, slot, peer_client.context.node)
+        is_last = round == peer_client.context.last
+        # Include this node if it is the next holder: a peer that it shares with faster nodes must
+        # not evict these messages early.
         next_holders = {self.plan.next_holder(slot, round)} - {VACANT}
-        readers = next_holders.union(self.parts.awaited(own.node, round))
-        self.bases.publish(slot, round, untrained)  # to which the others' updates are added
-        # It keeps the weight that it had in the mean of all slots.
-        kept = ModelMetadata(examples=notes.examples, metrics=notes.metrics)
-        untrained = kept.attached_to(untrained, signature)
-        takers = readers if self.plan.mixer else next_holders  # a failed mixer is tried again
-        link.publish(replace(own, kind=Kind.PRIVATE), untrained, takers, keep=is_last)
-        examples = None if notes.examples is None else 0.0
-        of_notice = structs.replace(notes, examples=examples, round=round, frozen=frozenset())
-        notice = of_notice.attached_to({}, signature)
-        for id in self.parts.ids(own):
-            link.publish(id, notice, readers, keep=is_last)
+        readers = next_holders.union(self.parts.awaited(model_id.node, round))
+        self.bases.publish(slot, round, untrained)  # the other nodes' updates are added to it
+        # The untrained model keeps the weight that it had in the mean of all slots.
+        retained = ModelMetadata(examples=metadata.examples, metrics=metadata.metrics)
+        untrained = retained.attached_to(untrained, signature)
+        recipients = readers if self.plan.mixer else next_holders  # readers retry a failed mixer
+        peer_client.publish(
+            replace(model_id, kind=Kind.PRIVATE), untrained, recipients, keep=is_last
+        )
+        examples = None if metadata.examples is None else 0.0
+        failure = structs.replace(metadata, examples=examples, round=round, frozen=frozenset())
+        notice = failure.attached_to({}, signature)
+        for id in self.parts.ids(model_id):
+            peer_client.publish(id, notice, readers, keep=is_last)
 
     def _hand_on(self, slot: int, round: int, private: Model, is_last: bool) -> None:
         """Publish the private arrays, unless this node is sure to be their only reader."""
         algorithm, node = self.plan.algorithm, self.peer_client.context.node
-        # Also an empty part, as of a model without weights: the next holder waits for it.
+        # If the algorithm has private state, publish it even if it is empty, as for a model without
+        # weights: the next holder waits for it.
         if not (private or algorithm.own):
             return
         next_holders = {self.plan.next_holder(slot, round)} - {node, VACANT}
@@ -131,23 +149,23 @@ class Publisher(Struct, frozen=True):
             id = ModelId(round, slot, node, Kind.PRIVATE)
             self.peer_client.publish(id, private, next_holders, keep=is_last)
 
-    def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:
-        """Return the algorithm's own arrays, given that the readers of ``h`` get ``seen``."""
+    def _after_rounding(self, private: Model, h: Model, decoded: Model) -> Model:
+        """Return the private state, adjusted for the compression error ``decoded - h``."""
         algorithm = self.plan.algorithm
         errors = {
-            name: np.subtract(seen[name], one)
-            for name, one in h.items()
-            if self.roles.is_trained(name, one)
+            name: np.subtract(decoded[name], array)
+            for name, array in h.items()
+            if self.roles.is_trained(name, array)
         }
         error = State(*split(errors, algorithm.mixed))
-        _, own = split(private, algorithm.own)
-        return join({}, for_clients(algorithm, self.roles).after_rounding(own, error))
+        _, local_state = split(private, algorithm.own)
+        return join({}, for_clients(algorithm, self.roles).after_rounding(local_state, error))
 
     def _sizes(self, slot: int, round: int, base: int, model: int, private: int) -> tuple[int, int]:
         """Return ``Published.sizes`` from the bytes of the three kinds of messages."""
         # For the simulated clock, a base counts like the private arrays, which a new holder of the
         # slot fetches. Any further bases that this node has fetched are spread over its readers.
-        further = self.bases.bytes_fetched - (base if self.plan.has_idle_nodes else 0)
-        if further > 0:
-            model += further // max(1, len(self.plan.row(slot, round)) - 1)
+        extra_bytes = self.bases.bytes_fetched - (base if self.plan.has_idle_nodes else 0)
+        if extra_bytes > 0:
+            model += extra_bytes // max(1, len(self.plan.row(slot, round)) - 1)
         return model, private + base

@@ -1,14 +1,15 @@
-"""The mean over a complete graph, computed once for all nodes that a process simulates.
+"""Speeds up simulations by caching the average over a complete graph for all nodes in a process.
 
-Each of n nodes would fetch and add the same n models. Here the first one does, in the order of the
-slots, so that the result does not depend on who is first. The others add only what belongs to their
-own slot, such as its counters. They still report the traffic that real nodes would have.
+Each of n nodes would otherwise fetch and add the same n models. Here only the first node does, in
+slot order, so that the result does not depend on which node is first. The others add only what
+belongs to their own slot, such as its counters. They still report the traffic that real nodes would
+have.
 
-Up to ``MOST_READERS`` nodes that count alike keep the bits and the reports of a deployment, in
-which each begins its sum with its own model. The first one computes all these sums together. If a
-model is missing, each mixes alone.
+Unweighted runs of up to ``MOST_READERS`` nodes reproduce the bits and reports of a deployment,
+where each node begins its sum with its own model. The first node computes all these sums together.
+If a model is missing, each node mixes alone.
 
-On a simulated network, the nodes that have got the same models share a mean.
+On a simulated network, the nodes that have received the same models share a mean.
 """
 
 from __future__ import annotations
@@ -40,15 +41,15 @@ from .whole_models import WholeModels
 MIN_SLOTS = 9
 """Fewer nodes gain little, so each mixes alone, as in a deployment."""
 
-_MOST_BYTES = 64 << 20
-"""The memory for the sums of all slots. With larger models, the additions cost most anyway."""
+_MAX_BYTES = 64 << 20
+"""The memory limit for all slots' sums. With larger models, the additions dominate anyway."""
 
 _KEPT_MEANS = 2
-"""The mean that most nodes get must outlast those of single nodes that have got other models."""
+"""The cache size: the mean that most nodes get must outlast the deviating means of single nodes."""
 
 
 class _Mean(Struct, frozen=True):
-    """The mean of a round."""
+    """The cached mean of a round."""
 
     model: Model
     """Empty if the result depends on the reader."""
@@ -61,19 +62,19 @@ class _Mean(Struct, frozen=True):
     """Without the models that the holders have missed, which only the first reader reports."""
     all_failed: bool
     by_slot: Mapping[int, Model] = {}
-    """The models in place of ``model``, if each slot adds in its own order."""
+    """Each slot's mean, used instead of ``model`` if each slot adds in its own order."""
 
 
 _PENDING = _Mean({}, {}, {}, 0, NOTHING_RECEIVED, False)
-"""Stands for the sums of all slots while one thread computes them. The others mix alone."""
+"""A placeholder while one thread computes all slots' sums. Meanwhile, other threads mix alone."""
 
 _latest: dict[Hashable, _Mean] = {}
-"""The means used last in this process. Threads that miss one compute it too, so that none waits."""
+"""The process's LRU cache of means. On a miss, each thread computes the mean, so none blocks."""
 
 
 @dataclass(slots=True)
 class SharedMean:
-    """An :class:`.Averaging` for one simulated node; it leaves other sums to ``whole_models``."""
+    """An :class:`.Averaging` for one simulated node; other sums go to ``whole_models``."""
 
     plan: Plan
     peer_client: PeerClient
@@ -88,13 +89,13 @@ class SharedMean:
     _spared_fetches: int = 0
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
         """Publish the whole model."""
-        return self.whole_models.publish(slot, round, h, private, notes)
+        return self.whole_models.publish(slot, round, h, private, metadata)
 
-    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
-        """Return what :meth:`.WholeModels.average` does, except for rounding."""
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
+        """Return the same result as :meth:`.WholeModels.average`, except for rounding."""
         summed = self.whole_models.summed_slot(slot, round)
         size = len(self.plan.row(summed, round)) if self.plan._is_global(round) else 0
         if size < MIN_SLOTS or self._has_own_terms():
@@ -109,38 +110,38 @@ class SharedMean:
         if mean is None and as_deployed and not self.plan._averages(round):
             mixed = self.whole_models.sum_of(summed, round, reader_slot=slot)
             if self._can_add_for_all(mixed, size) and key not in _latest:
-                _keep(key, _PENDING, 1)
-                _keep(key, self._compute(summed, round, in_turn=True)[0], 1)
+                _cache(key, _PENDING, 1)
+                _cache(key, self._compute(summed, round, per_slot=True)[0], 1)
             return mixed
         if mean is None:
-            mean, missing, heard = self._compute(summed, round)
+            mean, missing, received = self._compute(summed, round)
         else:
-            missing, heard = [], mean.heard
-        _keep(key, mean, _KEPT_MEANS if withheld else 1)
+            missing, received = [], mean.heard
+        _cache(key, mean, _KEPT_MEANS if withheld else 1)
         id = ModelId(round, summed, active[summed])
         model = mean.by_slot.get(summed, mean.model)
         reports_alone = mean.missing and as_deployed
         if reports_alone or not (model or (mean.all_failed and id.node != VACANT)):
             return self.whole_models.sum_of(summed, round, reader_slot=slot)
-        own = self._own(id, mean)
+        local_model = self._own(id, mean)
         if mean.all_failed:
-            # Each reader reports only its own slot, also if it mixes for another one.
-            slots = [one for one in dict.fromkeys([summed, slot]) if one in mean.missing]
-            failed = [(Source(one, active[one], 0.0), mean.missing[one]) for one in slots]
-            return self.fallback.replacement(summed, round, slot, failed, heard)
+            # Each reader reports only its own slot, even if it mixes for another slot.
+            slots = [s for s in dict.fromkeys([summed, slot]) if s in mean.missing]
+            failed = [(Source(s, active[s], 0.0), mean.missing[s]) for s in slots]
+            return self.fallback.replacement(summed, round, slot, failed, received)
         mixture = Mixture(summed, local_gets_rest=False, roles=self.options.roles)
-        rest, is_exact = 0.0, is_weighted or self.plan._averages(round)
-        if own is not None:
-            if not is_exact:  # the own slot gets the weight of the missing models
-                rest = len(mean.missing) / size
-            mixture.add(summed, own.model, rest)
-        mixture.add(VACANT, model, 1.0 - rest)
-        used = Replacement.for_all_nodes(is_exact)
+        local_weight, is_exact = 0.0, is_weighted or self.plan._averages(round)
+        if local_model is not None:
+            if not is_exact:  # the local slot gets the weight of the missing models
+                local_weight = len(mean.missing) / size
+            mixture.add(summed, local_model.model, local_weight)
+        mixture.add(VACANT, model, 1.0 - local_weight)
+        replacement = Replacement.for_all_nodes(is_exact)
         return Mixed(
-            self.whole_models.completed(mixture.finish(), summed, round, own),
+            self.whole_models.completed(mixture.finish(), summed, round, local_model),
             next_round=round + 1,
-            missing=missing_models(missing, context.node, slot, used),
-            received_metadata=heard,
+            missing=missing_models(missing, context.node, slot, replacement),
+            received_metadata=received,
         )
 
     def logical_traffic(self, traffic: Traffic) -> Traffic:
@@ -156,37 +157,38 @@ class SharedMean:
     def _has_own_terms(self) -> bool:
         """Return whether this node must read all models itself, even on a complete graph."""
         context = self.peer_client.context
-        # Within a segment, such a codec sends differences, and each reader must decode them all.
+        # Within a segment, a codec with error feedback sends deltas that each reader must decode.
         has_state = self.compressor.feeds_back and context.first < context.last
         return has_state or bool(self.arrived and self.arrived.older)
 
     def _can_add_for_all(self, first: Mixed, size: int) -> bool:
-        """Return whether to compute the sums of all slots, given that of the ``first`` reader."""
-        # Bases add to a reader's traffic, and its order decides which placeholder it gets.
+        """Return whether to compute all slots' sums, given the ``first`` reader's result."""
+        # Fetching bases adds to a reader's traffic, and the order of its additions decides which
+        # placeholder it gets for a growing vector.
         depends_on_reader = self.compressor.needs_base or self.options.roles.growing
         if depends_on_reader or first.missing or first.received_metadata.missing:
             return False
-        return size * signature_bytes(self.whole_models.signature) <= _MOST_BYTES
+        return size * signature_bytes(self.whole_models.signature) <= _MAX_BYTES
 
     def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
-        """Fetch the model of the own slot, and count those that this node is spared."""
-        own: ValidModel | Missing | None = mean.missing.get(id.slot)
-        if id.node != VACANT and (not isinstance(own, Missing) or own.kind == FAILED):
-            # From the peer in any case, which then knows that this node is done with older rounds.
-            own = self.fetcher.accept(id, self.peer_client.fetch([id], self.timeouts)[0])
-        not_spared = {self.peer_client.context.node, id.node} & mean.sizes.keys()
-        self._spared_bytes += mean.total_size - sum(mean.sizes[n] for n in not_spared)
-        self._spared_fetches += len(mean.sizes) - len(not_spared)
-        return own if isinstance(own, ValidModel) else None
+        """Fetch the local slot's model, and count the fetches that this node skips as traffic."""
+        answer: ValidModel | Missing | None = mean.missing.get(id.slot)
+        if id.node != VACANT and (not isinstance(answer, Missing) or answer.kind == FAILED):
+            # Always ask the peer, which then knows that this node is done with older rounds.
+            answer = self.fetcher.accept(id, self.peer_client.fetch([id], self.timeouts)[0])
+        not_skipped = {self.peer_client.context.node, id.node} & mean.sizes.keys()
+        self._spared_bytes += mean.total_size - sum(mean.sizes[n] for n in not_skipped)
+        self._spared_fetches += len(mean.sizes) - len(not_skipped)
+        return answer if isinstance(answer, ValidModel) else None
 
     def _compute(
-        self, slot: int, round: int, in_turn: bool = False
+        self, slot: int, round: int, per_slot: bool = False
     ) -> tuple[_Mean, NotArrived, ReceivedMetadata]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
-        sources, before = self.plan.row(slot, round), self.peer_client.traffic
+        sources, old_traffic = self.plan.row(slot, round), self.peer_client.traffic
         in_parts = self.compressor.needs_same_sums
         is_periodic = self.plan._averages(round)
-        terms = Accumulator(
+        accumulator = Accumulator(
             new_mixture(
                 self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
             )
@@ -194,58 +196,58 @@ class SharedMean:
         sizes = {}
         names = set()  # of the arrays of each model
         models = {}
-        wanted = [ModelId(round, source.slot, source.node) for source in sources]
-        answers = self.peer_client.fetch_each(wanted, self.timeouts)
-        for source, id, answer in zip(sources, wanted, answers, strict=True):
+        ids = [ModelId(round, source.slot, source.node) for source in sources]
+        answers = self.peer_client.fetch_each(ids, self.timeouts)
+        for source, id, answer in zip(sources, ids, answers, strict=True):
             if not isinstance(answer, Missing):
                 sizes[id.node] = sent_bytes(answer)
             accepted = self.fetcher.accept(id, answer)
-            terms.add(replace(source, weight=1.0 / len(sources)), accepted)
+            accumulator.add(replace(source, weight=1.0 / len(sources)), accepted)
             if isinstance(accepted, ValidModel):
                 names.add(self._names(accepted.model))
-                if in_turn:
+                if per_slot:
                     models[source.slot] = accepted.model
-        # This node is counted like all others, in _own().
-        self._spared_bytes -= self.peer_client.traffic.bytes_fetched - before.bytes_fetched
-        self._spared_fetches -= self.peer_client.traffic.fetches - before.fetches
-        report_dead_nodes(self.peer_client, terms.missing)
-        heard = terms.received_metadata
-        missing = {source.slot: why for source, why in terms.missing}
-        kinds = [why.kind for why in missing.values()]
-        # A reader prefers its own model if none has examples, or if the shapes of records differ.
-        # Without weights, its own arrays also stand in for those that only some models lack.
-        is_common = heard.has_examples(missing) if self.options.weighted_by else len(names) == 1
-        model = terms.finish() if is_common and "refused" not in kinds else {}
+        # Subtract these fetches: this node's traffic is counted like every other node's.
+        self._spared_bytes -= self.peer_client.traffic.bytes_fetched - old_traffic.bytes_fetched
+        self._spared_fetches -= self.peer_client.traffic.fetches - old_traffic.fetches
+        report_dead_nodes(self.peer_client, accumulator.missing)
+        received = accumulator.received_metadata
+        missing = {source.slot: answer for source, answer in accumulator.missing}
+        kinds = [answer.kind for answer in missing.values()]
+        # A reader prefers its own model if no model has examples, or if the shapes of records
+        # differ. Without weights, its own arrays also replace arrays that only some models lack.
+        is_common = received.has_examples(missing) if self.options.weighted_by else len(names) == 1
+        model = accumulator.finish() if is_common and "refused" not in kinds else {}
         mean = _Mean(
-            model={} if in_turn else model,
-            by_slot=self._own_sums(models, model) if in_turn else {},
+            model={} if per_slot else model,
+            by_slot=self._own_sums(models, model) if per_slot else {},
             missing=missing,
             sizes=sizes,
             total_size=sum(sizes.values()),
-            heard=heard.without_missing(),
+            heard=received.without_missing(),
             all_failed=kinds.count(FAILED) == len(sources),
         )
-        return mean, terms.missing, heard
+        return mean, accumulator.missing, received
 
     def _own_sums(self, models: Mapping[int, Model], mean: Model) -> dict[int, Model]:
         """Return the ``mean`` of the models as each of their slots would compute it."""
         sums: dict[int, Any] = {slot: dict(mean) for slot in models}
         for name, array in mean.items():
-            terms = [model[name] for model in models.values()]
+            arrays = [model[name] for model in models.values()]
             is_averaged = self.options.roles.is_averaged(name, array)
-            if is_averaged and not all(same_bits(one, terms[0]) for one in terms):
-                for own, total in zip(sums.values(), rotated_sums(terms), strict=True):
-                    own[name] = np.asarray(total)
+            if is_averaged and not all(same_bits(a, arrays[0]) for a in arrays):
+                for slot_mean, total in zip(sums.values(), rotated_sums(arrays), strict=True):
+                    slot_mean[name] = np.asarray(total)
         return sums
 
     def _names(self, model: Model) -> frozenset[str]:
         roles = self.options.roles
-        return frozenset(name for name, one in model.items() if not roles.is_placeholder(name, one))
+        return frozenset(name for name, a in model.items() if not roles.is_placeholder(name, a))
 
 
-def _keep(key: Hashable, mean: _Mean, most: int) -> None:
-    """Make a mean the one that was used last, and drop all but the ``most`` latest."""
+def _cache(key: Hashable, mean: _Mean, max_size: int) -> None:
+    """Cache ``mean`` as the most recently used, and evict all but the latest ``max_size`` means."""
     _latest.pop(key, None)
     _latest[key] = mean
-    for old in list(_latest)[:-most]:
+    for old in list(_latest)[:-max_size]:
         _latest.pop(old, None)

@@ -1,4 +1,7 @@
-"""Withholds the models that a simulated network has not delivered, or hands out older ones."""
+"""Applies a simulated network's outcome to a client's fetches, making models missing or stale.
+
+The ServerApp simulates the network, and tells each client what has :class:`.Arrived`.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +26,10 @@ from .validator import not_trained
 
 
 class SimulatedPeerClient:
-    """A :class:`.PeerClient` that fetches over another one, but only what has ``arrived``."""
+    """Wraps a :class:`.PeerClient`, and returns only the models that have ``arrived``."""
 
-    def __init__(self, link: PeerClient, arrived: Arrived) -> None:
-        self._link = link
+    def __init__(self, peer_client: PeerClient, arrived: Arrived) -> None:
+        self._link = peer_client
         self._arrived = arrived
 
     def __getattr__(self, name: str) -> Any:
@@ -43,7 +46,7 @@ class SimulatedPeerClient:
         oldest: int = 0,
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
-        """Yield the answers. The network has decided about stale models, so ``oldest`` does not."""
+        """Yield the answers. ``oldest`` is ignored: the network has chosen the stale models."""
         return (self._answer(id, timeouts) for id in wants)
 
     def _answer(self, id: ModelId, timeouts: FetchTimeouts) -> Model | Missing:
@@ -59,5 +62,5 @@ class SimulatedPeerClient:
         (answer,) = self._link.fetch([id], timeouts)
         if isinstance(answer, Missing) or FAILED not in raw_metadata_of(answer):
             return answer
-        # The reader would report this failure for the round that it has asked for.
+        # Hide the old failure notice, which the reader would report for the requested round.
         return Missing(id, FAILED, not_trained(id.node, raw_metadata_of(answer)[FAILED]))

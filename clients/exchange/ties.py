@@ -1,8 +1,8 @@
-"""Tied arrays of models that are averaged in parts.
+"""Keeps tied weights (identical arrays) identical when clients average a model in parts.
 
-They are cut in different places, so each part has a note of all ties of its model. Of large tied
-arrays, only the first one travels. Readers take zeros for the slices of the others, and copy the
-first one over them when they have all parts.
+Tied arrays are sliced at different offsets, so each part's metadata lists all ties of its model. Of
+large tied arrays, only the first is sent. Readers fill the slices of the others with zeros, and
+copy the first array over them once they have all parts.
 """
 
 from __future__ import annotations
@@ -22,23 +22,24 @@ Ties = Mapping[str, str]
 
 
 def notable(ties: Ties, signature: Signature) -> Ties:
-    """Return the ties for which a note has room."""
+    """Return the ties that fit into the metadata: at most ``MAX_TIES``, all in the signature."""
     names = {spec.name for spec in signature}
     return dict(islice((pair for pair in ties.items() if pair[0] in names), MAX_TIES))
 
 
 def omitted_ties(ties: Ties, signature: Signature) -> set[str]:
-    """Return the tied arrays that do not travel. Small ones may be equal by chance."""
+    """Return the tied arrays that are not sent. Small arrays are, as they may match by chance."""
     tied = (spec for spec in signature if spec.name in ties)
     return {spec.name for spec in tied if signature_bytes((spec,)) >= MIN_PART_BYTES}
 
 
-def common(of_models: Collection[Ties], signature: Signature) -> Ties:
+def common(model_ties: Collection[Ties], signature: Signature) -> Ties:
     """Return the ties that all models have."""
+    # Two arrays are tied in all models if each model maps them to the same first array.
     first: dict[tuple[str, ...], str] = {}
-    names = (spec.name for spec in signature if any(of_models))
-    found = {n: first.setdefault(tuple(one.get(n, n) for one in of_models), n) for n in names}
-    return {name: other for name, other in found.items() if name != other}
+    names = (spec.name for spec in signature if any(model_ties))
+    firsts = {n: first.setdefault(tuple(t.get(n, n) for t in model_ties), n) for n in names}
+    return {name: other for name, other in firsts.items() if name != other}
 
 
 def with_zeros(part: Model, signature: Signature) -> Model:
@@ -48,9 +49,9 @@ def with_zeros(part: Model, signature: Signature) -> Model:
 
 
 def restore(model: dict[str, Array], ties: Ties, infinite: Container[str] = ()) -> None:
-    """Make the tied arrays of a model equal to their first ones, unless these may be ``infinite``.
+    """Copy each tie's first array over its duplicates, unless that array may be ``infinite``.
 
-    The values were valid under their own names, and only some arrays may have infinities.
+    The values were validated under their own names, and only some arrays may have infinities.
     """
     for name, first in ties.items():
         if first not in infinite:

@@ -1,4 +1,7 @@
-"""Decodes and checks the messages that a node receives."""
+"""Decodes and validates the models that a client fetches, before they are mixed.
+
+It checks metadata, names, shapes, dtypes and values. An invalid model counts as missing.
+"""
 
 from __future__ import annotations
 
@@ -33,20 +36,20 @@ from .metadata import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
 
 
 class ValidModel(Struct, frozen=True):
-    """A valid model, or a part of one, with the notes of its holder."""
+    """A validated model, or a part of one, with its holder's metadata."""
 
     id: ModelId
     model: Model
     metadata: ModelMetadata
     base: Base | None = None
-    """For a part that came as an update: its base."""
+    """For a part that came as a delta: the weights to which the delta was added."""
     rounded: frozenset[str] = frozenset()
     """For a part: the arrays that were compressed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unusable(Missing):
-    """A missing model of which a message has arrived, such as the notice of a failure."""
+    """A missing model for which a message with metadata has arrived, such as a failure notice."""
 
     metadata: ModelMetadata
 
@@ -57,7 +60,7 @@ def not_trained(node: int, failure: str) -> str:
 
 
 def received_metadata_in(answer: ValidModel | Missing) -> ReceivedMetadata:
-    """Return the notes of an answer, if it has any."""
+    """Return the metadata of an answer, if it has any."""
     if isinstance(answer, ValidModel | Unusable):
         return ReceivedMetadata({answer.id: answer.metadata})
     return NOTHING_RECEIVED
@@ -73,13 +76,13 @@ class ModelValidator(Struct, frozen=True):
     compressor : Compressor
         Decodes the models.
     roles : Roles
-        They tell which arrays may have infinities.
+        Says which arrays may have infinities.
     is_weighted : bool
         Whether each model needs a number of examples.
     find_base : callable, optional
-        :meth:`.Bases.named`. Without it, updates cannot be read.
+        :meth:`.Bases.named`. Without it, deltas cannot be decoded.
     mean : ModelAtNodes, optional
-        The mean that the ServerApp has ordered. Its weights replace the examples that nodes claim.
+        The server-directed mean. Its weights replace the examples that nodes claim.
     """
 
     signature: Signature
@@ -98,62 +101,62 @@ class ModelValidator(Struct, frozen=True):
         """
         if isinstance(answer, Missing):
             return answer if part is None else Missing(id, answer.kind, answer.reason)
-        whose = f"the model of node {id.node} from round {id.round}"
+        label = f"the model of node {id.node} from round {id.round}"
         try:
-            notes = ModelMetadata.of(answer, id.node, self.signature)
+            meta = ModelMetadata.of(answer, id.node, self.signature)
         except WireError as error:
-            return Missing(id, "damaged", f"{whose}: {error}")
-        if self.is_weighted and id.kind in (Kind.HALF_STEP, Kind.MIXED) and notes.examples is None:
-            text = sanitize(models.raw_metadata_of(answer).get(EXAMPLES, ""), 32)
+            return Missing(id, "damaged", f"{label}: {error}")
+        if self.is_weighted and id.kind in (Kind.HALF_STEP, Kind.MIXED) and meta.examples is None:
+            claimed = sanitize(models.raw_metadata_of(answer).get(EXAMPLES, ""), 32)
             reason = (
-                f"node {id.node} claims {text} examples, but the number must be between 0 and "
+                f"node {id.node} claims {claimed} examples, but the number must be between 0 and "
                 f"{MAX_EXAMPLES:g}"
             )
             return Missing(id, "refused", reason)
         if self.mean and (id.round, id.kind) == (self.mean.round, Kind.HALF_STEP):
-            notes = replace(notes, examples=self.mean.weights.get(id.slot, 0.0))
-        if notes.failure is not None:
-            return _unusable(id, FAILED, not_trained(id.node, notes.failure), notes)
+            meta = replace(meta, examples=self.mean.weights.get(id.slot, 0.0))
+        if meta.failure is not None:
+            return _unusable(id, FAILED, not_trained(id.node, meta.failure), meta)
         try:
             if part is None:
-                model, _ = self._decoded(id, answer, self.signature, whose)
-                return ValidModel(id, model, notes)
-            sent = tuple(one for one in part if one.name in answer or one.name not in notes.tied)
-            model, base = self._decoded(id, answer, sent, whose)
+                model, _ = self._decoded(id, answer, self.signature, label)
+                return ValidModel(id, model, meta)
+            sent = tuple(s for s in part if s.name in answer or s.name not in meta.tied)
+            model, base = self._decoded(id, answer, sent, label)
             rounded = frozenset(rounded_names(answer))
-            return ValidModel(id, ties.with_zeros(model, part), notes, base, rounded)
+            return ValidModel(id, ties.with_zeros(model, part), meta, base, rounded)
         except ModelError as error:
-            return _unusable(id, "refused", str(error), notes)
+            return _unusable(id, "refused", str(error), meta)
         except NoBase as error:
-            return _unusable(id, "no-base", f"{whose}: {error}", notes)
+            return _unusable(id, "no-base", f"{label}: {error}", meta)
         except WireError as error:
-            return _unusable(id, "damaged", f"{whose}: {error}", notes)
+            return _unusable(id, "damaged", f"{label}: {error}", meta)
 
-    def check(self, model: Model, whose: str, signature: Signature | None = None) -> None:
+    def check(self, model: Model, label: str, signature: Signature | None = None) -> None:
         """Raise ``ModelError`` unless the model has the signature and valid values.
 
-        By default, the signature is that of the run. A read-only model remembers that it passed, so
-        nodes that share a process check it once.
+        The default signature is the run's. A read-only model remembers that it passed, so nodes
+        that share a process check it once.
         """
         signature = self.signature if signature is None else signature
         if isinstance(model, models.ReadOnlyModel) and model.valid_signature == signature:
             return
         main, _ = split(model, ())
         if self.signature:
-            models.check_signature(self.roles.ungrown(main), signature, whose)
-        self.roles.check_values(model, whose)
+            models.check_signature(self.roles.ungrown(main), signature, label)
+        self.roles.check_values(model, label)
         if isinstance(model, models.ReadOnlyModel):
             model.valid_signature = signature
 
     def _decoded(
-        self, id: ModelId, message: Model, signature: Signature, whose: str
+        self, id: ModelId, message: Model, signature: Signature, label: str
     ) -> tuple[Model, Base | None]:
-        """Return the valid model in a message, and its base if the message is an update."""
-        # Before decoding, so that a foreign model costs neither time nor memory.
+        """Decode and validate a message. Return the model, and its base if it is a delta."""
+        # Check before decoding, so that a mismatched model costs neither time nor memory.
         is_coded = self.signature and is_compressed(message)
         if is_coded and self._fixed(claimed_signature(message)) != self._fixed(signature):
             raise ModelError(
-                f"{whose} is compressed and has other names, shapes or dtypes than the "
+                f"{label} is compressed and has other names, shapes or dtypes than the "
                 "initial arrays."
             )
         base = None
@@ -161,7 +164,7 @@ class ModelValidator(Struct, frozen=True):
         if name is not None and self.find_base:
             base = self.find_base(name, id.round)
         model = self.compressor.decode(id.slot, id.round, message, base)
-        self.check(model, whose, signature)
+        self.check(model, label, signature)
         return model, base
 
     def _fixed(self, specs: Signature) -> list[TensorSpec]:
@@ -169,6 +172,6 @@ class ModelValidator(Struct, frozen=True):
         return [s for s in specs if travels_alone(s.name) and s.name not in self.roles.growing]
 
 
-def _unusable(id: ModelId, kind: str, reason: str, notes: ModelMetadata) -> Unusable:
-    """Return a missing model, without those of its notes that describe its arrays."""
-    return Unusable(id, kind, reason, replace(notes, is_trained=False, frozen=frozenset()))
+def _unusable(id: ModelId, kind: str, reason: str, metadata: ModelMetadata) -> Unusable:
+    """Return a missing model that keeps its metadata, except the claims about its arrays."""
+    return Unusable(id, kind, reason, replace(metadata, is_trained=False, frozen=frozenset()))

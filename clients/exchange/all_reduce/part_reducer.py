@@ -1,7 +1,12 @@
-"""The sum of one part over the models of a cell, from those models or from the sums of its cells.
+"""The reduce step of the all-reduce: adds up one part of the models over a subgroup of nodes.
 
-A sum is the weighted mean of its models. Its notes say which ones it lacks and, since most nodes
-read few of the models themselves, what a typical one has noted.
+:class:`.TreeAllReduce` calls it on each level. The inputs are the members' models on level 0, and
+the child subgroups' partial sums above it. A partial sum that its owner does not deliver is
+recomputed here.
+
+A partial sum is the weighted mean of its models. Its metadata lists the missing models. Since most
+nodes read few models themselves, it also carries the metadata of some typical models, the
+*witnesses*.
 """
 
 from __future__ import annotations
@@ -33,15 +38,15 @@ from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Source, in_fetch_order
 
 _WITNESSES = 3
-"""The typical models that a sum names: several, so that a reader whose own differs is outvoted."""
+"""The most witnesses that a sum names: several, so that they outvote a reader's own model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """One pass through the trees, for the parts in ``part_indices`` and ``without`` some slots.
+    """One pass of the all-reduce, for the parts in ``part_indices`` and ``without`` some slots.
 
-    ``takes_part`` tells whether another node makes the same attempt, so that it can be waited for.
-    ``one_tree`` replaces the team's trees.
+    ``takes_part`` says whether another node makes the same attempt, and can thus be waited for.
+    ``one_tree``, if set, is a single tree that all parts use instead of their own.
     """
 
     number: int
@@ -53,7 +58,7 @@ class Attempt:
 
 @dataclass(slots=True)
 class PartReducer:
-    """Adds up parts for the node that mixes ``slot``, and remembers what it learns on the way."""
+    """Reduces parts for the node that mixes ``slot``, and records what has and has not arrived."""
 
     reduce_group: ReduceGroup
     slot: int
@@ -62,72 +67,79 @@ class PartReducer:
     options: ExchangeOptions
     fetcher: Fetcher
     received_metadata: ReceivedMetadata = NOTHING_RECEIVED
-    """The notes of the models of which this node has read a part."""
+    """The metadata of the models of which this node has read a part."""
     not_arrived: dict[int, Missing] = field(default_factory=dict)
     """Slot -> why a part of its model has not arrived here."""
     transfers: Counter[int] = field(default_factory=Counter)
-    """Holder -> its messages that have arrived."""
+    """Holder -> the number of its messages that have arrived."""
     _rest: Model | None = None  # the bool and integer tensors of the slot's own model
 
-    def over(self, cell: Subgroup, place: int, attempt: Attempt) -> ValidModel:
-        """Return a part's sum over a cell."""
-        (found,) = self.each_over(cell, [place], attempt, {})
-        return found
+    def over(self, subgroup: Subgroup, index: int, attempt: Attempt) -> ValidModel:
+        """Return the sum of part ``index`` over a subgroup."""
+        (reduced,) = self.each_over(subgroup, [index], attempt, {})
+        return reduced
 
     def each_over(
-        self, cell: Subgroup, places: Sequence[int], attempt: Attempt, own: dict[int, ValidModel]
+        self,
+        subgroup: Subgroup,
+        indices: Sequence[int],
+        attempt: Attempt,
+        local_sums: dict[int, ValidModel],
     ) -> Iterator[ValidModel]:
-        """Yield the sums of these parts over a cell.
+        """Yield the sums of the parts ``indices`` over a subgroup.
 
-        Their terms are asked for together, so the line is not idle while the last term of one part
-        arrives. ``own`` is part -> this node's sum over one of the children; used ones are removed.
+        All inputs are requested together, so that the link is not idle while the last input of one
+        part arrives. ``local_sums`` maps parts to this node's sums over a child subgroup; used sums
+        are removed.
         """
-        if cell.children:
-            asked = {place: self._child_owners(cell, place, attempt) for place in places}
-            wanted = [(node, at, child) for at in places for child, node in asked[at].items()]
-            sums = self.fetch(wanted, attempt)
-            for place in places:
-                yield self._of_sums(cell, place, attempt, own.pop(place, None), asked[place], sums)
+        if subgroup.children:
+            owners = {i: self._child_owners(subgroup, i, attempt) for i in indices}
+            requests = [(node, i, child) for i in indices for child, node in owners[i].items()]
+            sums = self.fetch(requests, attempt)
+            for index in indices:
+                yield self._of_sums(
+                    subgroup, index, attempt, local_sums.pop(index, None), owners[index], sums
+                )
             return
         slots = self.reduce_group.slots
-        parts = [(one, slots[at]) for at in places for one in self._sources(cell, at, attempt)]
+        parts = [(s, slots[i]) for i in indices for s in self._sources(subgroup, i, attempt)]
         answers = self.fetcher.fetch_parts(parts, self.reduce_group.round)
-        for place in places:
-            yield self._of_models(cell, place, attempt, answers)
+        for index in indices:
+            yield self._of_models(subgroup, index, attempt, answers)
 
     def alike(
-        self, cell: Subgroup, sums: dict[int, ValidModel], attempt: Attempt
+        self, subgroup: Subgroup, sums: dict[int, ValidModel], attempt: Attempt
     ) -> dict[int, ValidModel]:
-        """Return part -> its sum over a cell, without the models that any of these sums lacks."""
-        while True:  # each turn but the last finds further missing models
-            lacking = {place: set(one.metadata.missing_slots or ()) for place, one in sums.items()}
-            missing = frozenset[int]().union(*lacking.values())
-            places = [place for place in sums if lacking[place] != missing]
-            if not places:
+        """Recompute ``sums``, which are keyed by part, until all of them cover the same models."""
+        while True:  # each iteration but the last finds further missing models
+            missing_in = {i: set(s.metadata.missing_slots or ()) for i, s in sums.items()}
+            missing = frozenset[int]().union(*missing_in.values())
+            outdated = [index for index in sums if missing_in[index] != missing]
+            if not outdated:
                 return sums
-            again = replace(attempt, without=attempt.without | missing)
-            sums = sums | {place: self.over(cell, place, again) for place in places}
+            retry = replace(attempt, without=attempt.without | missing)
+            sums = sums | {index: self.over(subgroup, index, retry) for index in outdated}
 
     def fetch(
         self,
-        wanted: Sequence[tuple[int, int, Subgroup]],
+        requests: Sequence[tuple[int, int, Subgroup]],
         attempt: Attempt,
         into: Model | None = None,
     ) -> Iterator[tuple[ValidModel | None, Model]]:
-        """Yield the valid sum and its message for each node, part and cell; else None.
+        """Yield the valid sum (or None) and its message for each (node, part index, subgroup).
 
-        The parts may be received ``into`` their places in a whole model, whether valid or not.
+        The parts may be received directly ``into`` their slices of a whole model, even if invalid.
         """
-        team = self.reduce_group
-        ids = [team.sum_id(node, place, cell, attempt.number) for node, place, cell in wanted]
-        parts = [self.parts.part(team.round, team.slots[place]) for _, place, _ in wanted]
+        group = self.reduce_group
+        ids = [group.sum_id(node, i, subgroup, attempt.number) for node, i, subgroup in requests]
+        parts = [self.parts.part(group.round, group.slots[index]) for _, index, _ in requests]
         signatures = [part.signature() for part in parts]
         views = {id: part.of(into) for id, part in zip(ids, parts, strict=True)} if into else {}
-        answers = self.fetcher.fetch_sums(ids, signatures, team.round, views)
-        for (node, _, cell), (answer, message) in zip(wanted, answers, strict=True):
+        answers = self.fetcher.fetch_sums(ids, signatures, group.round, views)
+        for (node, _, subgroup), (answer, message) in zip(requests, answers, strict=True):
             if isinstance(answer, ValidModel):
                 self.transfers[node] += 1
-                yield (answer if self._is_over(cell, answer.metadata) else None), message
+                yield (answer if self._is_over(subgroup, answer.metadata) else None), message
                 continue
             if answer.kind in NO_ANSWER:  # else each of its sums would cost a timeout
                 report_dead_nodes(self.peer_client, [(Source(0, node, 0.0), answer)])
@@ -146,9 +158,11 @@ class PartReducer:
         self.transfers[id.node] += 1
         return _without_floats(answer.model)
 
-    def _child_owners(self, cell: Subgroup, place: int, attempt: Attempt) -> dict[Subgroup, int]:
-        """Return child -> the other node that is asked for its sum, if there is one."""
-        owners = {child: self.reduce_group.owner(child, place) for child in cell.children}
+    def _child_owners(
+        self, subgroup: Subgroup, index: int, attempt: Attempt
+    ) -> dict[Subgroup, int]:
+        """Map each child subgroup to the remote node to ask for its sum, if there is any."""
+        owners = {child: self.reduce_group.owner(child, index) for child in subgroup.children}
         return {
             child: owner
             for child, owner in owners.items()
@@ -157,90 +171,99 @@ class PartReducer:
 
     def _of_sums(
         self,
-        cell: Subgroup,
-        place: int,
+        subgroup: Subgroup,
+        index: int,
         attempt: Attempt,
-        own: ValidModel | None,
-        asked: Collection[Subgroup],
+        local_sum: ValidModel | None,
+        requested: Collection[Subgroup],
         answers: Iterator[tuple[ValidModel | None, Model]],
     ) -> ValidModel:
-        """Add up the sums of a cell's children; the next ``answers`` are for those ``asked``."""
-        team, node = self.reduce_group, self.peer_client.context.node
-        terms = self._new_terms()
-        for child in cell.children:
-            found = own if team.owner(child, place) == node else None
-            if child in asked:
-                found, _ = next(answers)
-            if found is None or self._has_any(found, child, attempt.without):
-                found = self.over(child, place, attempt)
-            terms.add_sum(found, len(child.members))
-        return terms.finish(team.sum_id(node, place, cell, attempt.number))
+        """Add up the children's sums; the next ``answers`` are for the ``requested`` children."""
+        group, node = self.reduce_group, self.peer_client.context.node
+        inputs = self._new_terms()
+        for child in subgroup.children:
+            child_sum = local_sum if group.owner(child, index) == node else None
+            if child in requested:
+                child_sum, _ = next(answers)
+            if child_sum is None or self._has_any(child_sum, child, attempt.without):
+                child_sum = self.over(child, index, attempt)
+            inputs.add_sum(child_sum, len(child.members))
+        return inputs.finish(group.sum_id(node, index, subgroup, attempt.number))
 
-    def _sources(self, cell: Subgroup, place: int, attempt: Attempt) -> list[Source]:
-        """Return the models of a cell that count, in the order in which a part of them is added."""
+    def _sources(self, subgroup: Subgroup, index: int, attempt: Attempt) -> list[Source]:
+        """Return the subgroup's models in this attempt, in the order of addition for a part."""
         active = self.parts.plan.active(self.reduce_group.round)
-        slots = self.reduce_group.slots[cell.members.start : cell.members.stop]
+        slots = self.reduce_group.slots[subgroup.members.start : subgroup.members.stop]
         sources = in_fetch_order(
             tuple(Source(slot, active[slot], 1.0 / len(slots)) for slot in slots),
-            slots[place % len(slots)],
+            slots[index % len(slots)],
         )
         return [source for source in sources if source.slot not in attempt.without]
 
     def _of_models(
-        self, cell: Subgroup, place: int, attempt: Attempt, answers: Iterator[ValidModel | Missing]
+        self,
+        subgroup: Subgroup,
+        index: int,
+        attempt: Attempt,
+        answers: Iterator[ValidModel | Missing],
     ) -> ValidModel:
-        """Add up a part of a cell's models, which are the next ``answers``."""
-        team = self.reduce_group
-        part_slot, slots = team.slots[place], team.slots[cell.members.start : cell.members.stop]
-        terms = self._new_terms()
-        terms.missing.update(attempt.without.intersection(slots))
+        """Add up one part of a subgroup's models, which are the next ``answers``."""
+        group = self.reduce_group
+        part_slot, slots = (
+            group.slots[index],
+            group.slots[subgroup.members.start : subgroup.members.stop],
+        )
+        inputs = self._new_terms()
+        inputs.missing.update(attempt.without.intersection(slots))
         not_arrived = []
-        found: Iterable[tuple[Source, ValidModel | Missing]]
-        found = zip(self._sources(cell, place, attempt), answers, strict=False)
-        if self.parts.plan._averages(team.round):  # for the same bits as with whole models
-            found = sorted(found, key=lambda pair: pair[0].slot)
-        for source, answer in found:
+        pairs: Iterable[tuple[Source, ValidModel | Missing]]
+        pairs = zip(self._sources(subgroup, index, attempt), answers, strict=False)
+        if self.parts.plan._averages(group.round):  # for the same bits as with whole models
+            pairs = sorted(pairs, key=lambda pair: pair[0].slot)
+        for source, answer in pairs:
             self.received_metadata |= received_metadata_in(answer)
-            terms.add_model(source, answer)
+            inputs.add_model(source, answer)
             if isinstance(answer, Missing):
                 not_arrived.append((source, answer))
                 self.not_arrived.setdefault(source.slot, answer)
                 continue
             self.transfers[source.node] += 1
-            is_own = source.slot == self.slot
-            if is_own and part_slot == self.parts.with_rest(self.slot, team.round):
+            is_local = source.slot == self.slot
+            if is_local and part_slot == self.parts.with_rest(self.slot, group.round):
                 self._rest = _without_floats(answer.model)
         report_dead_nodes(self.peer_client, not_arrived)
-        return terms.finish(team.sum_id(self.peer_client.context.node, place, cell, attempt.number))
+        return inputs.finish(
+            group.sum_id(self.peer_client.context.node, index, subgroup, attempt.number)
+        )
 
-    def _new_terms(self) -> _Terms:
+    def _new_terms(self) -> _Inputs:
         is_periodic = self.parts.plan._averages(self.reduce_group.round)
-        # Without an own slot, the others share the weight of the missing models.
+        # There is no local slot (VACANT), so all models share the weight of the missing ones.
         mixture = new_mixture(
             self.options, VACANT, is_exact=True, in_parts=True, is_periodic=is_periodic
         )
-        return _Terms(Accumulator(mixture), self.parts.signature, len(self.reduce_group.slots))
+        return _Inputs(Accumulator(mixture), self.parts.signature, len(self.reduce_group.slots))
 
-    def _has_any(self, found: ValidModel, cell: Subgroup, slots: frozenset[int]) -> bool:
-        """Return whether a sum over a cell has the model of one of these slots."""
-        unwanted = slots.difference(found.metadata.missing_slots or ())
-        return any(self.reduce_group.member(slot) in cell.members for slot in unwanted)
+    def _has_any(self, reduced: ValidModel, subgroup: Subgroup, slots: frozenset[int]) -> bool:
+        """Return whether a sum over a subgroup includes the model of any of ``slots``."""
+        unwanted = slots.difference(reduced.metadata.missing_slots or ())
+        return any(self.reduce_group.member(slot) in subgroup.members for slot in unwanted)
 
-    def _is_over(self, cell: Subgroup, notes: ModelMetadata) -> bool:
-        """Return whether the notes can be those of a sum over a cell."""
-        if notes.missing_slots is None or (self.options.weighted_by and notes.examples is None):
+    def _is_over(self, subgroup: Subgroup, meta: ModelMetadata) -> bool:
+        """Return whether the metadata is consistent with a sum over ``subgroup``."""
+        if meta.missing_slots is None or (self.options.weighted_by and meta.examples is None):
             return False
-        missing = set(notes.missing_slots)
-        slots = set(self.reduce_group.slots[cell.members.start : cell.members.stop])
-        is_sorted = notes.missing_slots == tuple(sorted(missing))
-        has_witnesses = 0 < len(notes.witnesses) <= _WITNESSES
-        is_inside = missing <= slots and set(notes.witnesses) <= slots - missing
+        missing = set(meta.missing_slots)
+        slots = set(self.reduce_group.slots[subgroup.members.start : subgroup.members.stop])
+        is_sorted = meta.missing_slots == tuple(sorted(missing))
+        has_witnesses = 0 < len(meta.witnesses) <= _WITNESSES
+        is_inside = missing <= slots and set(meta.witnesses) <= slots - missing
         return is_sorted and has_witnesses and is_inside
 
 
 @dataclass(slots=True)
-class _Terms:
-    """Adds up parts of models, or sums of them, in a group of ``size`` slots."""
+class _Inputs:
+    """Accumulates one sum's inputs, model parts or partial sums, in a group of ``size`` slots."""
 
     sum: Accumulator
     signature: Signature
@@ -256,35 +279,34 @@ class _Terms:
             if answer.kind == FAILED:
                 self._failed.add(source.slot)
         else:
-            notes = structs.replace(answer.metadata, witnesses=(source.slot,))
-            self._add(source, structs.replace(answer, metadata=notes), 1)
+            metadata = structs.replace(answer.metadata, witnesses=(source.slot,))
+            self._add(source, structs.replace(answer, metadata=metadata), 1)
 
-    def add_sum(self, found: ValidModel, num_slots: int) -> None:
-        missing = found.metadata.missing_slots or ()
+    def add_sum(self, child: ValidModel, num_slots: int) -> None:
+        missing = child.metadata.missing_slots or ()
         self.missing.update(missing)
-        self._failed.update(set(missing).intersection(found.metadata.failed_slots))
+        self._failed.update(set(missing).intersection(child.metadata.failed_slots))
         if count := num_slots - len(missing):
-            self._add(Source(len(self._added), found.id.node, count / self.size), found, count)
+            self._add(Source(len(self._added), child.id.node, count / self.size), child, count)
 
     def finish(self, id: ModelId) -> ValidModel:
-        added = [one for one, _ in self._added]
-        tied = ties.common([one.metadata.tied for one in added], self.signature)
-        left_out = {
-            name for one in added for name in ties.omitted_ties(one.metadata.tied, self.signature)
+        added = [term for term, _ in self._added]
+        tied = ties.common([term.metadata.tied for term in added], self.signature)
+        omitted = {
+            name for t in added for name in ties.omitted_ties(t.metadata.tied, self.signature)
         }
-        notes = structs.replace(
-            _typical([one.metadata for one in added]),
-            examples=mean_examples((one.metadata, count) for one, count in self._added),
-            late_share=mean_late_share((one.metadata, count) for one, count in self._added),
+        metadata = structs.replace(
+            _majority_metadata([term.metadata for term in added]),
+            examples=mean_examples((term.metadata, count) for term, count in self._added),
+            late_share=mean_late_share((t.metadata, count) for t, count in self._added),
             tied=tied,
-            needs_whole=any(one.metadata.needs_whole for one in added)
-            or not left_out <= tied.keys(),
+            needs_whole=any(t.metadata.needs_whole for t in added) or not omitted <= tied.keys(),
             missing_slots=tuple(sorted(self.missing)),
             failed_slots=tuple(sorted(self._failed)),
         )
-        base = next((one.base for one in added if one.base), None)
-        rounded = frozenset(name for one in added for name in one.rounded)
-        return ValidModel(id, self.sum.finish(), notes, base, rounded)
+        base = next((term.base for term in added if term.base), None)
+        rounded = frozenset(name for term in added for name in term.rounded)
+        return ValidModel(id, self.sum.finish(), metadata, base, rounded)
 
     def _add(self, source: Source, term: ValidModel, count: int) -> None:
         # Only the arrays of the signature were validated, and a part has no others.
@@ -294,31 +316,31 @@ class _Terms:
         self._added.append((structs.replace(term, model={}), count))
 
 
-def witnessed(notes: ModelMetadata, round: int, holders: Sequence[int]) -> ReceivedMetadata:
-    """Return what the notes of a sum say about its typical models; ``holders`` is by slot."""
+def witnessed(meta: ModelMetadata, round: int, holders: Sequence[int]) -> ReceivedMetadata:
+    """Return the metadata that a sum states for its witnesses; ``holders`` is indexed by slot."""
     typical = ModelMetadata(
-        examples=notes.examples, is_trained=notes.is_trained, names=notes.names, start=notes.start
+        examples=meta.examples, is_trained=meta.is_trained, names=meta.names, start=meta.start
     )
     return ReceivedMetadata(
-        {ModelId(round, slot, holders[slot]): typical for slot in notes.witnesses}
+        {ModelId(round, slot, holders[slot]): typical for slot in meta.witnesses}
     )
 
 
-def _typical(terms: Sequence[ModelMetadata]) -> ModelMetadata:
-    """Return the names and the start that most trained terms have, with some of their slots."""
-    trained = [one for one in terms if one.is_trained] or terms
-    votes = [(one.names, one.start) for one in trained for _ in one.witnesses]
+def _majority_metadata(inputs: Sequence[ModelMetadata]) -> ModelMetadata:
+    """Return the ``names`` and ``start`` that most trained inputs have, with some witnesses."""
+    trained = [meta for meta in inputs if meta.is_trained] or inputs
+    votes = [(meta.names, meta.start) for meta in trained for _ in meta.witnesses]
     if not votes:
         return ModelMetadata()
     names, start = mode(votes)
-    alike = [one for one in trained if (one.names, one.start) == (names, start)]
-    alike.sort(key=lambda one: not one.examples)
-    slots = [slot for one in alike for slot in one.witnesses][:_WITNESSES]
+    majority = [meta for meta in trained if (meta.names, meta.start) == (names, start)]
+    majority.sort(key=lambda meta: not meta.examples)
+    slots = [slot for meta in majority for slot in meta.witnesses][:_WITNESSES]
     return ModelMetadata(
-        is_trained=alike[0].is_trained, names=names, start=start, witnesses=tuple(slots)
+        is_trained=majority[0].is_trained, names=names, start=start, witnesses=tuple(slots)
     )
 
 
 def _without_floats(part: Model) -> Model:
-    """Return copies, since a view would keep its whole message in memory."""
-    return {name: one.copy() for name, one in part.items() if one.dtype.kind not in "fc"}
+    """Copy the non-float arrays, since a view would keep its whole message in memory."""
+    return {name: array.copy() for name, array in part.items() if array.dtype.kind not in "fc"}

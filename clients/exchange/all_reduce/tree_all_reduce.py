@@ -1,15 +1,19 @@
-"""One node's way through the trees: its sums on the way up, and all averages on the way down.
+"""One node's side of a hierarchical all-reduce: reduce-scatter up the tree, all-gather down.
 
-Each node works upwards level by level, and then downwards. It waits only for steps that come
-earlier in this order, so nodes never wait for each other in a circle.
+Models are split into parts. In each subgroup, one member *owns* a part and reduces it. The result
+is a *partial sum* below the top subgroup, and the part's final *average* in the top subgroup.
 
-Its peer needs only one message for each part that it owns, since each replaces the one before:
+Every node works up the levels and then down, and waits only for steps that come earlier in this
+order. The nodes therefore cannot deadlock.
 
-- A sum with all models of a cell replaces the last round's average, which that cell has used.
-- The average replaces the sum. A node that still wants this sum then adds up the parts itself.
+A node's peer needs only one message for each owned part:
 
-The first average with all models shows that all nodes have finished the round before. It replaces
-the rest of that round: the averages of the top cell, and the parts of the node's own model.
+- A partial sum with no missing models evicts the previous round's average, which the subgroup has
+  used by then.
+- The average evicts the partial sum. A node that still needs the partial sum recomputes it.
+
+The first average with no missing models proves that all nodes have finished the previous round. It
+evicts that round's remaining averages and this node's model parts.
 """
 
 from __future__ import annotations
@@ -38,10 +42,9 @@ from .part_reducer import Attempt, PartReducer
 
 @dataclass(slots=True)
 class TreeAllReduce:
-    """Collects the averages of all parts; ``metadata`` has their notes, by part.
+    """The state of one round's all-reduce at this node; ``metadata`` has each average's, by part.
 
-    ``previous_group`` is the team of the round before, as long as its messages are still to be
-    replaced.
+    ``previous_group`` is the previous round's group, until that round's messages have been evicted.
     """
 
     reducer: PartReducer
@@ -56,49 +59,52 @@ class TreeAllReduce:
         self._model = parts.empty(self.reducer.parts.signature)
 
     def reduce_scatter(self, attempt: Attempt) -> None:
-        """Compute and publish the sums that this node owns; those of the top cell are averages."""
-        team, signature = self.reducer.reduce_group, self.reducer.parts.signature
-        self._path = (attempt.one_tree or team.top).path(team.member(self.reducer.slot))
-        below: dict[int, ValidModel] = {}
-        for cell, parent in zip(self._path, [*self._path[1:], None], strict=True):
-            owned = [place for place in attempt.part_indices if self._owns(cell, place)]
-            for place, found in self._added(cell, owned, attempt, below):
+        """Reduce and publish the parts that this node owns, level by level."""
+        group, signature = self.reducer.reduce_group, self.reducer.parts.signature
+        self._path = (attempt.one_tree or group.top).path(group.member(self.reducer.slot))
+        local_sums: dict[int, ValidModel] = {}
+        for subgroup, parent in zip(self._path, [*self._path[1:], None], strict=True):
+            owned = [index for index in attempt.part_indices if self._owns(subgroup, index)]
+            for index, reduced in self._added(subgroup, owned, attempt, local_sums):
                 if parent is None:
-                    average, message = self._encoded(place, found)
-                    self._pass_down(place, attempt, average, message, self._sum_ids(place, attempt))
+                    average, message = self._encoded(index, reduced)
+                    self._pass_down(index, attempt, average, message, self._sum_ids(index, attempt))
                     continue
                 replaces = []
-                if self._owns(parent, place):
-                    below[place] = found
-                elif not attempt.number and not found.metadata.missing_slots:
-                    replaces = self._averages_before([place])
-                # Even for itself, since others need this sum if the node fails on the next level.
-                message = found.metadata.attached_to(_sent(found, signature), signature)
-                self.publish(found.id, message, {team.owner(parent, place)}, replaces)
+                if self._owns(parent, index):
+                    local_sums[index] = reduced
+                elif not attempt.number and not reduced.metadata.missing_slots:
+                    replaces = self._averages_before([index])
+                # Publish even if this node owns the part on the next level too: if it fails there,
+                # other nodes need this partial sum.
+                message = reduced.metadata.attached_to(_drop_tied(reduced, signature), signature)
+                self.publish(reduced.id, message, {group.owner(parent, index)}, replaces)
 
     def all_gather(self, attempt: Attempt) -> None:
-        """Get the averages that others have computed, and pass on those that this node owns."""
+        """Fetch the averages that other nodes have reduced, and forward them down the tree."""
         for level in reversed(range(len(self._path))):
-            # It fetches an average on the lowest level on which it does not own the part.
-            places = [one for one in attempt.part_indices if self._num_owned(one) == level]
-            turn = self.reducer.reduce_group.member(self.reducer.slot) % max(1, len(places))
-            lacking = places[turn:] + places[:turn]  # so that not all ask the same node first
-            asked: set[tuple[int, int]] = set()
-            for cell in self._path[level:]:
-                lacking = list(self._ask(cell, lacking, attempt, asked))
-            # Their sums stay, since the owners in the other cells are computing the same averages.
-            for place, found in self._added(self._path[-1], lacking, attempt, {}):
-                self._pass_down(place, attempt, *self._encoded(place, found))
+            # Fetch each average on the lowest level where this node does not own the part.
+            indices = [i for i in attempt.part_indices if self._num_owned(i) == level]
+            offset = self.reducer.reduce_group.member(self.reducer.slot) % max(1, len(indices))
+            # Rotate the parts, so that the members do not all ask the same owner first.
+            pending = indices[offset:] + indices[:offset]
+            requested: set[tuple[int, int]] = set()
+            for subgroup in self._path[level:]:
+                pending = list(self._ask(subgroup, pending, attempt, requested))
+            # No owner has delivered the pending parts, so reduce them here. Keep their partial
+            # sums: owners in other subgroups are computing the same averages.
+            for index, reduced in self._added(self._path[-1], pending, attempt, {}):
+                self._pass_down(index, attempt, *self._encoded(index, reduced))
 
-    def compute_alone(self, place: int, attempt: Attempt) -> None:
-        """Replace the average of a part by one that this node computes for itself."""
-        found = self.reducer.over(self.reducer.reduce_group.top, place, attempt)
-        average, message = self._encoded(place, found)
-        self.metadata[place] = average.metadata
-        self._write(place, average, message)
+    def compute_alone(self, index: int, attempt: Attempt) -> None:
+        """Recompute the average of part ``index`` at this node, without publishing it."""
+        reduced = self.reducer.over(self.reducer.reduce_group.top, index, attempt)
+        average, message = self._encoded(index, reduced)
+        self.metadata[index] = average.metadata
+        self._write(index, average, message)
 
     def finish(self) -> dict[str, Array]:
-        """Return the model of all averages; can be called only once, so that it can be freed."""
+        """Return the averaged model. Call this only once: it drops this object's reference."""
         model, self._model = self._model, {}
         return model
 
@@ -109,124 +115,151 @@ class TreeAllReduce:
         readers: Collection[int],
         replaces: Sequence[ModelId] = (),
     ) -> None:
-        """Publish a message for other nodes of the team."""
-        if any(not notes.missing_slots for notes in self.metadata.values()):
+        """Publish ``message`` for the nodes ``readers``, and evict the messages ``replaces``."""
+        if any(not metadata.missing_slots for metadata in self.metadata.values()):
             replaces = [*replaces, *self._round_before()]
             self.previous_group = None
-        others = set(readers) - {id.node, VACANT}
+        remote_readers = set(readers) - {id.node, VACANT}
         self.reducer.peer_client.publish(
-            id, message, others, replaces, keep=self.reducer.reduce_group.at_segment_end
+            id, message, remote_readers, replaces, keep=self.reducer.reduce_group.at_segment_end
         )
 
     def _added(
-        self, cell: Subgroup, places: Sequence[int], attempt: Attempt, below: dict[int, ValidModel]
+        self,
+        subgroup: Subgroup,
+        indices: Sequence[int],
+        attempt: Attempt,
+        local_sums: dict[int, ValidModel],
     ) -> Iterable[tuple[int, ValidModel]]:
-        """Return each part with its sum; one at a time, unless they must have the same models."""
-        sums = zip(places, self.reducer.each_over(cell, places, attempt, below), strict=True)
-        return self.reducer.alike(cell, dict(sums), attempt).items() if attempt.one_tree else sums
+        """Return (index, sum) pairs lazily, unless a single tree must reconcile them first."""
+        sums = zip(
+            indices, self.reducer.each_over(subgroup, indices, attempt, local_sums), strict=True
+        )
+        return (
+            self.reducer.alike(subgroup, dict(sums), attempt).items() if attempt.one_tree else sums
+        )
 
     def _ask(
-        self, cell: Subgroup, places: Sequence[int], attempt: Attempt, asked: set[tuple[int, int]]
+        self,
+        subgroup: Subgroup,
+        indices: Sequence[int],
+        attempt: Attempt,
+        requested: set[tuple[int, int]],
     ) -> Iterator[int]:
-        """Ask the owners in a cell for averages, and yield the parts that are still lacking."""
-        team, node = self.reducer.reduce_group, self.reducer.peer_client.context.node
-        wanted = []
-        for place in places:
-            owner = team.owner(cell, place)
-            if owner in (VACANT, node) or (owner, place) in asked or not attempt.takes_part(owner):
-                yield place
+        """Fetch averages from their owners in ``subgroup``, and yield the indices still missing.
+
+        ``requested`` collects the (owner, index) pairs tried so far, so that none is tried twice.
+        """
+        group, node = self.reducer.reduce_group, self.reducer.peer_client.context.node
+        requests = []
+        for index in indices:
+            owner = group.owner(subgroup, index)
+            if (
+                owner in (VACANT, node)
+                or (owner, index) in requested
+                or not attempt.takes_part(owner)
+            ):
+                yield index
             else:
-                asked.add((owner, place))
-                wanted.append((owner, place, team.top))
-        # An invalid average leaves its bytes in the model, until the one that replaces it is taken.
-        answers = self.reducer.fetch(wanted, attempt, into=self._model)
-        for (_, place, _), (found, message) in zip(wanted, answers, strict=True):
-            if found:
-                self._pass_down(place, attempt, found, message, self._sum_ids(place, attempt))
+                requested.add((owner, index))
+                requests.append((owner, index, group.top))
+        # Receive in place. The bytes of an invalid average stay until a valid one overwrites them.
+        answers = self.reducer.fetch(requests, attempt, into=self._model)
+        for (_, index, _), (average, message) in zip(requests, answers, strict=True):
+            if average:
+                self._pass_down(index, attempt, average, message, self._sum_ids(index, attempt))
             else:
-                yield place
+                yield index
 
     def _pass_down(
         self,
-        place: int,
+        index: int,
         attempt: Attempt,
         average: ValidModel,
         message: Model,
         replaces: Sequence[ModelId] = (),
     ) -> None:
-        team = self.reducer.reduce_group
-        self.metadata[place] = average.metadata  # first, since they may show that all have trained
-        if owned := self._path[: self._num_owned(place)]:
-            readers = {team.nodes[member] for cell in owned for member in cell.contributors(place)}
-            id = team.sum_id(self.reducer.peer_client.context.node, place, team.top, attempt.number)
-            if not team.at_segment_end:  # only an average shows that all trainings have ended
-                self.reducer.peer_client.begin_soon(team.round + 1)
+        """Keep a part's average, and publish it to the subgroups where this node owns the part."""
+        group = self.reducer.reduce_group
+        self.metadata[index] = average.metadata  # first: `publish` decides from it what to evict
+        if owned := self._path[: self._num_owned(index)]:
+            readers = {group.nodes[m] for subgroup in owned for m in subgroup.contributors(index)}
+            id = group.sum_id(
+                self.reducer.peer_client.context.node, index, group.top, attempt.number
+            )
+            if not group.at_segment_end:  # only an average proves that all members have trained
+                self.reducer.peer_client.begin_soon(group.round + 1)
             self.publish(id, message, readers, replaces)
-        self._write(place, average, message)
+        self._write(index, average, message)
 
-    def _write(self, place: int, average: ValidModel, message: Model) -> None:
-        team = self.reducer.reduce_group
-        if average.metadata.witnesses:  # else it has no model
-            part = self.reducer.parts.part(team.round, team.slots[place])
+    def _write(self, index: int, average: ValidModel, message: Model) -> None:
+        group = self.reducer.reduce_group
+        if average.metadata.witnesses:  # empty if all models were missing
+            part = self.reducer.parts.part(group.round, group.slots[index])
             part.write(ties.with_zeros(average.model, part.signature()), self._model)
             if self.retained_averages is not None:
-                self.retained_averages[place] = dict(part.slices()), message
+                self.retained_averages[index] = dict(part.slices()), message
 
-    def _encoded(self, place: int, average: ValidModel) -> tuple[ValidModel, Model]:
-        """Return an average as all nodes see it, and its message."""
-        team, signature = self.reducer.reduce_group, self.reducer.parts.signature
-        floats = _sent(average, signature)
-        exact = frozenset(floats)
-        # An algorithm with state would keep this error, which the other nodes cannot know. The
-        # final model is not trained again, so nothing would make up for it. No other average may
-        # depend on whether the run has paused for it, since the next round starts from it.
+    def _encoded(self, index: int, average: ValidModel) -> tuple[ValidModel, Model]:
+        """Compress a part's average. Return it as the receivers will decode it, and its message."""
+        group, signature = self.reducer.reduce_group, self.reducer.parts.signature
+        floats = _drop_tied(average, signature)
+        lossless = frozenset(floats)
+        # Arrays that arrived compressed are compressed again, with three exceptions. A stateful
+        # algorithm would keep the error, which the other nodes cannot know. The final model is not
+        # trained again, so nothing would compensate. And averages of `average_every` stay exact. No
+        # other average may depend on whether the run has paused for it, since the next round starts
+        # from it.
         plan = self.reducer.parts.plan
-        is_final = team.at_segment_end and team.round == plan.num_rounds
-        if not (plan.algorithm._gossip_needs_exact_mean or is_final or plan._averages(team.round)):
-            exact -= average.rounded
+        is_final = group.at_segment_end and group.round == plan.num_rounds
+        if not (plan.algorithm._gossip_needs_exact_mean or is_final or plan._averages(group.round)):
+            lossless -= average.rounded
         fragile = self.compressor.handling(floats, self.reducer.options.roles).fragile
         encoded = self.compressor.encode(
-            team.slots[place],
-            team.round,
+            group.slots[index],
+            group.round,
             floats,
             whole=True,
-            handling=Handling(exact, fragile=fragile),
+            handling=Handling(lossless, fragile=fragile),
             base=average.base,
         )
         message = average.metadata.attached_to(encoded.message, signature)
         return replace(average, model=encoded.decoded), message
 
-    def _sum_ids(self, place: int, attempt: Attempt) -> list[ModelId]:
-        """Return the ids of this node's sums of a part, below the top cell."""
-        team, node = self.reducer.reduce_group, self.reducer.peer_client.context.node
-        owned = [cell for cell in self._path[:-1] if self._owns(cell, place)]
-        return [team.sum_id(node, place, cell, attempt.number) for cell in owned]
+    def _sum_ids(self, index: int, attempt: Attempt) -> list[ModelId]:
+        """Return the ids of this node's partial sums of part ``index``."""
+        group, node = self.reducer.reduce_group, self.reducer.peer_client.context.node
+        owned = [subgroup for subgroup in self._path[:-1] if self._owns(subgroup, index)]
+        return [group.sum_id(node, index, subgroup, attempt.number) for subgroup in owned]
 
-    def _averages_before(self, places: Iterable[int]) -> list[ModelId]:
-        """Return the ids under which this node would have these averages of the round before."""
-        team, node = self.previous_group, self.reducer.peer_client.context.node
-        return [team.sum_id(node, place, team.top, 0) for place in places] if team else []
+    def _averages_before(self, indices: Iterable[int]) -> list[ModelId]:
+        """Return the ids that this node would have given these averages in the previous round."""
+        group, node = self.previous_group, self.reducer.peer_client.context.node
+        return [group.sum_id(node, index, group.top, 0) for index in indices] if group else []
 
     def _round_before(self) -> list[ModelId]:
-        """Return the ids of this node's averages and parts of the round before."""
-        team, node = self.previous_group, self.reducer.peer_client.context.node
-        # A node that has not trained since then needs its model if no other one arrives.
-        if team is None or node not in team.nodes:
+        """Return the ids of this node's averages and model parts from the previous round."""
+        group, node = self.previous_group, self.reducer.peer_client.context.node
+        # A node that has not trained since then keeps its model as a fallback.
+        if group is None or node not in group.nodes:
             return []
-        ids = self._averages_before(range(len(team.top.owners)))
-        slot = self.reducer.parts.plan.slot(node, team.round)
+        ids = self._averages_before(range(len(group.top.owners)))
+        slot = self.reducer.parts.plan.slot(node, group.round)
         if slot is not None:
-            ids += self.reducer.parts.ids(ModelId(team.round, slot, node))
+            ids += self.reducer.parts.ids(ModelId(group.round, slot, node))
         return ids
 
-    def _owns(self, cell: Subgroup, place: int) -> bool:
-        return self.reducer.reduce_group.owner(cell, place) == self.reducer.peer_client.context.node
+    def _owns(self, subgroup: Subgroup, index: int) -> bool:
+        return (
+            self.reducer.reduce_group.owner(subgroup, index)
+            == self.reducer.peer_client.context.node
+        )
 
-    def _num_owned(self, place: int) -> int:
-        """Return on how many levels this node owns a part; these are the lowest ones."""
-        return sum(self._owns(cell, place) for cell in self._path)
+    def _num_owned(self, index: int) -> int:
+        """Return on how many levels this node owns part ``index``; they are always the lowest."""
+        return sum(self._owns(subgroup, index) for subgroup in self._path)
 
 
-def _sent(found: ValidModel, signature: Signature) -> Model:
-    left_out = ties.omitted_ties(found.metadata.tied, signature)
-    return {name: one for name, one in found.model.items() if name not in left_out}
+def _drop_tied(reduced: ValidModel, signature: Signature) -> Model:
+    omitted = ties.omitted_ties(reduced.metadata.tied, signature)
+    return {name: array for name, array in reduced.model.items() if name not in omitted}
