@@ -508,9 +508,10 @@ NOT_ABOUT_TRAINING = {
 
 def test_every_option_has_a_case_or_a_reason_to_have_none() -> None:
     options = {*TABLE, *(setting.name for setting in fields(Settings))}
-    exempt = [option for group in NOT_ABOUT_TRAINING.values() for option in group]
-    listed = [*{case.option for case in CASES}, *exempt]
-    assert sorted(listed) == sorted(options), 'See "Add an option" in CONTRIBUTING.md.'
+    exempt = {option for group in NOT_ABOUT_TRAINING.values() for option in group}
+    tested = {case.option for case in CASES}
+    assert options == tested | exempt, 'See "Add an option" in CONTRIBUTING.md.'
+    assert not tested & exempt
 
 
 def test_every_kind_of_averaging_has_a_path() -> None:
