@@ -182,7 +182,7 @@ def main() -> None:
     parser.add_argument("runtimes", nargs="*", help=f"default: all of {', '.join(RUNTIMES)}")
     names = parser.parse_args().runtimes or list(RUNTIMES)
     if unknown := [name for name in names if name not in RUNTIMES]:
-        parser.error(f"unknown runtime {unknown[0]!r}; allowed are {', '.join(RUNTIMES)}")
+        parser.error(f"unknown runtime {unknown[0]!r}; use one of {', '.join(RUNTIMES)}")
     logging.disable(logging.ERROR)
     for name in names:
         for text in RUNTIMES[name]():

@@ -205,7 +205,7 @@ def parse() -> argparse.Namespace:
     options.only = list(dict.fromkeys(options.only.split(",")))
     options.strategies = [options.strategy] if options.strategy else STRATEGIES
     if unknown := [name for name in options.only if name not in NAMES]:
-        parser.error(f"--only has {', '.join(unknown)}; allowed are {', '.join(NAMES)}")
+        parser.error(f"--only has {', '.join(unknown)}; choose from {', '.join(NAMES)}")
     if options.train_seconds <= 0 or (options.soak is not None and options.soak <= 0):
         parser.error("--train-seconds and --soak must be positive")
     if options.logs and options.logs.exists():

@@ -246,7 +246,7 @@ def main() -> None:
     options = parser.parse_args()
     names = options.cases or (["equal"] if options.quick else ["equal", "unequal"])
     if unknown := set(names) - set(CASES):
-        parser.error(f"unknown cases {sorted(unknown)}; allowed are {', '.join(CASES)}")
+        parser.error(f"unknown cases {sorted(unknown)}; choose from {', '.join(CASES)}")
     usual = range(3) if options.real else range(10) if options.averages or options.rare else SEEDS
     seeds = options.seeds or (range(1) if options.quick else usual)
     logging.getLogger("flwr").setLevel(logging.ERROR)

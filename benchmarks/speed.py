@@ -166,7 +166,7 @@ def main() -> None:
     options = parser.parse_args()
     systems = options.systems.split(",")
     if not set(systems) <= set(SYSTEMS):
-        parser.error(f"--systems is {options.systems!r}, allowed are {', '.join(SYSTEMS)}")
+        parser.error(f"--systems must be among {', '.join(SYSTEMS)}, got {options.systems!r}")
     for name, least in (("parameters", NUM_ARRAYS), ("repeats", 1), ("rounds", MIN_ROUNDS)):
         value = getattr(options, name)
         if value is not None and value < least:

@@ -175,11 +175,11 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "no arrays returned": (
         lambda: run(replying(lambda _: metrics(loss=1.0))),
-        r"returned 0 ArrayRecords.*exactly one.*\"arrays\": ArrayRecord",
+        r"exactly one ArrayRecord, got 0 .*\"arrays\": ArrayRecord",
     ),
     "no message returned": (
         lambda: run(replying(lambda msg: None)),
-        r"returned NoneType, allowed is a Message: return Message\(content, reply_to=msg\)",
+        r"must return a Message, got NoneType: return Message\(content, reply_to=msg\)",
     ),
     "another model returned": (
         lambda: run(
@@ -191,15 +191,15 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     # Arguments.
     "a state_dict": (
         lambda: run(app_of(), arrays=OrderedDict(weight=np.ones((2, 3)))),
-        r"initial_arrays is of type OrderedDict, .*ArrayRecord\(model\.state_dict\(\)\)",
+        r"initial_arrays must be .* of type OrderedDict: .*ArrayRecord\(model\.state_dict\(\)\)",
     ),
     "a dict": (
         lambda: run(app_of(), train_config={"lr": 0.1}),
-        r"train_config is of type dict, allowed is ConfigRecord\(\{\.\.\.\}\)",
+        r"train_config must be a ConfigRecord\(\{\.\.\.\}\), got an object of type dict",
     ),
     "no grid": (
         lambda: Gossip().start(initial(), initial()),  # type: ignore[arg-type]
-        r"grid is of type ArrayRecord, .*strategy\.start\(grid=grid, initial_arrays=",
+        r"grid must be .* of type ArrayRecord: .*strategy\.start\(grid=grid, initial_arrays=",
     ),
     "a misspelt topology": (
         lambda: Gossip("rng"),
@@ -211,11 +211,11 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "more active than nodes": (
         lambda: run(app_of(), Teleportation(8)),
-        r"num_active is 8, .*3 nodes.*lower it, or .*num-supernodes=8",
+        r"num_active must be .*3 nodes.*, got 8\. Lower it, or .*num-supernodes=8",
     ),
     "the topology first": (
         lambda: Teleportation("ring"),  # type: ignore[arg-type]
-        r"num_active is 'ring', .*the topology is the second argument",
+        r"num_active must be .*, got 'ring'\. The topology is the second argument",
     ),
     "fewer nodes than awaited": (
         lambda: run(app_of(), Gossip(min_available_nodes=16)),

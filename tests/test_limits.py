@@ -56,7 +56,9 @@ def test_huge_files_are_not_read(tmp_path: Path) -> None:
     os.truncate(path, (1 << 30) + 1)  # takes no space on the disk
     readers = (simulation.read_network, simulation.read_availability, simulation.read_jsonl)
     for read in (*readers, lambda path: Tail(path).read()):
-        with pytest.raises(GossipError, match="huge is too large, allowed are 1,073,741,824 bytes"):
+        with pytest.raises(
+            GossipError, match="huge is too large: the limit is 1,073,741,824 bytes"
+        ):
             read(path)
 
 

@@ -68,7 +68,7 @@ def load(name: str, folder: Path | None = None, seed: int = 0) -> Dataset:
         "cifar10": lambda: _cifar10(_given(folder, name)),
     }
     if name not in readers:
-        raise ValueError(f"data set {name!r} is unknown; allowed are {', '.join(NAMES)}.")
+        raise ValueError(f"data set {name!r} is unknown; use one of {', '.join(NAMES)}.")
     (x, y), (x_test, y_test) = readers[name]()
     x, x_test = x.reshape(len(x), -1), x_test.reshape(len(x_test), -1)
     mean, scale = x.mean(), x.std()

@@ -142,7 +142,7 @@ def changed(**arrays: Any) -> Callable[[ArrayRecord], dict[str, Any]]:
 SPOILED: dict[str, tuple[Callable[[ArrayRecord], dict[str, Any]], str]] = {
     "shape": (
         changed(b=np.zeros(3)),
-        r"its trained model .*'b' of shape \(3,\).*expected is shape \(4,\)",
+        r"its trained model .*'b' of shape \(3,\).*expected shape \(4,\)",
     ),
     "transposed": (changed(w=np.zeros((3, 2))), r"its trained model .*'w' of shape \(3, 2\)"),
     "0-d": (changed(scale=np.zeros(1)), r"its trained model .*'scale' of shape \(1,\)"),
@@ -154,18 +154,18 @@ SPOILED: dict[str, tuple[Callable[[ArrayRecord], dict[str, Any]], str]] = {
     "another layer": (changed(b=None, c=np.zeros(7)), r"its trained model .*\['b', 'c'\]"),
     "extra": (
         changed(more=np.zeros(1)),
-        r"its trained .*\['more'\].*5 tensors, expected are 4",
+        r"its trained .*\['more'\].*5 tensors instead of 4",
     ),
     "nan": (changed(b=np.array([0, np.nan, 0, 0])), r"its trained model .*NaN or infinite.*'b'"),
     "inf": (changed(scale=np.array(-np.inf)), r"its trained model .*NaN or infinite.*'scale'"),
     "none": (lambda record: {}, r"returned 0 ArrayRecords.*exactly one.*ArrayRecord\(\.\.\.\)"),
     "empty": (
         lambda record: {"arrays": ArrayRecord()},
-        r"without arrays, allowed is the trained model",
+        r"without arrays\. It must return the trained model",
     ),
     "two": (
         lambda record: {"arrays": record, "more": record},
-        r"returned 2 ArrayRecords \(\['arrays', 'more'\]\), allowed is exactly one.* travelling",
+        r"must return exactly one ArrayRecord, got 2 \(\['arrays', 'more'\]\).* travelling",
     ),
 }
 
@@ -247,7 +247,7 @@ def test_a_train_function_that_returns_none() -> None:
     def train(msg: Message, ctxt: Context) -> Any:
         return None
 
-    with pytest.raises(NoNodesLeft, match=r"train function returned .*None.*Message"):
+    with pytest.raises(NoNodesLeft, match=r"train function must return a Message, got None"):
         play(Gossip("ring"), app, 2, 1)
 
 
@@ -332,7 +332,7 @@ def test_a_legacy_fit_that_returns_another_number_of_arrays() -> None:
         return Short().to_client()
 
     app = ClientApp(client_fn, mods=[gossip_mod])
-    with pytest.raises(NoNodesLeft, match=r"training returned 5 arrays, allowed are the 4"):
+    with pytest.raises(NoNodesLeft, match=r"training returned 5 arrays, but must return the 4"):
         play(Gossip("ring", codec="bf16", fraction_evaluate=0.0), app, 2, 1)
 
 

@@ -111,7 +111,7 @@ def test_a_model_of_a_round_that_was_not_asked_for_is_refused(stated: str) -> No
     link = Link(models.with_metadata(SMALL, round=stated))
     mixed = exchange(link, SMALL, max_staleness=2).mix(0, 4)
     assert [(one.slot, one.kind) for one in mixed.missing] == [(0, "refused"), (1, "refused")]
-    assert all("allowed are 2 to 8" in one.reason for one in mixed.missing)
+    assert all("must be between 2 and 8" in one.reason for one in mixed.missing)
     assert not mixed.stale
 
 

@@ -55,11 +55,11 @@ def test_the_old_flags_for_times_and_links_give_the_same_ranking() -> None:
 def test_an_error_also_names_the_flag_that_was_given() -> None:
     refused = run("compare . --nodes 4 --network lan --loss-probability 2")
     assert refused.exit_code == 2
-    assert "--drop-probability is 2.0" in refused.output
+    assert "--drop-probability must be between 0 and 1, got 2.0" in refused.output
     assert "You gave it as --loss-probability" in refused.output
 
 
 def test_an_invalid_value_is_shown_as_it_was_given() -> None:
     refused = run("topology --nodes 2 --model-parameters -5")
     assert refused.exit_code == 2
-    assert "--model-parameters is -5" in refused.output
+    assert "--model-parameters must be an integer of at least 1, got -5" in refused.output

@@ -186,7 +186,7 @@ def test_the_sweep_in_the_documentation(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 def test_more_shards_than_cores_are_refused() -> None:
-    with pytest.raises(PlanError, match=r"shards is 3, allowed is 1\.\.2"):
+    with pytest.raises(PlanError, match=r"shards must be between 1 and 2, got 3"):
         ShardedGrid(quadratic_app(), NODES, shards=3)
 
 

@@ -376,7 +376,9 @@ def test_a_run_config_is_read_as_flower_reads_it(texts):
     try:
         theirs = config.parse_config_args(texts)
     except Exception:
-        with pytest.raises(ValueError, match=r"allowed is|Write each key once|either one TOML"):
+        with pytest.raises(
+            ValueError, match=r"must be a number|Write each key once|either one TOML"
+        ):
             internals.parse_config_args(texts)
     else:
         assert internals.parse_config_args(texts) == theirs

@@ -30,7 +30,7 @@ from flwr_gossip.server_free.topologies import from_spec
     ],
 )
 def test_an_invalid_parameter_is_refused(name, options):
-    with pytest.raises(PlanError, match=r"keep is|momentum is|beta is|other options"):
+    with pytest.raises(PlanError, match=r"(keep|momentum|beta) must be|other options"):
         get_algorithm(name, options)
 
 
@@ -48,7 +48,7 @@ def test_a_model_of_two_numbers_is_not_taken_for_two_values():
         def before_training(self, state):
             return state.model
 
-    with pytest.raises(PlanError, match=r"^algorithm One: before_training returned"):
+    with pytest.raises(PlanError, match=r"^algorithm One: before_training must return"):
         check_algorithm(One(), np.ones(2))
 
 

@@ -161,6 +161,6 @@ def test_a_hundred_thousand_nodes_agree_with_their_readers(make: Make, n: int) -
 @both
 @pytest.mark.parametrize("k", [0, -1, 1.5, "1"])
 def test_a_degree_below_one_is_refused(make: Make, k: object) -> None:
-    says = rf"base-graph:{k}: max_degree is {k!r}, allowed is a whole number from 1\."
+    says = rf"base-graph:{k}: max_degree must be an integer of at least 1, got {k!r}\."
     with pytest.raises(PlanError, match=says):
         make(8, max_degree=k)  # type: ignore[arg-type]

@@ -170,19 +170,25 @@ def test_a_path_object_names_the_same_file(written: Any) -> None:
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        ("0 1\n\n1 x7\n", r"edges\.txt, line 3, column target: 'x7', allowed: the nodes 0\.\.9"),
-        ("0 10\n", r"line 1, column target: '10', allowed: the nodes 0\.\.9, or 1\.\.10 through"),
-        ("-1 2\n", r"line 1, column source: '-1'"),
-        ("0 1.5\n", r"line 1, column target: '1\.5'"),
-        ("0 1000000000000\n", "line 1, column target: '1000000000000'"),
-        ("0 " + "9" * 5000 + "\n", "line 1, column target: '9{40}'"),
+        (
+            "0 1\n\n1 x7\n",
+            r"edges\.txt, line 3, column target: got 'x7', expected the nodes 0\.\.9",
+        ),
+        (
+            "0 10\n",
+            r"line 1, column target: got '10', expected the nodes 0\.\.9, or 1\.\.10 through",
+        ),
+        ("-1 2\n", r"line 1, column source: got '-1'"),
+        ("0 1.5\n", r"line 1, column target: got '1\.5'"),
+        ("0 1000000000000\n", "line 1, column target: got '1000000000000'"),
+        ("0 " + "9" * 5000 + "\n", "line 1, column target: got '9{40}'"),
         ("0 1\n2\n", r"line 2: '2' is not an edge; write two nodes"),
         ("7\n0 1\n", "line 1: 7 is neither an edge nor the number of nodes, 10"),
-        ("x 1\n1 2\n", "line 1, column source: 'x'"),
-        ("#N/A 1\n1 2\n", r"line 1, column source: '#N/A' \(a spreadsheet's error\)"),
-        ('0,1\n"#REF!","2"\n', "line 2, column source: '#REF!'"),
-        ("0,1\n #N/A,#N/A\n", "line 2, column source: '#N/A'"),
-        ("a,b\n#N/A,c\n", "line 2, column source: '#N/A'"),
+        ("x 1\n1 2\n", "line 1, column source: got 'x'"),
+        ("#N/A 1\n1 2\n", r"line 1, column source: got '#N/A' \(a spreadsheet's error\)"),
+        ('0,1\n"#REF!","2"\n', "line 2, column source: got '#REF!'"),
+        ("0,1\n #N/A,#N/A\n", "line 2, column source: got '#N/A'"),
+        ("a,b\n#N/A,c\n", "line 2, column source: got '#N/A'"),
         ("0 1 2\n1 2\n", "line 2: the numbers after the first two may be weights or nodes"),
         ("0,4,5\n1,5,6\n", "line 1: the numbers after the first two may be weights or nodes"),
         ("id,x,y\n7,4,5\n", "line 1: it is unclear which columns have the nodes"),
@@ -229,7 +235,7 @@ def test_unreadable_files_are_refused(written: Any, tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_size_of_a_text_file_is_limited(written: Any) -> None:
     assert read_text(written("0 1\n1 2\n"), 8) == "0 1\n1 2\n"
-    with pytest.raises(PlanError, match=r"edges\.txt is too large, allowed are 8 bytes"):
+    with pytest.raises(PlanError, match=r"edges\.txt is too large: the limit is 8 bytes"):
         read_text(written("0 1\n1 2\n\n"), 8)
     if Path("/dev/zero").exists():
         with pytest.raises(PlanError, match="/dev/zero is too large"):
@@ -239,13 +245,13 @@ def test_the_size_of_a_text_file_is_limited(written: Any) -> None:
 @pytest.mark.parametrize("path", [None, 0, 3.5, b"edges.txt", ["edges.txt"], True])
 def test_a_path_is_a_path(written: Any, path: Any) -> None:
     written("0 1\n")
-    with pytest.raises(PlanError, match=r"path is .*, allowed is the path of a text file"):
+    with pytest.raises(PlanError, match=r"path must be the path of a text file, got .*"):
         from_edge_file(path, 2)
 
 
 @pytest.mark.parametrize("n", [0, -2, True, 2.0, "2", None])
 def test_the_number_of_nodes_is_whole(written: Any, n: Any) -> None:
-    with pytest.raises(PlanError, match=f"num_nodes is {n!r}, allowed is a whole number from 1"):
+    with pytest.raises(PlanError, match=f"num_nodes must be an integer of at least 1, got {n!r}"):
         from_edge_file(written("0 1\n"), n)
 
 

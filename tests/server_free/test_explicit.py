@@ -230,24 +230,24 @@ def test_a_matrix_is_sent_as_it_is_given(matrix: Any, parts: int) -> None:
 @pytest.mark.parametrize(
     ("matrix", "says"),
     [
-        ([[0.5, 0.5], [0.6, 0.5]], r"row 1 of the matrix sums to 1\.1, allowed is 1"),
-        ([HALVES, np.eye(4) * 2], "row 0 of the matrix of phase 1 sums to 2, allowed is 1"),
-        ([[1.5, -0.5], [-0.5, 1.5]], r"an entry of -0\.5, allowed are finite values >= 0"),
-        ([[np.nan, 1], [1, 0]], "an entry of nan"),
-        ([[np.inf, 0], [0, 1]], "an entry of inf"),
-        ([[1.0, 0.0]], r"shape \(1, 2\), allowed is \(n, n\) with n >= 1, or \(period, n, n\)"),
-        ([1.0], r"shape \(1,\)"),
-        (1.0, r"shape \(\), allowed"),
-        (np.zeros((0, 0)), r"shape \(0, 0\)"),
-        (np.zeros((0, 3, 3)), r"shape \(0, 3, 3\)"),
-        (np.zeros((2, 3, 4)), r"shape \(2, 3, 4\)"),
-        (np.ones((1, 1, 1, 1)), r"shape \(1, 1, 1, 1\)"),
+        ([[0.5, 0.5], [0.6, 0.5]], r"row 1 of the matrix sums to 1\.1 instead of 1"),
+        ([HALVES, np.eye(4) * 2], "row 0 of the matrix of phase 1 sums to 2 instead of 1"),
+        ([[1.5, -0.5], [-0.5, 1.5]], r"must have finite entries of at least 0, got -0\.5"),
+        ([[np.nan, 1], [1, 0]], "finite entries .*, got nan"),
+        ([[np.inf, 0], [0, 1]], "finite entries .*, got inf"),
+        ([[1.0, 0.0]], r"shape \(n, n\) with n >= 1, or \(period, n, n\) .*, got \(1, 2\)"),
+        ([1.0], r"must have shape .*, got \(1,\)"),
+        (1.0, r"must have shape .*, got \(\)"),
+        (np.zeros((0, 0)), r"must have shape .*, got \(0, 0\)"),
+        (np.zeros((0, 3, 3)), r"must have shape .*, got \(0, 3, 3\)"),
+        (np.zeros((2, 3, 4)), r"must have shape .*, got \(2, 3, 4\)"),
+        (np.ones((1, 1, 1, 1)), r"must have shape .*, got \(1, 1, 1, 1\)"),
         ([[1.0], [1.0, 2.0]], "the matrix is not an array of numbers"),
-        ([["1"]], "type list with entries of type <U1, allowed is an array of real numbers"),
+        ([["1"]], "must be an array of real numbers, got list with entries of type <U1"),
         ([[1 + 0j]], "entries of type complex128"),
-        (None, "type NoneType with entries of type object"),
-        ("ring", "type str"),
-        (csr_array(np.eye(2)), r"type csr_array .* for a sparse matrix, pass \.toarray\(\)"),
+        (None, "got NoneType with entries of type object"),
+        ("ring", "got str"),
+        (csr_array(np.eye(2)), r"got csr_array .* For a sparse matrix, pass \.toarray\(\)"),
     ],
 )
 def test_invalid_mixing_matrices_are_refused(matrix: Any, says: str) -> None:
@@ -257,13 +257,13 @@ def test_invalid_mixing_matrices_are_refused(matrix: Any, says: str) -> None:
 
 def test_graphs_without_nodes_are_refused() -> None:
     for graph in (nx.Graph(), nx.DiGraph()):
-        with pytest.raises(PlanError, match="num_nodes is 0, allowed is a whole number from 1"):
+        with pytest.raises(PlanError, match="num_nodes must be an integer of at least 1, got 0"):
             topologies.from_networkx(graph)
 
 
 @pytest.mark.parametrize("graph", [None, "ring", [(0, 1)], np.eye(2), nx.Graph])
 def test_invalid_graphs_are_refused(graph: Any) -> None:
-    with pytest.raises(PlanError, match=r"graph is of type \w+, allowed is a networkx\.Graph"):
+    with pytest.raises(PlanError, match=r"graph must be a networkx\.Graph, got \w+"):
         topologies.from_networkx(graph)
 
 
@@ -285,11 +285,11 @@ def test_invalid_graphs_are_refused(graph: Any) -> None:
             b'{"spec":"x","phases":[[[[0,1]]],[[[0,1]],[[1,1]]]]}',
             r"not a valid topology: its phases have \[1, 2\] rows",
         ),
-        (b'{"spec":"x","phases":[[[]]]}', "row 0 of topology x sums to 0, allowed is 1"),
-        (b'{"spec":"x","phases":[[[[1,1.0]]]]}', r"row 0 has sender 1, allowed is 0\.\.0"),
-        (b'{"spec":"x","phases":[[[[-1,1.0]]]]}', r"row 0 has sender -1, allowed is 0\.\.0"),
+        (b'{"spec":"x","phases":[[[]]]}', "row 0 of topology x sums to 0 instead of 1"),
+        (b'{"spec":"x","phases":[[[[1,1.0]]]]}', r"row 0 must be between 0 and 0, got 1"),
+        (b'{"spec":"x","phases":[[[[-1,1.0]]]]}', r"row 0 must be between 0 and 0, got -1"),
         (b'{"spec":"x","phases":[[[[0,0.9]]]]}', r"row 0 of topology x sums to 0\.9"),
-        (b'{"spec":"x","phases":[[[[0,NaN]]]]}', "entry of nan"),
+        (b'{"spec":"x","phases":[[[[0,NaN]]]]}', "finite entries .*, got nan"),
         (b'{"spec":"x","phases":[[[[0,1]],[[0,2]]]]}', "row 1 of topology x sums to 2"),
         (b'{"spec":"x","phases":[[[[0,1]]],[[[0,2]]]]}', "row 0 of topology x of phase 1 sums"),
     ],

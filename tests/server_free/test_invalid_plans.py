@@ -87,14 +87,14 @@ class OneName(Mixer):
 
 
 MISTAKES = {
-    "average_every is 0": lambda: replace(PLAN, average_every=0),
-    "nodes joined in rounds": lambda: received(joined=[3, 2], lost=[[1, [2, 3]]]),
-    "node is 4": lambda: PLAN.slot(4, 1),
+    "average_every must be .*, got 0": lambda: replace(PLAN, average_every=0),
+    "rounds in which nodes joined": lambda: received(joined=[3, 2], lost=[[1, [2, 3]]]),
+    "node must be .*, got 4": lambda: PLAN.slot(4, 1),
     "round is 0": lambda: Chosen(4, 2).active(0),
     "round is -1": lambda: Batches(6, 3).active(-1),
     "nobody can choose": lambda: with_turn(PLAN, 1, [0]),
-    "with a method mix": lambda: MixerSpec.of(Mixer()),
-    "allowed are names": lambda: MixerSpec.of(OneName()),
+    "with a mix method": lambda: MixerSpec.of(Mixer()),
+    "must be a tuple of names": lambda: MixerSpec.of(OneName()),
     "is not a subclass": lambda: MixerSpec("builtins:dict").make(),
 }
 

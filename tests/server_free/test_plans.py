@@ -515,20 +515,20 @@ def test_topology_and_schedule_must_be_of_the_same_size() -> None:
 
 def test_the_number_of_rounds_is_not_negative() -> None:
     assert ring_of(3, num_rounds=0).readers(0, 1) == ()
-    with pytest.raises(PlanError, match="num_rounds is -1, allowed is a whole number from 0"):
+    with pytest.raises(PlanError, match="num_rounds must be an integer of at least 0, got -1"):
         ring_of(3, num_rounds=-1)
 
 
 @pytest.mark.parametrize(
     ("live", "says"),
     [
-        (((2, (0,)),), r"start at rounds \[2\], allowed are increasing rounds from 1"),
-        (((1, (0,)), (1, (1,))), r"start at rounds \[1, 1\]"),
-        (((1, (0,)), (3, (1,)), (2, (1,))), r"start at rounds \[1, 3, 2\]"),
-        (((1, (0, 3)),), r"live nodes from round 1 on are \(0, 3\), allowed .* 0\.\.2"),
-        (((1, (-1, 2)),), r"are \(-1, 2\), allowed"),
-        (((1, (0, 1, 1)),), r"are \(0, 1, 1\), allowed"),
-        (((1, (2, 0)),), r"are \(2, 0\), allowed"),
+        (((2, (0,)),), r"start at increasing rounds, beginning with 1, got \[2\]"),
+        (((1, (0,)), (1, (1,))), r"start at increasing rounds.*, got \[1, 1\]"),
+        (((1, (0,)), (3, (1,)), (2, (1,))), r"start at increasing rounds.*, got \[1, 3, 2\]"),
+        (((1, (0, 3)),), r"live nodes from round 1 on must be .* between 0 and 2, got \(0, 3\)"),
+        (((1, (-1, 2)),), r"must be .*, got \(-1, 2\)"),
+        (((1, (0, 1, 1)),), r"must be .*, got \(0, 1, 1\)"),
+        (((1, (2, 0)),), r"must be .*, got \(2, 0\)"),
     ],
 )
 def test_live_lists_rise_and_hold_nodes_of_the_roster(live: tuple, says: str) -> None:
@@ -537,7 +537,7 @@ def test_live_lists_rise_and_hold_nodes_of_the_roster(live: tuple, says: str) ->
 
 
 def test_a_live_list_starts_with_a_round() -> None:
-    with pytest.raises(PlanError, match=r"start at rounds \[0\], allowed are increasing"):
+    with pytest.raises(PlanError, match=r"start at increasing rounds.*, got \[0\]"):
         ring_of(3).with_live(0, [1])
 
 

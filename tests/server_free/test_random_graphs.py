@@ -480,7 +480,7 @@ def test_numbers_of_nodes_are_whole(n: Any) -> None:
         lambda: small_world(n, 2, 0.5),
     ):
         with pytest.raises(
-            ValueError, match=rf"num_nodes is {n!r}, allowed is a whole number from"
+            ValueError, match=rf"num_nodes must be an integer of at least \d.*, got {n!r}"
         ):
             make()
 
@@ -488,31 +488,35 @@ def test_numbers_of_nodes_are_whole(n: Any) -> None:
 @pytest.mark.parametrize("degree", [0, 8, 100, -1, 3.0, True, "3", None, float("nan")])
 def test_degrees_lie_below_the_number_of_nodes(degree: Any) -> None:
     with pytest.raises(
-        PlanError, match=rf"degree is {degree!r}, allowed is a whole number from 1 to 7 for 8 nodes"
+        PlanError, match=rf"degree must be an integer between 1 and 7 for 8 nodes, got {degree!r}"
     ):
         random_regular(8, degree)
 
 
 def test_impossible_degrees_are_refused_with_advice() -> None:
     with pytest.raises(
-        PlanError, match=r"random-regular:0: degree is 0.*; for no edges use 'alone'"
+        PlanError, match=r"random-regular:0: degree must be .*, got 0.*; for no edges use 'alone'"
     ):
         random_regular(8, 0)
-    with pytest.raises(PlanError, match="degree is 3 for 7 nodes, allowed are even degrees"):
+    with pytest.raises(PlanError, match=r"degree must be even .*, got 3 for 7 nodes"):
         random_regular(7, 3)
-    with pytest.raises(PlanError, match=r"num_nodes is 1, .* from 2: .* no neighbour; use 'alone'"):
+    with pytest.raises(
+        PlanError, match=r"num_nodes .* at least 2 .* no neighbour; use 'alone'\), got 1"
+    ):
         random_regular(1, 4)
 
 
 @pytest.mark.parametrize("p", [-0.1, 1.0001, float("nan"), float("inf"), True, "0.5", None, 0.5j])
 def test_probabilities_lie_between_zero_and_one(p: Any) -> None:
-    says = "probability is .*, allowed is a number"
-    with pytest.raises(PlanError, match=rf"{says} above 0 and up to 1; for no edges use 'alone'"):
+    says = "probability must be a number"
+    with pytest.raises(
+        PlanError, match=rf"{says} above 0 and at most 1, got .*; for no edges use 'alone'"
+    ):
         erdos_renyi(8, p)
-    with pytest.raises(PlanError, match=rf"{says} from 0 to 1"):
+    with pytest.raises(PlanError, match=rf"{says} between 0 and 1, got"):
         small_world(8, 4, p)
     with pytest.raises(
-        PlanError, match=r"erdos-renyi:0\.0: probability is 0.0, allowed is a number"
+        PlanError, match=r"erdos-renyi:0\.0: probability must be a number.*, got 0.0"
     ):
         erdos_renyi(8, 0.0)
 
@@ -520,14 +524,16 @@ def test_probabilities_lie_between_zero_and_one(p: Any) -> None:
 @pytest.mark.parametrize("neighbors", [0, 1, 3, 8, 9, -2, 4.0, True, "4", None])
 def test_rings_have_as_many_neighbours_on_either_side(neighbors: Any) -> None:
     with pytest.raises(
-        PlanError, match=rf"neighbors is {neighbors!r}, allowed is an even number from 2 to 7"
+        PlanError, match=rf"neighbors must be an even number between 2 and 7 .*, got {neighbors!r}"
     ):
         small_world(8, neighbors, 0.1)
 
 
 @pytest.mark.parametrize("n", [1, 2])
 def test_a_small_world_needs_three_nodes(n: int) -> None:
-    with pytest.raises(PlanError, match=rf"num_nodes is {n}, .* from 3: in the smallest ring"):
+    with pytest.raises(
+        PlanError, match=rf"num_nodes .* at least 3 \(in the smallest ring.*, got {n}"
+    ):
         small_world(n, 2, 0.1)
 
 
@@ -538,5 +544,7 @@ def test_seeds_fit_into_a_message(seed: Any) -> None:
         lambda: erdos_renyi(8, 0.5, seed=seed),
         lambda: small_world(8, 2, 0.5, seed=seed),
     ):
-        with pytest.raises(PlanError, match=rf"seed is {seed!r}, allowed is a whole number from 0"):
+        with pytest.raises(
+            PlanError, match=rf"seed must be an integer between 0 and .*, got {seed!r}"
+        ):
             make()

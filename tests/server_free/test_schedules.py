@@ -217,20 +217,20 @@ def test_all_active_is_the_same_in_every_round(n: int, round: int, data: st.Data
 
 @pytest.mark.parametrize("k", [0, -1, 11])
 def test_k_must_be_within_n(k: int) -> None:
-    with pytest.raises(PlanError, match=rf"num_active is {k}, allowed is 1\.\.10"):
+    with pytest.raises(PlanError, match=rf"num_active must be .*between 1 and 10 .*, got {k}"):
         Teleport(10, k)
 
 
 @pytest.mark.parametrize("n", [0, -3])
 def test_a_topology_has_at_least_one_node(n: int) -> None:
     for make in (AllActive, lambda n: Teleport(n, 1)):
-        with pytest.raises(PlanError, match=f"num_nodes is {n}, allowed is a whole number from 1"):
+        with pytest.raises(PlanError, match=f"num_nodes must be an integer of at least 1, got {n}"):
             make(n)
 
 
 @pytest.mark.parametrize("seed", [-1, 2**63, 1.5, "1", None])
 def test_seeds_fit_into_a_message(seed: Any) -> None:
-    with pytest.raises(PlanError, match=rf"seed is {seed!r}, allowed is a whole number from 0 to"):
+    with pytest.raises(PlanError, match=rf"seed must be an integer between 0 and .*, got {seed!r}"):
         Teleport(10, 3, seed=seed)
 
 

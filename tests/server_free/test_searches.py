@@ -94,10 +94,10 @@ def test_the_plan_of_a_pass_travels_as_text() -> None:
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        ({"num_nodes": 0}, "num_nodes is 0, allowed is a whole number from 1"),
-        ({"num_nodes": 2.5}, r"num_nodes is 2\.5"),
+        ({"num_nodes": 0}, "num_nodes must be an integer of at least 1, got 0"),
+        ({"num_nodes": 2.5}, r"num_nodes must be .*, got 2\.5"),
         ({"num_nodes": 4, "topology": from_spec("ring", 4)}, "needs the spec of a topology"),
-        ({"num_nodes": 4, "seed": -1}, "seed is -1"),
+        ({"num_nodes": 4, "seed": -1}, "seed must be .*, got -1"),
     ],
 )
 def test_bad_input(arguments: dict, says: str) -> None:

@@ -217,9 +217,7 @@ def test_degree_and_effective_neighbors_order_topologies(gamma: float) -> None:
     "spec", ["", "rings", "ring:3", "ring:", "Ring", "hypercube:8", "circle", ":", "<matrix>"]
 )
 def test_an_unknown_spec_is_refused_with_the_allowed_ones(spec: str) -> None:
-    with pytest.raises(
-        ValueError, match="allowed are alone, base-graph:K, binary-tree, "
-    ) as caught:
+    with pytest.raises(ValueError, match="use one of alone, base-graph:K, binary-tree, ") as caught:
         from_spec(spec, num_nodes=4)
     assert isinstance(caught.value, PlanError)
     assert repr(spec) in str(caught.value)
@@ -237,7 +235,7 @@ def test_an_unknown_spec_is_refused_with_the_allowed_ones(spec: str) -> None:
     ],
 )
 def test_an_unknown_spec_is_refused_with_a_suggestion(spec: str, meant: str) -> None:
-    with pytest.raises(PlanError, match=rf"{spec}' is unknown \(did you mean '{meant}'\?\); all"):
+    with pytest.raises(PlanError, match=rf"{spec}' is unknown \(did you mean '{meant}'\?\); use"):
         from_spec(spec, num_nodes=4)
 
 
@@ -257,7 +255,9 @@ def test_rows_and_columns_have_as_many_places_as_nodes(name: str) -> None:
         PlanError, match=rf"'{name}:2x3' has 6 nodes, but num_nodes is 7.*must be 7"
     ):
         from_spec(f"{name}:2x3", num_nodes=7)
-    with pytest.raises(PlanError, match=f"{name}:0x3: rows is 0, allowed is a whole number from 1"):
+    with pytest.raises(
+        PlanError, match=f"{name}:0x3: rows must be an integer of at least 1, got 0"
+    ):
         from_spec(f"{name}:0x3", num_nodes=0)
 
 
@@ -293,7 +293,7 @@ def test_numbers_in_a_spec_can_be_written_in_many_ways() -> None:
 @pytest.mark.parametrize("form", ["hypercube", "one-peer-hypercube"])
 @pytest.mark.parametrize("n", [3, 6, 12, 33])
 def test_a_hypercube_of_another_size_is_refused_with_alternatives(form: str, n: int) -> None:
-    says = f"^{form}: num_nodes is {n}, allowed are powers of two; base-graph:1 and one-peer-exp"
+    says = f"^{form}: num_nodes must be a power of two, got {n}; base-graph:1 and one-peer-exp"
     with pytest.raises(PlanError, match=says):
         from_spec(form, num_nodes=n)
 
@@ -313,5 +313,5 @@ def test_shifts_that_do_not_sum_to_one_are_refused(shifts: dict[int, float]) -> 
 
 
 def test_a_topology_without_phases_is_refused() -> None:
-    with pytest.raises(PlanError, match="mine: period is 0, allowed is 1 or more"):
+    with pytest.raises(PlanError, match="mine: period must be at least 1, got 0"):
         circulant("mine", 4, [])

@@ -176,13 +176,13 @@ def test_arithmetic_changes_only_the_weights() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"algorithm": "sgd"}, r"algorithm is 'sgd', allowed are d-sgd, momentum"),
+        ({"algorithm": "sgd"}, r"algorithm must be one of d-sgd, momentum.*, got 'sgd'"),
         ({"algorithm": "push-sum", "robust": 1}, "robust is 1 and algorithm 'push-sum'"),
         ({"algorithm": "push-sum", "max_staleness": 2}, "and algorithm 'push-sum'"),
-        ({"algorithm": 3}, "algorithm is 3"),
-        ({"momentum": 1.0}, "momentum is 1.0, allowed is a number from 0 to 0.999"),
-        ({"momentum": "0.9"}, "momentum is '0.9', allowed is a number from 0"),
-        ({"momentum": float("nan")}, "momentum is nan"),
+        ({"algorithm": 3}, "algorithm must be .*, got 3"),
+        ({"momentum": 1.0}, "momentum must be between 0 and 0.999, got 1.0"),
+        ({"momentum": "0.9"}, "momentum must be between 0 and 0.999, got '0.9'"),
+        ({"momentum": float("nan")}, "momentum must be .*, got nan"),
         ({"momentum": 0.9, "algorithm": "exact-diffusion"}, "leave one of them out"),
     ],
 )
@@ -293,11 +293,11 @@ class Fails(DSGD):
     ("algorithm", "message"),
     [
         (WithParameter(0.1), r"WithParameter has the parameters part.*@dataclass\(frozen=True\)"),
-        (Damped(part=print), "a parameter is a builtin_function_or_method, allowed are numbers"),
+        (Damped(part=print), "a parameter must be a number.*, got a builtin_function_or_method"),
         (Undeclared(), r"init returned a State with own \('velocity',\), but the class has own"),
         (Forgotten(), r"after_training returned a State with own \(\), but the class has own"),
-        (WithoutState(), "after_training returned a Tensors, allowed is a State"),
-        (OneValue(), "before_training returned a Tensors, allowed are two values"),
+        (WithoutState(), "after_training returned a Tensors, but must return a State"),
+        (OneValue(), "before_training must return two values, got a Tensors"),
         (Fails(), r"Fails does not work: TypeError: .*\(test_algorithms.py, line \d+\)"),
     ],
 )
@@ -309,7 +309,9 @@ def test_a_mistake_in_an_own_algorithm_is_found_before_the_run(
 
 
 def test_the_class_of_an_algorithm_is_no_algorithm() -> None:
-    with pytest.raises(PlanError, match=r"algorithm is a class, allowed is an object: Damped\(\)"):
+    with pytest.raises(
+        PlanError, match=r"algorithm must be an instance, got a class: write Damped\(\)"
+    ):
         Gossip(algorithm=Damped)  # type: ignore[arg-type]
 
 

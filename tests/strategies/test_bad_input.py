@@ -39,7 +39,7 @@ from support.reference import dense, evaluated
         (Gossip("torus:3x3"), r"torus:3x3.* 9 nodes.*4"),
         (Gossip("torus:0x4"), r"torus:0x4"),
         (Gossip(ring(5)), r"'ring' has 5 nodes, but 4 are needed"),
-        (Teleportation(5), r"num_active is 5, allowed is 1\.\.4"),
+        (Teleportation(5), r"num_active must be .*between 1 and 4 .*, got 5"),
         (Teleportation(2, ring(3)), r"'ring' has 3 nodes, but 2 are needed"),
     ],
 )
@@ -52,7 +52,7 @@ def test_a_plan_that_does_not_fit(strategy: Decentralized, match: str) -> None:
 
 @pytest.mark.parametrize("num_active", [0, -1, 2.0, True, None])
 def test_num_active_out_of_range(num_active: Any) -> None:
-    with pytest.raises(PlanError, match=r"num_active is .*allowed is 1"):
+    with pytest.raises(PlanError, match=r"num_active must be .*between 1 and .*, got "):
         Teleportation(num_active)
 
 
@@ -60,14 +60,14 @@ def test_num_active_out_of_range(num_active: Any) -> None:
 @pytest.mark.parametrize(
     ("topology", "match"),
     [
-        ("rign", r"'rign' is unknown \(did you mean 'ring'\?\); allowed are .*ring.*torus:RxC"),
+        ("rign", r"'rign' is unknown \(did you mean 'ring'\?\); use one of .*ring.*torus:RxC"),
         ("ring:4", r"topology 'ring:4' is unknown"),
         ("torus:3", r"topology 'torus:3': write torus:RxC, for instance torus:4x8"),
         ("torus", r"topology 'torus': write torus:RxC"),
         ("", r"topology '' is unknown"),
-        (None, r"topology is None, allowed is a spec"),
-        (7, r"topology is 7, allowed is a spec"),
-        (["ring"], r"topology is \['ring'\], allowed is a spec"),
+        (None, r"topology must be a spec .*, got None"),
+        (7, r"topology must be a spec .*, got 7"),
+        (["ring"], r"topology must be a spec .*, got \['ring'\]"),
     ],
 )
 def test_an_invalid_topology_is_refused_in_the_constructor(
@@ -96,7 +96,9 @@ def test_an_invalid_topology_is_refused_in_the_constructor(
     ],
 )
 def test_an_unknown_option_is_named_with_what_to_write(kind: Any, option: str, says: str) -> None:
-    with pytest.raises(TypeError, match=says + r".*; allowed are .*fraction_evaluate") as raised:
+    with pytest.raises(
+        TypeError, match=says + r".*; the options are .*fraction_evaluate"
+    ) as raised:
         kind(**{option: 0.5})
     assert isinstance(raised.value, GossipError)  # which commands show without a traceback
 
@@ -157,7 +159,7 @@ def test_a_misspelt_argument_gets_a_suggestion(make: Any, wrong: str, right: str
     ],
 )
 def test_a_bad_option_is_named(name: str, value: Any) -> None:
-    with pytest.raises((PlanError, TypeError), match=rf"{name}.*(allowed|differ)"):
+    with pytest.raises((PlanError, TypeError), match=rf"{name}.*(must be|differ)"):
         Gossip("ring", **{name: value})
 
 
@@ -166,13 +168,13 @@ def test_a_bad_option_is_named(name: str, value: Any) -> None:
 
 @pytest.mark.parametrize("timeout", [-1.0, 0.0, math.nan])
 def test_a_timeout_that_is_not_positive(timeout: float) -> None:
-    with pytest.raises(PlanError, match=r"timeout is .*allowed is a number of seconds above 0"):
+    with pytest.raises(PlanError, match=r"timeout must be a number of seconds above 0, got"):
         play(Gossip("ring"), quadratic_app(), 2, 1, timeout=timeout)
 
 
 @pytest.mark.parametrize("num_rounds", [-1, 2.5, "3", None])
 def test_a_number_of_rounds_that_is_none(num_rounds: Any) -> None:
-    with pytest.raises((PlanError, TypeError), match=r"num_rounds is .*allowed"):
+    with pytest.raises((PlanError, TypeError), match=r"num_rounds must be .*, got"):
         play(Gossip("ring"), quadratic_app(), 2, num_rounds)
 
 
@@ -189,7 +191,7 @@ def test_initial_arrays_with_nan() -> None:
 
 def test_initial_arrays_of_a_dtype_that_cannot_travel() -> None:
     arrays = ArrayRecord({"w": Array(np.zeros(2, "S3"))})
-    with pytest.raises(ModelError, match=r"'w' of dtype \|S3, allowed are"):
+    with pytest.raises(ModelError, match=r"'w' of dtype \|S3, but only"):
         play(Gossip("ring"), quadratic_app(), 2, 1, arrays)
 
 
@@ -245,7 +247,9 @@ def test_duplicate_partition_ids_name_the_nodes() -> None:
 
 
 def test_a_gap_in_the_partition_ids() -> None:
-    refused([{}, {"partition-id": 2}, {"partition-id": 3}], r"partition-id 1 is missing .*0\.\.2")
+    refused(
+        [{}, {"partition-id": 2}, {"partition-id": 3}], r"partition-id 1 is missing .*from 0 to 2"
+    )
 
 
 def test_a_missing_identity_says_what_to_put_into_the_node_config() -> None:
@@ -263,7 +267,7 @@ def test_a_node_without_a_peer_among_nodes_with_one() -> None:
 
 @pytest.mark.parametrize("value", ["1", 1.0, True])
 def test_a_partition_id_that_is_no_number_from_0(value: Any) -> None:
-    refused([{}, {"partition-id": value}], r"1001.*partition-id in node-config is")
+    refused([{}, {"partition-id": value}], r"1001.*partition-id in node-config must be")
 
 
 def test_peer_names_on_some_nodes_only() -> None:

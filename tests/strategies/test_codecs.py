@@ -384,9 +384,12 @@ def test_numbers_too_large_for_the_codec_are_named() -> None:
 @pytest.mark.parametrize(
     ("codec", "says"),
     [
-        ("int4", "codec is 'int4', allowed are none, fp16, bf16, block-int8:lossy, choco:fp16"),
-        ("choco:none", "codec is 'choco:none', allowed are"),
-        (None, "codec is None, allowed are"),
+        (
+            "int4",
+            "codec must be one of none, fp16, bf16, block-int8:lossy, choco:fp16.*, got 'int4'",
+        ),
+        ("choco:none", "codec must be .*, got 'choco:none'"),
+        (None, "codec must be .*, got None"),
         ("block-int8", r"error floor.*codec='choco:block-int8'.*codec='block-int8:lossy'"),
     ],
 )

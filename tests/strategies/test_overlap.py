@@ -249,7 +249,7 @@ def test_a_plan_that_becomes_unstable_gets_a_warning(caplog: pytest.LogCaptureFi
         (lambda: Gossip(overlap=True, robust=1), "clipping"),
         (lambda: Gossip(overlap=True, max_staleness=1), "delay of one round"),
         (lambda: Gossip(overlap=True, travelling=["optimizer"]), "context.state"),
-        (lambda: Gossip(overlap="false"), "allowed is True or False"),
+        (lambda: Gossip(overlap="false"), "must be True or False"),
         (lambda: Teleportation(2, overlap=True), "use Gossip"),
         (lambda: Teleportation("auto", overlap=True), "use Gossip"),
         (lambda: serverless(FedAdam(), overlap=True), "server optimizer"),
@@ -257,7 +257,7 @@ def test_a_plan_that_becomes_unstable_gets_a_warning(caplog: pytest.LogCaptureFi
     ],
 )
 def test_refusals(make: Callable[[], Any], reason: str) -> None:
-    with pytest.raises(PlanError, match=f"^overlap is .*{reason}"):
+    with pytest.raises(PlanError, match=f"^overlap (is .*)?{reason}"):
         make()
 
 

@@ -124,8 +124,11 @@ def digest_of_two_rounds():
 
 
 WRONG = [
-    (lambda p: None, "returned None, allowed is a Round"),
-    (lambda p: Round([0, 1, 2, 7], p.weights), r"active has 7, allowed are the nodes 0\.\.3"),
+    (lambda p: None, "must return a Round, got None"),
+    (
+        lambda p: Round([0, 1, 2, 7], p.weights),
+        r"active must contain nodes between 0 and 3.*, got 7",
+    ),
     (lambda p: Round([0, 1, 1, 3], p.weights), "active has node 1 twice"),
     (lambda p: Round([1, 3], p.weights), "node 1 in slot 0, but in Gossip .* Write -1"),
     (lambda p: Round([], p.weights), "active has no node"),
@@ -134,7 +137,7 @@ WRONG = [
     (lambda p: Round(p.active, {**p.weights, 2: {1: 2, 2: -1}}), "the weight -1 for slot 2"),
     (lambda p: Round(p.active, {**p.weights, 2: {9: 1.0}}), "a weight for 9, which is no slot"),
     (lambda p: Round(p.active, {0: {0: 1.0}}), "slot 1 has weights that sum to 0"),
-    (lambda p: Round(p.active, np.eye(4)), "allowed is a dict of slot to dict"),
+    (lambda p: Round(p.active, np.eye(4)), "must be a dict of slot to dict"),
 ]
 
 
@@ -288,7 +291,7 @@ class Naming:
 @pytest.mark.parametrize(
     ("nodes", "says"),
     [
-        (lambda round: (0, round), r"the schedule in round 4: active has 4, allowed"),
+        (lambda round: (0, round), r"the schedule in round 4: active must contain .*, got 4"),
         (lambda round: (1, 1), "the schedule in round 1: active has node 1 twice"),
         (lambda round: (), "no node in round 1"),
         (lambda round: () if round == 4 else (0, 1), "no node in round 4"),
@@ -577,7 +580,7 @@ def test_a_mixer_that_the_nodes_would_not_get_is_refused():
         pass
 
     for mixer, says in [
-        (Remembering, "allowed is an object of a subclass"),
+        (Remembering, "must be an instance of a subclass"),
         (Local(), "define it at the top level"),
         (WithAttribute(2), r"WithAttribute\.rate is 2, which the nodes would not get"),
         (Bent(np.inf), "finite numbers"),

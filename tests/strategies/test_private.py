@@ -112,8 +112,8 @@ def test_the_server_is_told_which_layers_it_evaluates(caplog: pytest.LogCaptureF
     [
         (["haed.*"], r"private has 'haed\.\*', which matches no array of the model; .* body, head"),
         (["*"], "leaves no array to exchange"),
-        ([3], r"private has 3, allowed are names and patterns"),
-        ("head.*", r"allowed is a list of names: \['head"),
+        ([3], r"private must contain names and patterns.*, got 3"),
+        ("head.*", r"must be a list of names, such as \['head"),
     ],
 )
 def test_invalid_patterns(private: Any, message: str) -> None:

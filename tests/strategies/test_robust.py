@@ -169,7 +169,7 @@ def test_with_too_few_neighbours_the_own_model_is_kept() -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Gossip(robust=-1), "robust is -1, allowed is a whole number from 0"),
+        (lambda: Gossip(robust=-1), "robust must be an integer of at least 0, got -1"),
         (lambda: Gossip("ring", robust=1).plan(9, 1), r"3 neighbours.*'ring'.*'random-regular:4"),
         (
             lambda: Gossip("one-peer-exponential", robust=1).plan(8, 1),

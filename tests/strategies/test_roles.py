@@ -286,7 +286,9 @@ def test_the_log_states_the_roles_and_the_user_corrects_them(
 
 
 def test_mistakes_in_the_option() -> None:
-    with pytest.raises(PlanError, match=r"roles is {'w': 'buffer'}, allowed is a dict from names"):
+    with pytest.raises(
+        PlanError, match=r"roles must be a dict that maps names .*, got {'w': 'buffer'}"
+    ):
         Gossip(roles={"w": "buffer"})
     with pytest.raises(PlanError, match="roles has 'v', which matches no array"):
         find_roles({"w": ZEROS}, {"v": "weights"})

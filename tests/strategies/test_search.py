@@ -271,12 +271,28 @@ def test_traffic_is_that_of_all_passes() -> None:
 @pytest.mark.parametrize(
     ("make", "start", "says"),
     [
-        (lambda: TeleportationSearch(metric="accuracy"), {}, r"'accuracy'.*\['gain', .*'loss'"),
-        (lambda: TeleportationSearch(learning_rates=[0.1, -1]), {}, "learning_rates has -1"),
-        (lambda: TeleportationSearch(learning_rates=[float("nan")]), {}, "learning_rates has nan"),
+        (
+            lambda: TeleportationSearch(metric="accuracy"),
+            {},
+            r"\['gain', .*'loss'.*, got 'accuracy'",
+        ),
+        (
+            lambda: TeleportationSearch(learning_rates=[0.1, -1]),
+            {},
+            "learning_rates must .*, got -1",
+        ),
+        (
+            lambda: TeleportationSearch(learning_rates=[float("nan")]),
+            {},
+            "learning_rates must .*, got nan",
+        ),
         (lambda: TeleportationSearch(maximize=True), {}, "metric is None.*metric='accuracy'"),
         (lambda: TeleportationSearch(fraction_evaluate=0.0), {}, "a search needs a metric"),
-        (lambda: Teleportation("most"), {}, "num_active is 'most', allowed is 1..n.*or 'auto'"),
+        (
+            lambda: Teleportation("most"),
+            {},
+            "num_active must be .*between 1 and .*'auto'.*, got 'most'",
+        ),
         (lambda: TeleportationSearch("hypercubes"), {}, "'hypercubes' is unknown"),
         (lambda: TeleportationSearch("torus:2x2"), {}, r"not exist for each of \(1, 2, 4\)"),
     ],

@@ -208,16 +208,16 @@ def test_defaults_are_symmetric():
         (lambda **k: TeleportationSearch("ring", **k), "wrong shares"),
         (lambda **k: Gossip(robust=1, **k), "a Byzantine client could claim"),
         (lambda **k: Gossip(algorithm="gradient-tracking", **k), "need equal weights"),
-        (lambda **k: Gossip(weighting="samples"), "allowed is one of"),
+        (lambda **k: Gossip(weighting="samples"), "must be one of"),
     ],
 )
 def test_what_would_give_wrong_shares_is_refused(make, says):
-    with pytest.raises(PlanError, match=f"weighting is .*{says}"):
+    with pytest.raises(PlanError, match=f"weighting (is .*)?{says}"):
         make(weighting="examples")
 
 
 def test_a_missing_number_of_examples_is_named():
-    with pytest.raises(NoNodesLeft, match="the train metric 'size' is None"):
+    with pytest.raises(NoNodesLeft, match=r"the train metric 'size' must be .*, got None"):
         run(Gossip(weighted_by_key="size", **WEIGHTED))
 
 

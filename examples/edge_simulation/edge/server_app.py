@@ -52,7 +52,7 @@ def choose(name, num_active, seed):
     if name == "fedavg":
         return fedavg
     allowed = "fedavg, devices, serverless, teleportation, gossip"
-    raise ValueError(f"strategy is {name!r}, allowed: {allowed}.")
+    raise ValueError(f"strategy must be one of {allowed}, got {name!r}.")
 
 
 def evaluator(width):

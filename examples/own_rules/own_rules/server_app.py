@@ -27,7 +27,7 @@ def strategy_for(rule, plain, count, **options):
         return (Gossip if plain else rules.Similar)("ring", **options)
     if rule == "moving":
         return Gossip("ring" if plain else rules.moving_devices(count, options["seed"]), **options)
-    raise ValueError(f"rule is {rule!r}, allowed are {', '.join(RULES)}.")
+    raise ValueError(f"rule must be one of {', '.join(RULES)}, got {rule!r}.")
 
 
 def train(grid, config, **options):

@@ -520,8 +520,8 @@ def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch
         (lambda: serverless(FedAvg(), codec="bf16", wait_for=0.8), "are not compressed"),
         (lambda: Gossip("ring", wait_for=0.8), "needs one exact average"),
         (lambda: Teleportation(2, wait_for=0.8), "has to wait for it"),
-        (lambda: Gossip(wait_for=0), "wait_for is 0, allowed is a number above 0 to 1"),
-        (lambda: serverless(FedAvg(), wait_for=80), "wait_for is 80, allowed"),
+        (lambda: Gossip(wait_for=0), "wait_for must be a number above 0 and at most 1, got 0"),
+        (lambda: serverless(FedAvg(), wait_for=80), "wait_for must be .*, got 80"),
     ],
 )
 def test_what_is_unstable_or_undefined_is_refused(make, text):

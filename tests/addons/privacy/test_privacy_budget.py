@@ -385,9 +385,9 @@ def test_a_missing_accountant_matters_only_with_a_maximum(
 @pytest.mark.parametrize(
     ("wrong", "said"),
     [
-        ({"dp-sample-rate": 2.0}, "dp-sample-rate is 2.0, allowed is a number from 1e-15 to 1"),
-        ({"dp-noise-multiplier": 0.0}, "dp-noise-multiplier is 0.0"),
-        ({"dp-steps": [1, 2]}, "dp-steps is"),
+        ({"dp-sample-rate": 2.0}, "dp-sample-rate must be between 1e-15 and 1, got 2.0"),
+        ({"dp-noise-multiplier": 0.0}, "dp-noise-multiplier must be .*, got 0.0"),
+        ({"dp-steps": [1, 2]}, "dp-steps must be"),
     ],
 )
 def test_wrong_metrics_are_named(wrong: dict[str, Any], said: str) -> None:

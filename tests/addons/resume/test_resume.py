@@ -377,7 +377,7 @@ def interrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ({"strategy": Teleportation(2, "ring", seed=3)}, "strategy is 'Teleportation', .*'Gossip'"),
         ({"nodes": 3}, r"num-partitions of partition-id 0 is 3, .* run with 4, of 4 nodes"),
         ({"rounds": 5}, "num_rounds is 5, .* a run that has completed 6"),
-        ({"arrays": initial("float32")}, "expected is shape .* and dtype float64.*Resume it"),
+        ({"arrays": initial("float32")}, "expected shape .* and dtype float64.*Resume it"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )

@@ -391,7 +391,10 @@ def test_a_workflow_refuses_a_wrapper_around_serverless():
 
 def test_a_workflow_without_rounds_is_refused():
     context = LegacyContext(new_context(), ServerConfig(0), serverless(FedAvg()))
-    with InProcessGrid(ClientApp(), 2) as grid, pytest.raises(PlanError, match="num_rounds is 0"):
+    with (
+        InProcessGrid(ClientApp(), 2) as grid,
+        pytest.raises(PlanError, match=r"num_rounds must be .*, got 0"),
+    ):
         DefaultWorkflow()(grid, context)
 
 

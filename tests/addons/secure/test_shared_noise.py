@@ -408,7 +408,7 @@ def patched():
         (lambda: private(secure=False), "secure is False.*leave secure out"),
         (lambda: private(codec="update:int8"), "leave codec out"),
         (lambda: private(robust=1), "implies secure=True.*robust"),
-        (lambda: private(multiplier=math.nan), "noise_multiplier is nan"),
+        (lambda: private(multiplier=math.nan), "noise_multiplier must be .*, got nan"),
         (lambda: private(kind=Extended), "Extended extends.*Use Flower's class itself"),
         (patched, "has its own aggregate_train"),
         (lambda: private(inner=new.Krum()), "Krum compares"),

@@ -151,7 +151,9 @@ def insisting(hosts, minimum):
 
 @pytest.mark.parametrize("value", [2, 0, "5", True, 3.0])
 def test_a_minimum_must_be_a_number_from_three(value):
-    with pytest.raises(ModError, match=f"gossip-min-group in node-config is {value!r}"):
+    with pytest.raises(
+        ModError, match=rf"gossip-min-group in node-config must be .*, got {value!r}"
+    ):
         site_rules.min_group({"gossip-min-group": value})
 
 

@@ -264,7 +264,7 @@ def test_max_seconds_ends_with_the_last_round_that_fits():
         cut, _ = run(serverless(Own()), network, limit, rounds=9, initial=LARGE)
         assert cut.served_round == rounds
         assert cut.simulated_seconds <= limit
-    with pytest.raises(PlanError, match=r"max_seconds is 3, but the first round takes 5\.3"):
+    with pytest.raises(PlanError, match=r"max_seconds must .*, got 3: the first round takes 5\.3"):
         run(serverless(Own()), network, 3, initial=LARGE)
 
 

@@ -372,7 +372,7 @@ def test_with_a_sparse_topology_a_discarded_round_counts_after_a_warning(caplog)
     ("make", "text"),
     [
         (lambda: serverless(FedMedian()), "robust=1"),
-        (lambda: serverless(FedAvg), "allowed is an object"),
+        (lambda: serverless(FedAvg), "strategy must be an instance"),
         (lambda: serverless(serverless(FedAvg())), "only once"),
         (lambda: serverless(FedAvg(), fraction_evaluate=0.5), r"set it in FedAvg\("),
         (lambda: serverless(FedAvg(), codec="zip"), "codec"),

@@ -104,7 +104,7 @@ def test_only_what_can_be_a_variance_is_kept_positive():
 
 
 def test_roles_must_be_a_dict():
-    with pytest.raises(PlanError, match="allowed is a dict"):
+    with pytest.raises(PlanError, match="must be a dict"):
         check_option(["w"])
 
 
@@ -117,5 +117,5 @@ def test_only_unchanged_integers_get_their_dtype_back():
 def test_no_mean_and_no_distance_is_made_from_nothing():
     with pytest.raises(ModelError, match="no model with a positive weight"):
         mix({1: {"w": np.ones(2)}}, {1: 0.0}, 0)
-    with pytest.raises(ModelError, match="no sketches"):
+    with pytest.raises(ModelError, match="at least one sketch, got none"):
         estimate([])

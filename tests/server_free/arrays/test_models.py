@@ -44,14 +44,14 @@ CHANGES: dict[str, tuple[Model, str]] = {
     "order": (dict(reversed(MODEL.items())), "'weight'"),
     "shape": (
         {**MODEL, "weight": np.zeros((3, 2), np.float32)},
-        r"'weight' of shape \(3, 2\).*expected is shape \(2, 3\)",
+        r"'weight' of shape \(3, 2\).*expected shape \(2, 3\)",
     ),
     "dtype": (
         {**MODEL, "weight": np.zeros((2, 3))},
-        "'weight' of shape .* and dtype float64, expected is .* dtype float32",
+        "'weight' of shape .* and dtype float64, expected .* dtype float32",
     ),
     "0-d": ({**MODEL, "steps": np.array([4])}, r"'steps' of shape \(1,\)"),
-    "empty": ({}, "it has 0 tensors, expected are 3"),
+    "empty": ({}, "it has 0 tensors instead of 3"),
 }
 
 

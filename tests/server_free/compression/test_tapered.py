@@ -187,7 +187,7 @@ def piece(levels=bytes(256), refinements=0, rest=b""):
         (piece()[:-1], "end 1 bytes too early"),
         (piece(rest=b"ab"), "followed by 2 bytes"),
         (piece(refinements=1), "end 128 bytes too early"),
-        (piece(refinements=4), "4 refinements, allowed are 3"),
+        (piece(refinements=4), "4 refinements, above the limit of 3"),
         (piece(bytes(255)), "do not unpack to 256 bytes"),
         (piece(bytes(10**6)), "do not unpack to 256 bytes"),
         (piece()[:9] + b"\xff" * (len(piece()) - 9), "cannot be read"),

@@ -107,7 +107,7 @@ def test_overrides_can_come_from_a_file(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "says"),
     [
-        (["rates=0.1"], r"has 'rates', which is not in .*allowed are deep\.er, file, rate"),
+        (["rates=0.1"], r"has 'rates', which is not in .*Valid keys: deep\.er, file, rate"),
         (["rate=wide"], "--run-config 'rate=wide'"),
         (["deep.er=3 rate = 0.1"], "has no pair in 'rate = 0.1'"),
         (["deep.er=3", "rate:0.1"], "has no pair in 'rate:0.1'"),
@@ -126,8 +126,11 @@ def test_config_that_does_not_fit(folder: Path, overrides: list[str], says: str)
         (None, "with its server, then write `return strategy`"),
         ("[tool", "is not TOML"),
         ("[project]\nname = 'x'", r"has no \[tool\.flwr\.app\]"),
-        ("[tool.flwr.app.components]\nserverapp = 'x'", "serverapp in .* is 'x', allowed is"),
-        ("[tool.flwr.app.components]\nclientapp = 'a:b'", "serverapp in .* is None"),
+        (
+            "[tool.flwr.app.components]\nserverapp = 'x'",
+            "serverapp in .* must have the form .*, got 'x'",
+        ),
+        ("[tool.flwr.app.components]\nclientapp = 'a:b'", "serverapp in .* must .*, got None"),
         (
             "[tool.flwr.app.components]\nserverapp = 'no_such_module:app'",
             "cannot be imported: No module named 'no_such_module'",
@@ -138,7 +141,7 @@ def test_config_that_does_not_fit(folder: Path, overrides: list[str], says: str)
         ),
         (
             "[tool.flwr.app.components]\nserverapp = 'json:loads'",
-            "is function, allowed is a ServerApp",
+            "must be a ServerApp, got function",
         ),
     ],
 )

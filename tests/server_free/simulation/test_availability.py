@@ -103,11 +103,11 @@ def test_to_ask_about_nobody() -> None:
 @pytest.mark.parametrize(
     ("on", "off", "named"),
     [
-        (0, 1, "mean_on_s is 0"),
-        (-2, 1, "mean_on_s is -2"),
-        (1, 0, "mean_off_s is 0, allowed are finite seconds above 0; if nodes never go offline"),
-        (1, math.inf, "mean_off_s is inf"),
-        (math.nan, 1, "mean_on_s is nan"),
+        (0, 1, "mean_on_s must be .*, got 0"),
+        (-2, 1, "mean_on_s must be .*, got -2"),
+        (1, 0, "mean_off_s must be a finite .* above 0, got 0. If nodes never go offline"),
+        (1, math.inf, "mean_off_s must be .*, got inf"),
+        (math.nan, 1, "mean_on_s must be .*, got nan"),
     ],
 )
 def test_impossible_means_are_refused(on: float, off: float, named: str) -> None:

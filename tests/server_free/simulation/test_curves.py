@@ -104,8 +104,8 @@ def test_results_histories_paths_and_lists_of_these(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("runs", "says"),
     [
-        (3, "'A' is int, allowed are results, histories"),
-        ([3], "'A' is int, allowed are results"),
+        (3, "'A' must be a result, a history .*, got int"),
+        ([3], "'A' must be a result.*, got int"),
         ([], "'A' has a history without rounds"),
         ([[]], "'A' has a history without rounds"),
         ("none.jsonl", "none.jsonl cannot be read"),

@@ -135,19 +135,19 @@ def test_a_distribution_without_width_is_a_number() -> None:
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: Uniform(-1, 2), "low is -1"),
-        (lambda: Uniform(3, 2), "high is 2, allowed is a finite number from 3"),
-        (lambda: Uniform(0, float("inf")), "high is inf"),
-        (lambda: Exponential(0), "mean is 0, allowed is a finite number above 0"),
-        (lambda: Exponential(float("nan")), "mean is nan"),
-        (lambda: LogNormal(0, 1), "median is 0"),
-        (lambda: LogNormal(1, -1), "sigma is -1"),
-        (lambda: LogNormal("1", 1), "median is '1'"),  # type: ignore[arg-type]
+        (lambda: Uniform(-1, 2), "low must be .*, got -1"),
+        (lambda: Uniform(3, 2), "high must be a finite number of at least 3, got 2"),
+        (lambda: Uniform(0, float("inf")), "high must be .*, got inf"),
+        (lambda: Exponential(0), "mean must be a finite number above 0, got 0"),
+        (lambda: Exponential(float("nan")), "mean must be .*, got nan"),
+        (lambda: LogNormal(0, 1), "median must be .*, got 0"),
+        (lambda: LogNormal(1, -1), "sigma must be .*, got -1"),
+        (lambda: LogNormal("1", 1), "median must be .*, got '1'"),  # type: ignore[arg-type]
         (lambda: Choice([]), "0 values"),
         (lambda: Choice([1, 2], [1]), "2 values and 1 weights"),
-        (lambda: Choice([1, 2], [0, 0]), "the sum of weights is 0"),
-        (lambda: Choice([1, 2], [2, -1]), "weights is -1"),
-        (lambda: Choice([-1]), "values is -1"),
+        (lambda: Choice([1, 2], [0, 0]), "the sum of weights must be .*, got 0"),
+        (lambda: Choice([1, 2], [2, -1]), "weights must be .*, got -1"),
+        (lambda: Choice([-1]), "values must be .*, got -1"),
     ],
 )
 def test_invalid_parameters_are_named(make: Callable[[], object], named: str) -> None:

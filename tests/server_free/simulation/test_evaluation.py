@@ -117,7 +117,7 @@ def test_metrics_of_ones_own(make_problem: MakeProblem) -> None:
         "test_largest_max",
         "served_largest",
     }
-    with pytest.raises(PlanError, match="metrics has 'largest'"):
+    with pytest.raises(PlanError, match=r"metrics must map .*, got 'largest'"):
         run(problem, test_data=test_data(problem), metrics={"largest": 3})
 
 

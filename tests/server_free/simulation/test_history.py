@@ -126,7 +126,7 @@ def test_models_as_state_dicts(result: Any, make_problem: Callable[[list[int]], 
         assert (problem.x0 == result.models[slot].numpy()).all()
     problem.model.load_state_dict(result.mean_state_dict())
     assert problem.x0 == pytest.approx(result.models.mean(0).numpy())
-    with pytest.raises(PlanError, match=r"slot is 2, allowed is 0..1"):
+    with pytest.raises(PlanError, match=r"slot must be between 0 and 1, got 2"):
         result.state_dict(2)
 
 

@@ -187,23 +187,23 @@ def test_home_lines_have_the_stated_medians() -> None:
 @pytest.mark.parametrize(
     ("given_", "named"),
     [
-        ({"compute_s": -1}, "compute_s is -1.0, allowed is a finite number from 0"),
-        ({"compute_s": inf}, "compute_s is inf"),
-        ({"compute_s": [1, nan, 2]}, "compute_s of node 1 is nan"),
-        ({"compute_s": "fast"}, "compute_s is 'fast', allowed are a number, one for each node"),
-        ({"compute_s": None}, "compute_s is None, allowed are a number"),
-        ({"compute_s": []}, r"compute_s has shape \(0,\), allowed is \(n,\), n >= 1"),
-        ({"compute_s": [[1, 2], [3, 4]]}, r"compute_s has shape \(2, 2\)"),
-        ({"compute_s": len}, "compute_s is <built-in function len>, allowed are a number"),
-        ({"latency_s": [[1, 2, 3], [4, 5, 6]]}, r"shape \(2, 3\), allowed is \(n,\) or \(n, n\)"),
-        ({"latency_s": [[0, 1], [-2, 0]]}, "latency_s of node 1 is -2.0"),
-        ({"upload_bytes_per_s": 0}, "upload_bytes_per_s is 0.0, allowed is bytes per second above"),
-        ({"download_bytes_per_s": [3, -2]}, "download_bytes_per_s of node 1 is -2.0"),
-        ({"compute_jitter": 0.1}, r"compute_jitter is 0.1, .*LogNormal\(1, 0.2\)"),
-        ({"latency_jitter": 1}, "latency_jitter is 1"),
-        ({"loss_probability": 1.5}, "loss_probability is 1.5, allowed is a number from 0 to 1"),
-        ({"loss_probability": nan}, "loss_probability is nan"),
-        ({"seed": -1}, "seed is -1"),
+        ({"compute_s": -1}, "compute_s must be a finite number of at least 0, got -1.0"),
+        ({"compute_s": inf}, "compute_s must be .*, got inf"),
+        ({"compute_s": [1, nan, 2]}, "compute_s of node 1 must be .*, got nan"),
+        ({"compute_s": "fast"}, "compute_s must be a number, one number per node.*, got 'fast'"),
+        ({"compute_s": None}, "compute_s must be a number.*, got None"),
+        ({"compute_s": []}, r"compute_s must have shape \(n,\) with n >= 1, got \(0,\)"),
+        ({"compute_s": [[1, 2], [3, 4]]}, r"compute_s must have shape .*, got \(2, 2\)"),
+        ({"compute_s": len}, "compute_s must be a number.*, got <built-in function len>"),
+        ({"latency_s": [[1, 2, 3], [4, 5, 6]]}, r"shape \(n,\) or \(n, n\) .*, got \(2, 3\)"),
+        ({"latency_s": [[0, 1], [-2, 0]]}, "latency_s of node 1 must be .*, got -2.0"),
+        ({"upload_bytes_per_s": 0}, "upload_bytes_per_s must be above 0 bytes per second, got 0.0"),
+        ({"download_bytes_per_s": [3, -2]}, "download_bytes_per_s of node 1 must be .*, got -2.0"),
+        ({"compute_jitter": 0.1}, r"compute_jitter must be .*LogNormal\(1, 0.2\), got 0.1"),
+        ({"latency_jitter": 1}, "latency_jitter must be .*, got 1"),
+        ({"loss_probability": 1.5}, "loss_probability must be between 0 and 1, got 1.5"),
+        ({"loss_probability": nan}, "loss_probability must be .*, got nan"),
+        ({"seed": -1}, "seed must be .*, got -1"),
     ],
     ids=str,
 )
@@ -215,9 +215,9 @@ def test_an_impossible_description_is_refused_by_name(given_: dict[str, Any], na
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: Stragglers(1.5, 2), "share is 1.5"),
-        (lambda: Stragglers(0.5, 0.5), "factor is 0.5, allowed is a finite number from 1"),
-        (lambda: Stragglers(0.5, inf), "factor is inf"),
+        (lambda: Stragglers(1.5, 2), "share must be .*, got 1.5"),
+        (lambda: Stragglers(0.5, 0.5), "factor must be a finite number of at least 1, got 0.5"),
+        (lambda: Stragglers(0.5, inf), "factor must be .*, got inf"),
     ],
 )
 def test_impossible_stragglers_are_refused(make: Callable[[], object], named: str) -> None:
@@ -232,7 +232,7 @@ def test_an_example_has_the_parameters_of_a_network() -> None:
 
 def test_a_bad_draw_names_the_node() -> None:
     network = Network(upload_bytes_per_s=Choice([0]))
-    with pytest.raises(PlanError, match="upload_bytes_per_s of node 7 is 0"):
+    with pytest.raises(PlanError, match=r"upload_bytes_per_s of node 7 must be .*, got 0"):
         network.rates(np.array([7]))
 
 
@@ -271,5 +271,5 @@ def test_time_per_example_needs_the_number_of_examples():
     ("name", "value"), [("compute_per", "step"), ("message_s", -1), ("server_bytes_per_s", 0)]
 )
 def test_invalid_costs_of_an_app_are_refused(name, value):
-    with pytest.raises(PlanError, match=f"{name} is {value!r}"):
+    with pytest.raises(PlanError, match=rf"{name} must be .*, got {value!r}"):
         Network(**{name: value})

@@ -46,11 +46,11 @@ ONE = (np.zeros((2, 3)), np.zeros(2))
     ("pairs", "message"),
     [
         ([], "0 nodes"),
-        ([ONE, (np.zeros((0, 3)), np.zeros(0))], "node 1 .* allowed is 1 sample or more"),
+        ([ONE, (np.zeros((0, 3)), np.zeros(0))], "node 1 must have at least 1 sample"),
         ([ONE, (np.zeros((2, 3)), np.zeros(3))], "node 1 .* as many targets as inputs"),
         ([ONE, (np.zeros((2, 4)), np.zeros(2))], r"inputs of node 1 are .*\(4,\)"),
         ([ONE, (np.zeros((2, 3)), np.zeros(2, dtype=int))], "targets of node 1 are torch.int64"),
-        ([ONE, (np.zeros((2, 3)),)], "node 1 are tuple, allowed is a pair"),
+        ([ONE, (np.zeros((2, 3)),)], "node 1 must be a pair .*, got tuple"),
         ([(np.float64(1.0), np.zeros(1))], "node 0"),
     ],
 )
@@ -64,10 +64,10 @@ def test_pairs_that_cannot_be(pairs: Any, message: str) -> None:
     [
         ([], "0 nodes"),
         ([[0], [], []], r"node 1 has no samples \(2 nodes"),
-        ([[0], [4]], "sample 4, allowed are 0..3"),
-        ([[0], [-1]], "sample -1"),
-        ([[0], [0.5]], "node 1 float64 values"),
-        ([[0], [[1]]], r"node 1 int64 values of shape \(1, 1\)"),
+        ([[0], [4]], "samples between 0 and 3, got 4"),
+        ([[0], [-1]], "samples .*, got -1"),
+        ([[0], [0.5]], "node 1 .*, got float64 values"),
+        ([[0], [[1]]], r"node 1 .*, got int64 values of shape \(1, 1\)"),
     ],
 )
 def test_partitions_that_cannot_be(partition: Any, message: str) -> None:

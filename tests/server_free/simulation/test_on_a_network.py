@@ -229,9 +229,11 @@ def test_a_node_that_is_never_there_is_left_out_of_the_plan() -> None:
 
 
 def test_bad_input() -> None:
-    with pytest.raises(PlanError, match="replan_every is 0"):
+    with pytest.raises(PlanError, match=r"replan_every must be .*, got 0"):
         run(Gossip("ring"), network=Network(), replan_every=0)
-    with pytest.raises(PlanError, match=r"peer_timeout is -1.0, allowed is a finite number from 0"):
+    with pytest.raises(
+        PlanError, match=r"peer_timeout must be a finite number of at least 0, got -1.0"
+    ):
         run(Gossip("ring"), network=Network(), peer_timeout=-1.0)
 
 

@@ -112,12 +112,12 @@ def test_pictures_come_to_the_disk(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("runs", "options", "says"),
     [
-        ({}, {}, "runs is dict without entries, allowed is label -> run"),
-        ([history(0.5)], {}, "runs is list, allowed is label -> run"),
-        ({"A": history(0.5)}, {"band": "std"}, "band is 'std', allowed are 'auto', 'nodes'"),
+        ({}, {}, "runs must map labels to runs.*, got dict without entries"),
+        ([history(0.5)], {}, "runs must map labels to runs.*, got list"),
+        ({"A": history(0.5)}, {"band": "std"}, "band must be one of 'auto', 'nodes'.*, got 'std'"),
         ({"A": history(0.5)}, {"path": "/none/a.png"}, "folder /none"),
         ({"A": history(0.5)}, {"y": "loss"}, "y is 'loss', which 'A' does not have; it has bytes"),
-        ({"A": 3}, {}, "'A' is int, allowed are results"),
+        ({"A": 3}, {}, "'A' must be a result.*, got int"),
     ],
 )
 def test_runs_that_cannot_be_plotted_are_refused(

@@ -35,12 +35,12 @@ def test_infinite_values_are_read_back_as_nan(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ('{"round": 1}\n{"round": 2', r"run\.jsonl line 2 is '{\"round\": 2', allowed is a JSON"),
-        ("[1, 2]\n", r"line 1 is '\[1, 2\]', allowed is a JSON object"),
-        ('{"loss": 1}\n', 'allowed is a JSON object with a "round"'),
-        ('{"round": 1, "loss": "low"}\n', r"line 1: loss is 'low', allowed is a number or null"),
-        ('{"round": true}\n', "round is True"),
-        ('{"round": 1}\n\nend\n', "line 3 is 'end'"),
+        ('{"round": 1}\n{"round": 2', r"run\.jsonl line 2 must be a JSON .*, got '{\"round\": 2'"),
+        ("[1, 2]\n", r"line 1 must be a JSON object .*, got '\[1, 2\]'"),
+        ('{"loss": 1}\n', 'must be a JSON object with a "round"'),
+        ('{"round": 1, "loss": "low"}\n', r"line 1: loss must be a number or null, got 'low'"),
+        ('{"round": true}\n', "round must be .*, got True"),
+        ('{"round": 1}\n\nend\n', "line 3 must be .*, got 'end'"),
     ],
 )
 def test_what_is_no_history_is_refused(tmp_path: Path, text: str, says: str) -> None:

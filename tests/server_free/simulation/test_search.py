@@ -181,18 +181,26 @@ def test_larger_can_be_better() -> None:
 @pytest.mark.parametrize(
     ("strategy", "change", "says"),
     [
-        (Gossip("ring"), {}, r"allowed are TeleportationSearch, Teleportation\('auto'\)"),
-        (Teleportation(4), {}, "run other strategies with simulate"),
+        (Gossip("ring"), {}, r"must be TeleportationSearch, Teleportation\('auto'\)"),
+        (Teleportation(4), {}, "Run other strategies with simulate"),
         (Search(5), {}, "the search is over 5 nodes, the data are of 9"),
-        (Search(N), {"learning_rates": []}, "there are 0 learning_rates"),
-        (TeleportationSearch(), {"learning_rates": None}, "there are 0 learning_rates"),
+        (Search(N), {"learning_rates": []}, "learning_rates must have at least 1 entry, got 0"),
+        (
+            TeleportationSearch(),
+            {"learning_rates": None},
+            "learning_rates must have at least 1 entry, got 0",
+        ),
         (Search(N), {"maximize": True}, "smallest loss, not the largest loss: pass metric="),
         (TeleportationSearch(metric="accuracy"), {}, "not the strategy's 'accuracy': pass metric="),
         (TeleportationSearch(metric="loss"), {"maximize": True}, "not the largest loss"),
-        (Search(N), {"num_rounds": 0}, "num_rounds is 0"),
-        (Search(N), {"num_rounds": "3"}, "num_rounds is '3'"),
-        (Search(N), {"learning_rates": 0.1}, r"learning_rates is 0.1, .* list of numbers: \[0.1\]"),
-        (Search(N), {"learning_rates": [0.1, -1.0]}, "learning_rates is -1.0"),
+        (Search(N), {"num_rounds": 0}, "num_rounds must be .*, got 0"),
+        (Search(N), {"num_rounds": "3"}, "num_rounds must be .*, got '3'"),
+        (
+            Search(N),
+            {"learning_rates": 0.1},
+            r"learning_rates must be a list of numbers, got 0.1: write \[0.1\]",
+        ),
+        (Search(N), {"learning_rates": [0.1, -1.0]}, "learning_rates must be .*, got -1.0"),
     ],
 )
 def test_bad_input(strategy: object, change: dict, says: str) -> None:

@@ -152,7 +152,9 @@ def test_max_seconds_ends_with_the_last_round_that_fits(limit, rounds):
 
 @pytest.mark.parametrize("run", [fedavg, old_fedavg])
 def test_max_seconds_must_allow_one_round(run):
-    with pytest.raises(PlanError, match=r"max_seconds is 0\.5, but the first round takes longer"):
+    with pytest.raises(
+        PlanError, match=r"max_seconds must .*, got 0\.5: the first round takes longer"
+    ):
         run(Network(), max_seconds=0.5)
 
 

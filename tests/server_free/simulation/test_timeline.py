@@ -401,12 +401,12 @@ def test_rounds_without_any_holder_take_no_time() -> None:
 @pytest.mark.parametrize(
     ("settings_", "named"),
     [
-        ({"model_bytes": -1}, "model_bytes is -1, allowed is a whole number from 0"),
-        ({"model_bytes": 1.5}, "model_bytes is 1.5"),
-        ({"timeout_s": -1}, "timeout_s is -1, allowed are finite seconds from 0"),
-        ({"timeout_s": inf}, "timeout_s is inf"),
-        ({"segment_s": nan}, "segment_s is nan"),
-        ({"replan_every": 0}, "replan_every is 0, allowed is a whole number from 1"),
+        ({"model_bytes": -1}, "model_bytes must be an integer of at least 0, got -1"),
+        ({"model_bytes": 1.5}, "model_bytes must be .*, got 1.5"),
+        ({"timeout_s": -1}, "timeout_s must be a finite number of at least 0 seconds, got -1"),
+        ({"timeout_s": inf}, "timeout_s must be .*, got inf"),
+        ({"segment_s": nan}, "segment_s must be .*, got nan"),
+        ({"replan_every": 0}, "replan_every must be an integer of at least 1, got 0"),
         ({"network": Network(compute_s=[1, 2])}, "compute_s has values for 2 nodes"),
         (
             {"replan_every": 2, "plan": gossip(topologies.ring(3), 2).with_live(1, [0])},

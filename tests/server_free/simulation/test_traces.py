@@ -59,18 +59,30 @@ def test_a_trace_gives_every_node_its_times(path: Path) -> None:
 @pytest.mark.parametrize(
     ("lines", "named"),
     [
-        ("0,1,0,fast,5", "line 2, column upload_bytes_per_s: 'fast', allowed: bytes per second"),
-        ("0,1,0,5,0", "line 2, column download_bytes_per_s: '0', allowed: bytes per second above"),
-        ("0,1,0,nan,1", "line 2, column upload_bytes_per_s: 'nan'"),
-        ("0,-1,0,5,5", "line 2, column compute_s: '-1', allowed: finite seconds from 0"),
-        ("0,1,inf,5,5", "line 2, column latency_s: 'inf', allowed: finite seconds from 0"),
-        ("0,1,,5,5", "line 2, column latency_s: ''"),
-        ("0,1,0,5,5\n-1,1,0,5,5", "line 3, column node: '-1', allowed: a whole number from 0"),
-        ("1.5,1,0,5,5", "line 2, column node: '1.5'"),
-        ("0,1,0,5,5\n\n0,1,0,5,5", "line 4, column node: '0', allowed: each node once"),
-        ("0,1,0,5,5\n2,1,0,5,5", "has no line for node 1; allowed are nodes 0 to n - 1"),
-        ("4000000000,1,0,5,5", "'4000000000', allowed: a whole number from 0, below 10,000,000"),
-        ("0,1,0,5", "line 2: 4 values, allowed are 5, one for each of node,compute_s"),
+        (
+            "0,1,0,fast,5",
+            "line 2, column upload_bytes_per_s: got 'fast', expected more than 0 bytes per",
+        ),
+        ("0,1,0,5,0", "line 2, column download_bytes_per_s: got '0', expected more than 0 bytes"),
+        ("0,1,0,nan,1", "line 2, column upload_bytes_per_s: got 'nan'"),
+        ("0,-1,0,5,5", "line 2, column compute_s: got '-1', expected a finite time of 0 or more"),
+        ("0,1,inf,5,5", "line 2, column latency_s: got 'inf', expected a finite time of 0 or more"),
+        ("0,1,,5,5", "line 2, column latency_s: got ''"),
+        (
+            "0,1,0,5,5\n-1,1,0,5,5",
+            "line 3, column node: got '-1', expected an integer of at least 0",
+        ),
+        ("1.5,1,0,5,5", "line 2, column node: got '1.5'"),
+        ("0,1,0,5,5\n\n0,1,0,5,5", "line 4, column node: got '0', expected each node once"),
+        (
+            "0,1,0,5,5\n2,1,0,5,5",
+            "has no line for node 1; it must list each of the nodes 0 to n - 1",
+        ),
+        (
+            "4000000000,1,0,5,5",
+            "'4000000000', expected an integer of at least 0 and below 10,000,000",
+        ),
+        ("0,1,0,5", "line 2: got 4 values, expected 5, one for each of node,compute_s"),
         ("", "has no lines below its header"),
     ],
 )
@@ -85,12 +97,18 @@ def test_an_error_in_a_table_names_its_place(path: Path, lines: str, named: str)
 @pytest.mark.parametrize(
     ("lines", "named"),
     [
-        ("0,5,4", "line 2, column to_s: '4', allowed: seconds from from_s, 5, on"),
-        ("0,-5,4", "line 2, column from_s: '-5', allowed: finite seconds from 0"),
-        ("0,inf,inf", "line 2, column from_s: 'inf'"),
-        ("0,0,x", "line 2, column to_s: 'x', allowed: seconds from 0"),
-        ("x,0,1", "line 2, column node: 'x'"),
-        ("0,0,5\n1,0,5\n0,4,6", "line 4, column from_s: '4', allowed: times that do not overlap"),
+        (
+            "0,5,4",
+            "line 2, column to_s: got '4', expected a time no earlier than from_s, which is 5",
+        ),
+        ("0,-5,4", "line 2, column from_s: got '-5', expected a finite time of 0 or more"),
+        ("0,inf,inf", "line 2, column from_s: got 'inf'"),
+        ("0,0,x", "line 2, column to_s: got 'x', expected 0 or more seconds"),
+        ("x,0,1", "line 2, column node: got 'x'"),
+        (
+            "0,0,5\n1,0,5\n0,4,6",
+            "line 4, column from_s: got '4', expected times that do not overlap",
+        ),
     ],
 )
 def test_an_error_in_a_trace_names_its_place(path: Path, lines: str, named: str) -> None:
@@ -104,9 +122,9 @@ def test_an_error_in_a_trace_names_its_place(path: Path, lines: str, named: str)
 @pytest.mark.parametrize(
     ("content", "named"),
     [
-        (b"", r"line 1: the columns are \(none\); needed is a header with node,from_s,to_s"),
-        (b"node,from,to\n0,0,1\n", "line 1: the columns are node,from,to; needed is a header"),
-        (b"My trace\nnode;from_s\n", "line 2: the columns are node;from_s; needed"),
+        (b"", r"line 1: the columns are \(none\); expected a header with node,from_s,to_s"),
+        (b"node,from,to\n0,0,1\n", "line 1: the columns are node,from,to; expected a header"),
+        (b"My trace\nnode;from_s\n", "line 2: the columns are node;from_s; expected"),
         (b"PK\x03\x04\x14\0", "is not text: .* save its content as CSV"),
     ],
 )

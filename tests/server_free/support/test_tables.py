@@ -56,15 +56,18 @@ def test_a_number_is_read_if_the_table_shows_its_decimal_mark(text: str, value: 
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("node;to_s\n0;1.250\n", "line 2, column to_s: '1.250', .*1250 or, with decimals, 1.2500"),
-        ("node;to_s\n0;1,250\n", "line 2, column to_s: '1,250', allowed: an unambiguous"),
-        ("node;to_s\n0.0;1.250\n", "line 2, column to_s: '1.250'"),
-        ("node\tto_s\n0\t1.250\n1\t0,5\n", "line 2, column to_s: '1.250'"),
-        ("node,to_s\n1.000,0.5\n", "line 2, column node: '1.000'"),
-        ("node,to_s\n0,1,5\n", "line 2: 3 values, allowed are 2, .* Write decimal points"),
-        ("node,to_s,\n0,1,5\n", "line 2: 3 values, allowed are 2"),
-        ("node,to_s,site\n0,1,5,\n", "line 2: 4 values, allowed are 3"),
-        ("node to_s age\n0 7\n", "line 2: 2 values, allowed are 3"),
+        (
+            "node;to_s\n0;1.250\n",
+            "line 2, column to_s: got '1.250', .*1250 or, with decimals, 1.2500",
+        ),
+        ("node;to_s\n0;1,250\n", "line 2, column to_s: got '1,250', expected an unambiguous"),
+        ("node;to_s\n0.0;1.250\n", "line 2, column to_s: got '1.250'"),
+        ("node\tto_s\n0\t1.250\n1\t0,5\n", "line 2, column to_s: got '1.250'"),
+        ("node,to_s\n1.000,0.5\n", "line 2, column node: got '1.000'"),
+        ("node,to_s\n0,1,5\n", "line 2: got 3 values, expected 2, .* Write decimal points"),
+        ("node,to_s,\n0,1,5\n", "line 2: got 3 values, expected 2"),
+        ("node,to_s,site\n0,1,5,\n", "line 2: got 4 values, expected 3"),
+        ("node to_s age\n0 7\n", "line 2: got 2 values, expected 3"),
         ("node,to_s,To_S\n0,1,2\n", "line 1: there are two columns 'to_s'"),
         ("0,1\nnode,to_s\n1,2\n", "line 1: this row is above the header"),
         ("id,node,to_s\n#1,0,1\n", "line 2: this may be a comment or a row"),
@@ -81,7 +84,7 @@ def test_ambiguous_tables_are_refused(text: str, says: str) -> None:
 @pytest.mark.parametrize("cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "#NÚM!", "####"])
 def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, encoding: str) -> None:
     (path := tmp_path / "t.csv").write_text(f"node,from_s,to_s\n0,0,5\n{cell},7,9\n", encoding)
-    with pytest.raises(PlanError, match="line 3, column node: '#"):
+    with pytest.raises(PlanError, match=r"line 3, column node: got '#"):
         read_availability(path)
 
 

@@ -26,9 +26,11 @@ def test_integers_of_any_type_become_an_int(value: Any) -> None:
     "value", [True, np.bool_(True), 3.0, np.float64(3.0), "3", None, np.array([3, 4]), 0, 6]
 )
 def test_anything_else_is_refused(value: Any) -> None:
-    with pytest.raises(PlanError, match=r"^rounds is .*, allowed is 1\.\.5; take fewer\.$"):
-        check_int("rounds", value, most=5, advice="; take fewer")
-    with pytest.raises(PlanError, match="rounds is -1, allowed is a whole number from 0"):
+    with pytest.raises(
+        PlanError, match=r"^rounds must be an integer between 1 and 5 \(a week\), got .*\.$"
+    ):
+        check_int("rounds", value, most=5, advice=" (a week)")
+    with pytest.raises(PlanError, match="rounds must be an integer of at least 0, got -1"):
         check_int("rounds", -1, least=0)
 
 
@@ -76,7 +78,7 @@ def test_strategies_take_numpy_integers() -> None:
     assert given.describe() == plain.describe()
     assert repr(given.settings) == repr(plain.settings)
     assert repr(given.plan(8, 4)) == repr(plain.plan(8, 4))
-    with pytest.raises(PlanError, match=r"fetch_models is True, allowed is .* from 1, or None"):
+    with pytest.raises(PlanError, match=r"fetch_models must be .* at least 1, or None, got True"):
         Gossip(fetch_models=True)
 
 

@@ -368,23 +368,23 @@ def test_a_topology_too_large_for_the_theory_is_left_out_with_its_reason() -> No
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
-        ({"num_nodes": 0}, "num_nodes is 0"),
-        ({"num_nodes": 2.5}, "num_nodes is 2.5"),
-        ({"gamma": 1.0}, "gamma is 1.0, allowed is 0 <= gamma < 1"),
-        ({"gamma": 1 - 1e-12}, "at most 1 - 1e-9"),
-        ({"gamma": float("nan")}, "gamma is nan"),
-        ({"heterogeneity": -1.0}, "heterogeneity is -1.0"),
-        ({"heterogeneity": float("inf")}, "heterogeneity is inf"),
-        ({"target": 10.0}, "target is 10.0, allowed is above 0 and below 10"),
-        ({"target": 0.0}, "target is 0.0"),
-        ({"max_degree": -1}, "max_degree is -1"),
+        ({"num_nodes": 0}, "num_nodes must be .*, got 0"),
+        ({"num_nodes": 2.5}, "num_nodes must be .*, got 2.5"),
+        ({"gamma": 1.0}, "gamma must be between 0 and 1 - 1e-9, got 1.0"),
+        ({"gamma": 1 - 1e-12}, "between 0 and 1 - 1e-9"),
+        ({"gamma": float("nan")}, "gamma must be .*, got nan"),
+        ({"heterogeneity": -1.0}, "heterogeneity must be .*, got -1.0"),
+        ({"heterogeneity": float("inf")}, "heterogeneity must be .*, got inf"),
+        ({"target": 10.0}, "target must be above 0 and below .* 10, got 10.0"),
+        ({"target": 0.0}, "target must be .*, got 0.0"),
+        ({"max_degree": -1}, "max_degree must be .*, got -1"),
         ({"max_bytes": 10}, "max_bytes needs model_bytes"),
-        ({"model_bytes": 0}, "model_bytes is 0"),
-        ({"num_active": [9]}, "num_active is 9, allowed is 1..8, the number of nodes"),
-        ({"num_active": [0]}, "num_active is 0"),
+        ({"model_bytes": 0}, "model_bytes must be .*, got 0"),
+        ({"num_active": [9]}, r"num_active must be .* 1 and 8 \(the number of nodes\), got 9"),
+        ({"num_active": [0]}, "num_active must be .*, got 0"),
         ({"complete_losses": {1: 1.0, 8: 0.5}}, "give both complete_losses and losses"),
         ({"candidates": ["rong"]}, "topology 'rong' is unknown"),
-        ({"candidates": "ring"}, "candidates is 'ring', allowed is a list of specs"),
+        ({"candidates": "ring"}, "candidates must be a list of specs.*, got 'ring'"),
         ({"candidates": ["torus:3x3"]}, "has 9 nodes"),
         ({"candidates": []}, "no candidate is left"),
         ({"max_degree": 1, "candidates": ["star"], "num_active": [8]}, "star: degree 7 is above 1"),
@@ -457,9 +457,12 @@ def test_each_level_of_an_average_waits_for_its_busiest_line() -> None:
 @pytest.mark.parametrize(
     ("speed", "message"),
     [
-        ({"train_s": -1.0}, "train_s is -1.0, allowed is a finite number from 0"),
-        ({"latency_s": float("inf")}, "latency_s is inf"),
-        ({"bytes_per_s": 0.0, "model_bytes": 1}, "bytes_per_s is 0.0, allowed is a number from 1"),
+        ({"train_s": -1.0}, "train_s must be a finite number of at least 0, got -1.0"),
+        ({"latency_s": float("inf")}, "latency_s must be .*, got inf"),
+        (
+            {"bytes_per_s": 0.0, "model_bytes": 1},
+            "bytes_per_s must be a number of at least 1, got 0.0",
+        ),
         ({"bytes_per_s": 1.0}, "bytes_per_s needs model_bytes"),
     ],
 )
@@ -476,8 +479,8 @@ def test_rounds_without_a_duration_are_ranked_by_their_number() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"num_active": 4}, r"num_active is 4, allowed is a list of numbers: \[4\]"),
-        ({"candidates": [3]}, r"candidates is \[3\], allowed is a list of specs"),
+        ({"num_active": 4}, r"num_active must be a list of numbers, got 4: write \[4\]"),
+        ({"candidates": [3]}, r"candidates must be a list of specs.*, got \[3\]"),
     ],
 )
 def test_lists_are_needed(options: dict[str, Any], message: str) -> None:

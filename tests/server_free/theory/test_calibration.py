@@ -103,8 +103,8 @@ def test_losses_that_no_gamma_explains_are_warned_of() -> None:
 @pytest.mark.parametrize(
     ("complete", "named"),
     [
-        ({}, "complete_losses has 0 entries"),
-        ({4: 1.0}, "complete_losses has 1 entries"),
+        ({}, "complete_losses must have at least two entries, got 0"),
+        ({4: 1.0}, "complete_losses must have at least two entries, got 1"),
         ({0: 2.0, 4: 1.0}, "loss 2.0 for 0 workers"),
         ({-1: 2.0, 4: 1.0}, "for -1 workers"),
         ({1: math.nan, 4: 1.0}, "loss nan for 1 workers"),
@@ -120,7 +120,7 @@ def test_bad_losses_are_named() -> None:
     ring, alone = from_spec("ring", 32), from_spec("alone", 32)
     with pytest.raises(PlanError, match="losses is empty"):
         fit_gamma(COMPLETE, {})
-    with pytest.raises(PlanError, match="loss of 'ring' is nan"):
+    with pytest.raises(PlanError, match=r"loss of 'ring' must be .*, got nan"):
         fit_gamma(COMPLETE, {ring: math.nan})
     with pytest.raises(PlanError, match=r"do not determine gamma.*ring"):
         fit_gamma(COMPLETE, {alone: 1.0, from_spec("complete", 32): 0.5})

@@ -261,15 +261,15 @@ def test_heterogeneity_counts_fully_for_one_active_node_and_not_for_all() -> Non
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"sigma2": -1.0}, "sigma2 is -1.0, allowed is a finite number from 0"),
-        ({"zeta2": float("nan")}, "zeta2 is nan, allowed"),
-        ({"start": float("inf")}, "start is inf, allowed"),
-        ({"learning_rate": 0.0}, "learning_rate is 0.0, allowed is 0 < learning_rate < 2"),
-        ({"learning_rate": 2.0}, "learning_rate is 2.0, allowed"),
-        ({"learning_rate": float("nan")}, "learning_rate is nan, allowed"),
-        ({"num_rounds": -1}, "num_rounds is -1, allowed is a whole number from 0"),
-        ({"num_nodes": 3}, r"4 slots, allowed are 1\.\.3"),
-        ({"num_nodes": 0}, "num_nodes is 0, allowed is a whole number from 1"),
+        ({"sigma2": -1.0}, "sigma2 must be a finite number of at least 0, got -1.0"),
+        ({"zeta2": float("nan")}, "zeta2 must be .*, got nan"),
+        ({"start": float("inf")}, "start must be .*, got inf"),
+        ({"learning_rate": 0.0}, "learning_rate must be above 0 and below 2, got 0.0"),
+        ({"learning_rate": 2.0}, "learning_rate must be .*, got 2.0"),
+        ({"learning_rate": float("nan")}, "learning_rate must be .*, got nan"),
+        ({"num_rounds": -1}, "num_rounds must be an integer of at least 0, got -1"),
+        ({"num_nodes": 3}, r"between 1 and 3 slots, got 4"),
+        ({"num_nodes": 0}, "num_nodes must be an integer of at least 1, got 0"),
     ],
 )
 def test_a_bad_value_is_named_with_what_is_allowed(change: dict[str, float], named: str) -> None:

@@ -206,7 +206,7 @@ def test_a_gamma_that_cannot_be_is_named(gamma: float) -> None:
         lambda: noise_variance(without_formula(topology))(gamma),
         lambda: effective_neighbors_limit("ring", gamma),
     ):
-        with pytest.raises(PlanError, match=rf"gamma is {gamma}.*0 <= gamma < 1"):
+        with pytest.raises(PlanError, match=rf"gamma must be at least 0 and below 1, got {gamma}"):
             ask()
 
 
@@ -308,7 +308,7 @@ def test_a_dense_graph_that_is_too_large_is_refused_before_it_fills_the_memory()
 
 
 def test_a_wrong_option_is_named() -> None:
-    with pytest.raises(PlanError, match="mode is 'best'"):
+    with pytest.raises(PlanError, match=r"mode must be .*, got 'best'"):
         effective_neighbors(from_spec("ring", 8), 0.9, "best")
-    with pytest.raises(PlanError, match="'ring' and 'torus'"):
+    with pytest.raises(PlanError, match="'ring' or 'torus'"):
         effective_neighbors_limit("star", 0.9)

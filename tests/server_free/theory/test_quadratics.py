@@ -194,16 +194,16 @@ def test_a_noise_ratio_that_cannot_be_is_named(z: float) -> None:
         lambda: best_learning_rate(topology, z),
         lambda: best_rate(topology, z),
     ):
-        with pytest.raises(PlanError, match=rf"noise_ratio is {z}"):
+        with pytest.raises(PlanError, match=rf"noise_ratio must be .*, got {z}"):
             ask()
 
 
 @pytest.mark.parametrize("lr", [0.0, -0.1, float("nan"), float("inf")])
 def test_a_learning_rate_that_cannot_be_is_named(lr: float) -> None:
-    with pytest.raises(PlanError, match=rf"learning_rate is {lr}"):
+    with pytest.raises(PlanError, match=rf"learning_rate must be .*, got {lr}"):
         quadratic_rate(from_spec("ring", num_nodes=4), 2.0, lr)
 
 
 def test_a_dimension_that_cannot_be_is_named() -> None:
-    with pytest.raises(PlanError, match="dimension is 0"):
+    with pytest.raises(PlanError, match=r"dimension .* at least 1, got 0 and"):
         noise_ratio(0, 1)

@@ -122,16 +122,16 @@ def test_candidates_and_callables_are_taken_as_given() -> None:
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"num_rounds": 0}, "num_rounds is 0, allowed is a whole number from 1"),
-        ({"num_nodes": 0}, "num_nodes is 0, allowed is a whole number from 1"),
-        ({"num_active": 9}, r"num_active is 9, allowed is 1\.\.8"),
-        ({"num_active": 0}, r"num_active is 0, allowed is 1\.\.8"),
-        ({"consensus_rate": 1.5}, r"consensus_rate is 1.5, allowed is 0\.\.1"),
-        ({"consensus_rate": float("nan")}, "consensus_rate is nan"),
-        ({"sigma2": -1.0}, "sigma2 is -1.0, allowed is a finite number from 0"),
-        ({"zeta2": inf}, "zeta2 is inf, allowed"),
-        ({"smoothness": -1.0}, "smoothness is -1.0, allowed"),
-        ({"start_gap": float("nan")}, "start_gap is nan, allowed"),
+        ({"num_rounds": 0}, "num_rounds must be an integer of at least 1, got 0"),
+        ({"num_nodes": 0}, "num_nodes must be an integer of at least 1, got 0"),
+        ({"num_active": 9}, r"num_active must be .*between 1 and 8, got 9"),
+        ({"num_active": 0}, r"num_active must be .*between 1 and 8, got 0"),
+        ({"consensus_rate": 1.5}, r"consensus_rate must be between 0 and 1, got 1.5"),
+        ({"consensus_rate": float("nan")}, "consensus_rate must be .*, got nan"),
+        ({"sigma2": -1.0}, "sigma2 must be a finite number of at least 0, got -1.0"),
+        ({"zeta2": inf}, "zeta2 must be .*, got inf"),
+        ({"smoothness": -1.0}, "smoothness must be .*, got -1.0"),
+        ({"start_gap": float("nan")}, "start_gap must be .*, got nan"),
     ],
 )
 def test_a_bad_value_is_named_with_what_is_allowed(change: dict[str, float], named: str) -> None:
@@ -143,5 +143,5 @@ def test_a_bad_value_is_named_with_what_is_allowed(change: dict[str, float], nam
 def test_a_spec_that_fits_no_size_says_why() -> None:
     with pytest.raises(PlanError, match="unknown"):
         balancing_num_active("rinf", 8, 100)
-    with pytest.raises(PlanError, match=r"num_active is 9, allowed is 1\.\.8"):
+    with pytest.raises(PlanError, match=r"num_active must be .*between 1 and 8 .*, got 9"):
         balancing_num_active("ring", 8, 100, candidates=[9])

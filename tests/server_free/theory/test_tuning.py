@@ -151,11 +151,11 @@ def test_sizes_that_the_topology_cannot_have_are_left_out() -> None:
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        ({"target": 0.0}, "target is 0.0, allowed is a finite number above 0"),
-        ({"target": float("nan")}, "target is nan"),
-        ({"max_rounds": -1}, "max_rounds is -1, allowed is a whole number from 0"),
-        ({"num_nodes": 3}, r"allowed are 1\.\.3"),
-        ({"sigma2": -2.0}, "sigma2 is -2.0, allowed"),
+        ({"target": 0.0}, "target must be a finite number above 0, got 0.0"),
+        ({"target": float("nan")}, "target must be .*, got nan"),
+        ({"max_rounds": -1}, "max_rounds must be an integer of at least 0, got -1"),
+        ({"num_nodes": 3}, "between 1 and 3 slots"),
+        ({"sigma2": -2.0}, "sigma2 must be .*, got -2.0"),
     ],
 )
 def test_a_bad_value_is_named_with_what_is_allowed(change: dict[str, float], named: str) -> None:
@@ -164,7 +164,7 @@ def test_a_bad_value_is_named_with_what_is_allowed(change: dict[str, float], nam
 
 
 def test_candidates_beyond_the_nodes_are_named() -> None:
-    with pytest.raises(PlanError, match=r"num_active is 9, allowed is 1\.\.8"):
+    with pytest.raises(PlanError, match=r"num_active must be .*between 1 and 8 .*, got 9"):
         best_num_active(TARGET, "ring", 8, candidates=[4, 9])
     with pytest.raises(PlanError, match="no candidate"):
         best_num_active(TARGET, "ring", 8, candidates=[])

@@ -159,7 +159,7 @@ def test_the_result_has_the_failures_of_both_trainings() -> None:
 
 
 def test_a_comparison_needs_all_nodes_and_a_round() -> None:
-    with pytest.raises(PlanError, match="compare is 'other', allowed is one of"):
+    with pytest.raises(PlanError, match=r"compare must be one of .*, got 'other'"):
         Gossip(compare="other")
     with pytest.raises(PlanError, match=r"fraction_evaluate 0\.5; all nodes have to evaluate"):
         Gossip(compare="alone", fraction_evaluate=0.5)

@@ -98,7 +98,7 @@ def test_a_resume_refuses_a_wait_for_that_the_earlier_run_did_not_have():
 
 def test_a_search_needs_a_number_to_compare():
     search, metrics = TeleportationSearch(fraction_evaluate=0.0), MetricRecord({"loss": [1.0]})
-    with pytest.raises(PlanError, match="allowed is a number"):
+    with pytest.raises(PlanError, match="metric must be one of the numbers"):
         play(search, quadratic_app(), 2, 1, evaluate_fn=lambda *_: metrics)
 
 
@@ -138,18 +138,18 @@ def test_a_candidate_that_was_not_evaluated_does_not_win_a_search():
     ids=str,
 )
 def test_an_invalid_option_is_not_ignored(option):
-    with pytest.raises(PlanError, match=f"{next(iter(option))} is "):
+    with pytest.raises(PlanError, match=f"{next(iter(option))} must be "):
         Gossip(**option)
 
 
 @pytest.mark.parametrize("rate", [True, "0.1"])
 def test_a_learning_rate_must_be_a_number(rate):
-    with pytest.raises(PlanError, match="learning_rates has"):
+    with pytest.raises(PlanError, match="learning_rates must be finite numbers"):
         TeleportationSearch(learning_rates=[rate])
 
 
 def test_the_timeout_must_be_a_number():
-    with pytest.raises(PlanError, match="timeout is '60'"):
+    with pytest.raises(PlanError, match=r"timeout must be .*, got '60'"):
         play(Gossip(), quadratic_app(), 2, 1, timeout="60")
 
 
@@ -319,5 +319,5 @@ def test_averages_do_not_join_the_islands_of_an_own_plan():
 
 
 def test_devices_cannot_search_for_their_number():
-    with pytest.raises(PlanError, match="num_active is 'auto', allowed"):
+    with pytest.raises(PlanError, match=r"num_active must be .*, got 'auto'"):
         Teleportation.for_devices("auto")

@@ -100,5 +100,5 @@ def test_each_node_can_keep_its_own_model(strategy: Decentralized) -> None:
 
 
 def test_the_option_is_checked() -> None:
-    with pytest.raises(PlanError, match="final_average is 'no', allowed is True or False"):
+    with pytest.raises(PlanError, match="final_average must be True or False, got 'no'"):
         Gossip("ring", final_average="no")  # type: ignore[arg-type]

@@ -72,7 +72,7 @@ def test_an_impossible_pause_is_refused(interims, changes):
 @pytest.mark.parametrize(("rounds", "reached"), [([], 1), ([], ROUNDS), ([1, 2], 2), ([3], 2)])
 def test_a_node_that_reports_wrong_rounds_is_no_longer_believed(interims, rounds, reached):
     interims.add(0, trained(1))
-    with pytest.raises(PlanError, match="allowed are those after 1"):
+    with pytest.raises(PlanError, match="they must be after 1"):
         interims.add(0, trained(reached, rounds=rounds))
     assert interims.add(0, trained(2)) is None
 

@@ -61,7 +61,9 @@ def test_a_sum_has_either_members_of_the_run_or_a_reason(summed):
         read_reply(request, report(secure_sums={1: summed}), asked)
 
 
-@pytest.mark.parametrize(("extra", "value", "reason"), [(1, 0, "expected are"), (0, np.nan, "NaN")])
+@pytest.mark.parametrize(
+    ("extra", "value", "reason"), [(1, 0, "bytes, expected"), (0, np.nan, "NaN")]
+)
 def test_a_sketch_has_the_agreed_size_and_finite_values(extra, value, reason):
     request = request_to(1, mix=Mix(sketch=True))
     size = len(sent_buckets(request.run.model_bytes, request.run.options.seed))

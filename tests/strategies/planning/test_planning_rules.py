@@ -48,12 +48,16 @@ def planned(strategy):
 @pytest.mark.parametrize(
     ("topology", "wrong", "says"),
     [
-        ("ring", lambda p: None, "allowed is a Round"),
+        ("ring", lambda p: None, "must return a Round"),
         ("ring", lambda p: Round([], p.weights), "active has no node"),
         ("ring", lambda p: Round([0, 1, 2, 3], p.weights), "node 3, which cannot train now"),
         ("ring", lambda p: Round([1, 0, 2], p.weights), "each node keeps its slot"),
-        ("ring", lambda p: Round(p.active, [1.0]), "allowed is a dict"),
-        ("ring", lambda p: Round(p.active, {**p.weights, 4: {0: 1.0}}), "has the key 4"),
+        ("ring", lambda p: Round(p.active, [1.0]), "must be a dict"),
+        (
+            "ring",
+            lambda p: Round(p.active, {**p.weights, 4: {0: 1.0}}),
+            "keys of weights must be .*, got 4",
+        ),
         ("alone", lambda p: Round([0, 1], p.weights), "its model would be lost"),
     ],
 )

@@ -218,7 +218,10 @@ def test_staleness_warns_of_segments_in_which_no_round_can_be_skipped(caplog):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: Gossip(max_staleness=-1), "max_staleness is -1, allowed is a whole number from 0"),
+        (
+            lambda: Gossip(max_staleness=-1),
+            "max_staleness must be an integer of at least 0, got -1",
+        ),
         (lambda: Gossip(max_staleness=2, robust=1), "Byzantine client could make a node skip"),
         (lambda: Gossip(max_staleness=2, codec="choco:fp16"), "codec 'choco:fp16'; error feedback"),
         (lambda: Gossip(max_staleness=2, algorithm="gradient-tracking"), "leave one of them out"),

@@ -607,7 +607,7 @@ def test_without_a_relay_a_closed_port_names_the_option_and_the_proxy(
 
 @pytest.mark.parametrize("given", ["host", "host:0", "a:1,", "https://a:1", ["a:1", 2], True, {}])
 def test_an_invalid_address_is_refused(given: Any) -> None:
-    with pytest.raises(PlanError, match=r'^relay .* allowed is "HOST:PORT"'):
+    with pytest.raises(PlanError, match=r'^relay must .* "HOST:PORT"'):
         Gossip(relay=given)
 
 

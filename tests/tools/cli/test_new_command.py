@@ -62,7 +62,8 @@ def test_the_package_hides_no_other_module(name: str) -> None:
 def test_a_bad_name_is_refused(tmp_path: Path, name: str) -> None:
     done = CliRunner().invoke(app, ["new", name])
     assert (done.exit_code, list(tmp_path.iterdir())) == (2, [])
-    assert f"NAME is {name!r}" in done.output
+    assert "NAME must have" in done.output
+    assert f"got {name!r}" in done.output
 
 
 def test_nothing_is_overwritten(tmp_path: Path) -> None:

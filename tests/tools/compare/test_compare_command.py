@@ -437,12 +437,15 @@ def test_a_budget_ends_an_app_that_hangs(tmp_path):
 @pytest.mark.parametrize(
     ("flags", "text"),
     [
-        (["--workers", "0"], "--workers is 0"),
+        (["--workers", "0"], "--workers must be an integer of at least 1, got 0"),
         (["--workers", "2", "--ray"], "does not go with --ray"),
-        (["--budget-seconds", "-1"], "--budget-seconds is -1"),
+        (["--budget-seconds", "-1"], "--budget-seconds must be a finite number above 0, got -1"),
         (["--node-config", "a b"], "--node-config is"),
-        (["--nodes", "1"], "--nodes is 1"),
-        (["--network", "moon"], "--network is 'moon'"),
+        (["--nodes", "1"], "--nodes must be an integer of at least 2, got 1"),
+        (
+            ["--network", "moon"],
+            "--network must be one of lan, sites, home, mobile or a file, got 'moon'",
+        ),
         ([], "has no Flower app and no scripts"),
     ],
 )

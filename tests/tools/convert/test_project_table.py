@@ -215,7 +215,7 @@ def test_poetry_is_read(tmp_path):
 
 
 def test_a_list_in_place_of_poetrys_table_is_refused(tmp_path):
-    with pytest.raises(ValueError, match=r"dependencies in .* allowed is a table"):
+    with pytest.raises(ValueError, match=r"dependencies in .* must be a table"):
         with_project_table("[tool.poetry]\ndependencies = ['a']", tmp_path)
 
 

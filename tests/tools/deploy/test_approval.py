@@ -710,7 +710,7 @@ def test_a_unit_keeps_the_flags(invitation):
         (["--allow-untested-flower"], "--allow-untested-flower needs --app"),
         (["--app=nowhere"], "nowhere has no pyproject.toml"),
         (["--app="], "has no pyproject.toml"),
-        (["--app=own", "--allow-config=rate"], "'rate', allowed are the keys of"),
+        (["--app=own", "--allow-config=rate"], "'rate', but only takes the keys of"),
         *(
             (["--app=own", f"--allow-config={key}"], "selects the scripts that run here")
             for key in SCRIPT_KEYS

@@ -144,11 +144,11 @@ def test_a_bad_invitation_gets_one_line_and_creates_nothing(invitation, home, sp
         (["coordinator", "a..b", "--sites=a"], "HOST is"),
         (["coordinator", "https://a", "--sites=a"], "HOST is"),
         (["coordinator", "127.0.0.1:9443", "--sites=a"], "different ports"),
-        (["coordinator", "127.0.0.1", "--sites=a,../b"], "name is '../b'"),
-        (["coordinator", "127.0.0.1", "--sites=a,"], "a site's name is"),
+        (["coordinator", "127.0.0.1", "--sites=a,../b"], "a letter or digit, got '../b'"),
+        (["coordinator", "127.0.0.1", "--sites=a,"], "a site's name must have"),
         (["coordinator", "127.0.0.1", "--sites=a,A"], "the name A is taken"),
         (["coordinator", "127.0.0.1", "--sites=दिल्ली,\u00e9,e\u0301"], "name e\u0301 is taken"),
-        (["coordinator", "127.0.0.1", "--sites=\u0301e"], "a site's name is"),
+        (["coordinator", "127.0.0.1", "--sites=\u0301e"], "a site's name must have"),
         (["coordinator", "127.0.0.1", "--sites=b"], "b.invite exists"),
         (["join", "b.invite", "--advertise=0.0.0.0:1"], "--advertise is"),
         (["join", "b.invite", "--node-config=peer-name='c'"], "has peer-name"),
@@ -158,7 +158,10 @@ def test_a_bad_invitation_gets_one_line_and_creates_nothing(invitation, home, sp
         (["remove", "b", "--revoke"], "no coordinator is running"),
         (["run", ".", "--node-config=a=1"], "needs --local"),
         (["run", ".", "other", "--local=2"], "its own SuperLink"),
-        (["run", str(ROOT / "examples/quickstart"), "--local=0"], "--local is 0"),
+        (
+            ["run", str(ROOT / "examples/quickstart"), "--local=0"],
+            "--local must be between 1 and 64, got 0",
+        ),
     ],
 )
 def test_mistakes_are_refused_before_anything_starts(invitation, words, error):

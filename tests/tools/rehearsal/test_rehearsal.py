@@ -325,7 +325,9 @@ def test_combinations_that_make_no_sense_are_refused() -> None:
             search(**options, rehearsal=True)
         with pytest.raises(PlanError, match="compare is 'alone', but a search has a run for each"):
             search(**options, compare="alone")
-    with pytest.raises(PlanError, match="num_rounds is 0, which leaves nothing to rehearse"):
+    with pytest.raises(
+        PlanError, match=r"num_rounds must be .*, got 0, which leaves nothing to rehearse"
+    ):
         play(Gossip(rehearsal=True), quadratic_app(), NODES, 0)
 
 

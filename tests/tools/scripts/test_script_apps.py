@@ -178,7 +178,7 @@ def test_apps_are_found_if_the_script_changes_the_path(tmp_path):
     ("call", "says"),
     [
         ("simulate(server, client, 4)", "num_supernodes=4, but there are 3 nodes"),
-        ("simulate(server, client)", "num_supernodes is None"),
+        ("simulate(server, client)", "num_supernodes must be .*, got None"),
         ("simulate(client, server, 3)", "needs a ServerApp as server_app"),
         ("simulate(server, client, 3, rounds=2)", "got rounds"),
         (f"fl.server.start_server(); {BY_NAME}", "written for another function"),

@@ -159,7 +159,7 @@ def test_nodes_of_a_superlink_are_asked_for_their_partitions(tmp_path):
     options = {"wrap": plain, "seen": Remote}
     notes = run(tmp_path, start, node_config=lambda i: {"partition-id": 1 - i}, **options)
     assert sorted(notes) == [[0, "0", "0"], [1, "1", "1"]]
-    for partition, text in [(0, "the same partition-id"), (2, "is 2, allowed is 0 to 1")]:
+    for partition, text in [(0, "the same partition-id"), (2, "must be between 0 and 1, got 2")]:
         with pytest.raises(PlanError, match=text):
             run(tmp_path, start, node_config=lambda _, p=partition: {"partition-id": p}, **options)
 
@@ -233,9 +233,12 @@ SIMULATE = "start_simulation(client_fn=lambda cid: Client(), "
         (SIMULATE + "clients_ids=['a', 'b', 'c'])", r"len\(clients_ids\)=3, but there are 2"),
         (SIMULATE + "clients_ids=['a', 'a'])", "Give each id once"),
         (SIMULATE + "clients_ids=['a', 'b'], num_clients=3)", "leave out num_clients"),
-        (SIMULATE + ")", "num_clients is None"),
+        (SIMULATE + ")", "num_clients must be .*, got None"),
         (SIMULATE + "num_clients=2, actor_type=Client)", "actor_type is a class of the project"),
-        (SIMULATE + "num_clients=2, actor_kwargs={'a': 1})", "actor_kwargs has a"),
+        (
+            SIMULATE + "num_clients=2, actor_kwargs={'a': 1})",
+            "actor_kwargs may only contain on_actor_init_fn, got a",
+        ),
         (SIMULATE + "num_clients=2, mods=[])", "Add them in serverless_app.py"),
         ("start_simulation(client_fn=lambda: 0, num_clients=2)", "with one argument"),
         ("start_server(config={'rounds': 3})", "write config=ServerConfig"),

@@ -55,7 +55,7 @@ class Ways:
 
 def test_an_invitation_and_an_order_have_a_largest_size() -> None:
     large = msgspec.structs.replace(INVITATION, tickets=(bytes(MAX_INVITATION_BYTES),))
-    with pytest.raises(WireError, match="allowed are"):
+    with pytest.raises(WireError, match="the limit"):
         Invitation.decode(large.encode())
     with OrderConnections(IDENTITY, max_bytes=3) as lines:
         with pytest.raises(MailboxFull, match="4 bytes"):

@@ -124,7 +124,7 @@ def test_pieces_are_cut_into_equal_parts(size: int) -> None:
 
 def test_a_sender_holds_only_so_much() -> None:
     sender, receiver = ends()
-    with pytest.raises(MailboxFull, match="1001 bytes, allowed are 1000"):
+    with pytest.raises(MailboxFull, match="1001 bytes, above the limit of 1000"):
         sender.put(StreamMessage(Content.FINAL, 1, bytes(MAX_BYTES + 1)))
     parcel = StreamMessage(Content.FINAL, 1, bytes(MAX_BYTES))
     sender.put(parcel)

@@ -477,7 +477,7 @@ def test_max_seconds_ends_with_the_last_round_that_fits(make: Any) -> None:
     result = run(make(), network, 4, 50, max_seconds=17.0)
     assert (result.served_round, result.simulated_seconds) == (4, 15.0)
     assert result.digest == run(make(), None, 4, 4).digest
-    with pytest.raises(PlanError, match=r"max_seconds is 2\.5, but the first round takes 5 "):
+    with pytest.raises(PlanError, match=r"max_seconds must .*, got 2\.5: the first round takes 5 "):
         run(make(), network, 4, 50, max_seconds=2.5)
 
 
@@ -564,7 +564,9 @@ def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
 
 
 def test_a_dense_topology_of_many_nodes_is_refused() -> None:
-    with pytest.raises(PlanError, match="a node mixes 300 models; with a network, allowed are 256"):
+    with pytest.raises(
+        PlanError, match="a node mixes 300 models; with a network, the limit is 256"
+    ):
         run(Gossip("complete", max_staleness=1), Network(), 300, 1)
 
 
