@@ -123,10 +123,10 @@ class Case:
     refused : collection of Path
         The paths on which the run must raise ``PlanError``.
     ignored : collection of Path
-        Those on which it must warn, and give the numbers of a run without the option.
+        The paths on which it must warn, and give the numbers of a run without the option.
     rerouted : collection of Path
-        Those on which the class ``rerouted_to`` must compute the averages instead.
-    beside : mapping
+        The paths on which the class ``rerouted_to`` must compute the averages instead.
+    with_options : mapping
         Further options, without which this one would make no difference.
     strategy : callable
         Returns the strategy for a path and the options. If the option is no keyword argument, this
@@ -139,7 +139,7 @@ class Case:
     nodes_per_slot : int
         More than 1 if some nodes are idle.
     mods : sequence of Mod
-        Those of the train function, if the option needs other replies.
+        The mods of the train function, if the option needs other replies.
     has_straggler : bool
         Whether the last node is late in round 2.
     """
@@ -154,7 +154,7 @@ class Case:
     ignored: Collection[Path] = ()
     rerouted: Collection[Path] = ()
     rerouted_to: type = WholeModels
-    beside: Mapping[str, Any] = field(default_factory=dict)
+    with_options: Mapping[str, Any] = field(default_factory=dict)
     strategy: Callable[..., Decentralized] = gossip
     topology: str | None = None
     rounds: Collection[int] = range(1, ROUNDS)
@@ -165,7 +165,7 @@ class Case:
     @property
     def options(self) -> dict[str, Any]:
         """The keyword arguments of the strategy."""
-        return {**self.beside, **({} if self.value is None else {self.option: self.value})}
+        return {**self.with_options, **({} if self.value is None else {self.option: self.value})}
 
 
 # ----- who trains
@@ -340,7 +340,7 @@ CASES = [
         lambda ref: weighted(ref, "quality"),
         without=weighted,
         final=lambda z: weighted_mean(z, "quality"),
-        beside={"weighting": "examples"},
+        with_options={"weighting": "examples"},
         refused={CUSTOM_MIXER},
         ignored=VECTORIZED,
     ),
@@ -355,7 +355,7 @@ CASES = [
         SERVER_MOMENTUM,
         lambda ref: ref.by(reference.server_momentum, beta=0.6, sizes=EXAMPLES),
         without=weighted,
-        beside={"weighting": "examples"},
+        with_options={"weighting": "examples"},
         refused=RINGS | VECTORIZED,
     ),
     Case("momentum", 0.6, lambda ref: ref.by(reference.momentum, beta=0.6), refused=SECURE),
@@ -388,7 +388,7 @@ CASES = [
         "max_staleness",
         2,
         with_stale_models,
-        beside={"rounds_per_message": ROUNDS},
+        with_options={"rounds_per_message": ROUNDS},
         topology="complete",
         has_straggler=True,
         rounds=[2],
@@ -420,7 +420,7 @@ CASES = [
         without=weighted,
         final=weighted_mean,
         tolerance=0.05,
-        beside={"weighting": "examples"},  # SharedMean takes only weighted updates
+        with_options={"weighting": "examples"},  # SharedMean takes only weighted updates
         refused=RINGS | VECTORIZED,
     ),
     Case(
@@ -451,7 +451,7 @@ CASES = [
         {"b": "statistics"},
         lambda ref: ref.by(reference.momentum, beta=0.6 * ~IS_BIAS),
         without=lambda ref: ref.by(reference.momentum, beta=0.6),
-        beside={"momentum": 0.6},
+        with_options={"momentum": 0.6},
         refused=SECURE,
         ignored=VECTORIZED,
     ),
@@ -460,7 +460,7 @@ CASES = [
         {"b": "statistics"},
         lambda ref: ref.by(reference.server_momentum, beta=0.6 * ~IS_BIAS, sizes=EXAMPLES),
         without=lambda ref: ref.by(reference.server_momentum, beta=0.6, sizes=EXAMPLES),
-        beside={"algorithm": SERVER_MOMENTUM, "weighting": "examples"},
+        with_options={"algorithm": SERVER_MOMENTUM, "weighting": "examples"},
         refused=RINGS | VECTORIZED,
     ),
     Case(
@@ -557,7 +557,7 @@ def test_an_option_gives_the_numbers_of_the_reference(
 ) -> None:
     caplog.set_level(logging.WARNING, "flwr")
     if path in case.refused:
-        with pytest.raises(PlanError, match="|".join([case.option, *case.beside])):
+        with pytest.raises(PlanError, match="|".join([case.option, *case.with_options])):
             run_case(case, path, hosts)
         return
     run = run_case(case, path, hosts)

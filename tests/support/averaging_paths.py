@@ -148,7 +148,7 @@ class Run:
     averaged_by : dict of round to Counter
         How many of the round's averages each class has computed.
     result : GossipResult, optional
-        That of a run with clients.
+        The result of a run with clients.
     slot_models : (k, d) array, optional
         The mixed models after the last round of a vectorized run.
     """
