@@ -61,7 +61,7 @@ def parse_host_port(text: str, field: str) -> HostPort:
         host = ""
     if not (colon and host and port.isascii() and port.isdigit() and int(port) < 65536):
         raise ValueError(
-            f"{field} is {text!r}, must be HOST:PORT, for example 10.0.0.5:9400 or [::1]:9400"
+            f"{field} must be HOST:PORT, such as 10.0.0.5:9400 or [::1]:9400, got {text!r}"
         )
     return HostPort(host, int(port))
 

@@ -231,7 +231,7 @@ class RunContext:
             raise ValueError("RunContext.addresses must not be empty")
         if self.node < 0 or (len(self.addresses) > 1 and self.node >= len(self.addresses)):
             raise ValueError(
-                f"RunContext.node is {self.node}, must be 0 to {len(self.addresses) - 1}"
+                f"RunContext.node must be between 0 and {len(self.addresses) - 1}, got {self.node}"
             )
         if min(self.first, self.last, self.resumed, self.run_no) < 0:
             raise ValueError(
@@ -289,7 +289,7 @@ class FetchTimeouts:
         for item in fields(self):
             value = getattr(self, item.name)
             if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"FetchTimeouts.{item.name} is {value}, must be a number > 0")
+                raise ValueError(f"FetchTimeouts.{item.name} must be above 0, got {value}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -322,7 +322,7 @@ class Missing:
 
     def __post_init__(self) -> None:
         if self.kind not in MISSING_KINDS:
-            raise ValueError(f"Missing.kind is {self.kind!r}, must be one of {MISSING_KINDS}")
+            raise ValueError(f"Missing.kind must be one of {MISSING_KINDS}, got {self.kind!r}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ if a form that ``from_spec`` knows has no entry in ``FORMS``.
 from __future__ import annotations
 
 import contextlib
+import re
 import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -460,7 +461,7 @@ def test_a_number_of_nodes_that_is_no_integer_is_refused(form: str, n: object) -
     if "RxC" in form:
         spec = f"{name}:2x4"
     spec = one_contact(1) if name == "contacts" else spec
-    with pytest.raises(PlanError, match=f"num_nodes is {n}|num_nodes is '{n}'"):
+    with pytest.raises(PlanError, match=f"num_nodes (is|must be .*, got) '?{n}"):
         from_spec(spec, num_nodes=n)  # type: ignore[arg-type]
 
 
@@ -484,7 +485,7 @@ def test_one_and_two_nodes_work_or_are_refused_with_a_reason(form: str, n: int) 
         topology = from_spec(spec, num_nodes=n)
     except PlanError as error:
         assert name in {"davis-southern-women", "random-regular", "small-world"}
-        assert f"num_nodes is {n}" in str(error)
+        assert re.search(f"num_nodes (is|must be .*, got) {n}", str(error))
         return
     share = 1 / n if FORMS[form].connects else 1.0
     assert topology.weights(0, 1)[0] == share
@@ -500,7 +501,7 @@ def test_sizes_below_one_are_refused(form: str, n: int) -> None:
     name, _, arguments = form.partition(":")
     spec = f"{name}:2,0.5" if "," in arguments else f"{name}:1" if arguments else name
     spec = one_contact(1) if name == "contacts" else spec
-    with pytest.raises(PlanError, match=f"{name}.*: num_nodes is {n}, allowed is a whole number"):
+    with pytest.raises(PlanError, match=f"{name}.*: num_nodes must be an integer .*, got {n}"):
         from_spec(spec, num_nodes=n)
 
 
@@ -512,5 +513,5 @@ def test_nodes_outside_are_refused(form: str, data: st.DataObject, beyond: int) 
     topology = drawn(data, form)
     node = beyond if beyond < 0 else topology.num_nodes + beyond
     for ask in (topology.weights, topology.readers, topology.degree):
-        with pytest.raises(PlanError, match=rf"node is {node}, allowed is 0\.\."):
+        with pytest.raises(PlanError, match=f"node must be between 0 and .*, got {node}"):
             ask(node, 1)

@@ -64,7 +64,7 @@ class PeerProcess:
 
     def __init__(self, max_bytes: int = DEFAULT_MAX_BYTES, store: str | Path | None = None) -> None:
         if max_bytes <= 0:
-            raise ValueError(f"max_bytes is {max_bytes}, must be > 0")
+            raise ValueError(f"max_bytes must be above 0, got {max_bytes}")
         self._max_bytes, self._store = max_bytes, store
         self.address = ""
         self.local_address = ""

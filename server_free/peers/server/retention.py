@@ -68,7 +68,7 @@ class PeerMemory:
 
     def __init__(self, trainings: Trainings, max_bytes: int, limit_hint: str) -> None:
         if max_bytes <= 0:
-            raise ValueError(f"max_bytes is {max_bytes}, must be > 0")
+            raise ValueError(f"max_bytes must be above 0, got {max_bytes}")
         self.max_bytes = max_bytes
         self._limit_hint = limit_hint
         self._trainings = trainings

@@ -104,7 +104,7 @@ class Site:
         A later call replaces the tickets and returns the same URL, which contains a password.
         """
         if len({(ticket.run, ticket.node) for ticket in tickets}) != 1:
-            raise ValueError(f"tickets are {tickets}, must be those of one node of one run")
+            raise ValueError(f"the tickets must belong to one node of one run, got {tickets}")
         name = tickets[0].run
         if name not in self._runs:
             addresses = partial(self._addresses, name)

@@ -610,7 +610,7 @@ def test_a_training_that_is_not_registered(box: Mailbox) -> None:
 
 
 def test_an_invalid_limit() -> None:
-    with pytest.raises(ValueError, match="max_bytes is 0"):
+    with pytest.raises(ValueError, match="max_bytes must be above 0, got 0"):
         Mailbox(max_bytes=0)
 
 

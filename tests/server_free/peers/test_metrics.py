@@ -128,7 +128,7 @@ def test_the_metrics_server_ends_with_the_peer(host: PeerHost) -> None:
 def test_an_address_that_is_taken(host: PeerHost) -> None:
     with pytest.raises(PeerError, match=r"metrics is .* Address already in use"):
         PeerHost(metrics=host.metrics_address).start()
-    with pytest.raises(ValueError, match="metrics is 'x', must be HOST:PORT"):
+    with pytest.raises(ValueError, match=r"metrics must be HOST:PORT.*got 'x'"):
         PeerHost(metrics="x")
 
 

@@ -713,8 +713,8 @@ def test_a_node_without_an_address_is_the_callers_mistake(make_ring: Callable[..
     ("changes", "says"),
     [
         ({"key": b"short"}, "key has 5 bytes, must have 32"),
-        ({"node": 2}, "node is 2, must be 0 to 1"),
-        ({"node": -1}, "node is -1"),
+        ({"node": 2}, "node must be between 0 and 1, got 2"),
+        ({"node": -1}, "node must be between 0 and 1, got -1"),
         ({"addresses": ()}, "addresses must not be empty"),
         ({"training": ""}, "training must not be empty"),
         ({"first": -1}, "first is -1, last is 0"),
@@ -740,7 +740,7 @@ def test_the_key_is_not_shown() -> None:
 @pytest.mark.parametrize("field", ["silence_s", "start_s", "ceiling_s"])
 @pytest.mark.parametrize("value", [0, -1, float("nan"), float("inf")])
 def test_invalid_timeouts(field: str, value: float) -> None:
-    with pytest.raises(ValueError, match=rf"FetchTimeouts\.{field} is"):
+    with pytest.raises(ValueError, match=rf"FetchTimeouts\.{field} must be above 0, got {value}"):
         FetchTimeouts(**{field: value})
 
 

@@ -57,7 +57,7 @@ def test_its_memory_is_limited_and_the_error_names_the_option() -> None:
             with pytest.raises(MailboxFull, match=says) as caught:
                 link.publish(ModelId(2, 0, 0), MODEL, readers=[1])
     assert "--max-memory" not in str(caught.value)
-    with pytest.raises(ValueError, match="max_bytes is 0, must be > 0"):
+    with pytest.raises(ValueError, match="max_bytes must be above 0, got 0"):
         PeerProcess(max_bytes=0)
 
 

@@ -212,5 +212,5 @@ async def test_a_call_that_was_aborted_keeps_its_status():
 
 
 def test_a_model_is_missing_only_for_a_known_kind_of_reason():
-    with pytest.raises(ValueError, match="'invented', must be one of"):
+    with pytest.raises(ValueError, match=r"must be one of .*'invented'"):
         Missing(ModelId(1, 0, 0), "invented", "")

@@ -295,7 +295,11 @@ def waiting(nodes, monkeypatch):
     control = Mock(missing=lambda: SITES, worth_probing=lambda: SITES)
     manager = Mock(box=reply_box.ReplyBox(), step=lambda: nullcontext(control))
     manager.wait_for.side_effect = [False, True]
-    for name, result in {"Lines": None, "LeaseManager": manager, "is_down": True}.items():
+    for name, result in {
+        "OrderConnections": None,
+        "LeaseManager": manager,
+        "is_down": True,
+    }.items():
         monkeypatch.setattr(f"{Leases.__module__}.{name}", Mock(return_value=result))
     return Leases(nodes, (b"", b""), {}, TERMS), manager, control
 

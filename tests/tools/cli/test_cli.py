@@ -182,8 +182,14 @@ def test_a_peer_with_metrics(start: Start) -> None:
             "certfile '/no' cannot be read: No such file",
         ),
         (["--listen", "0.0.0.0:0", "--insecure"], "--advertise HOST:PORT"),
-        (["--listen", "9400", "--insecure"], "listen is '9400', must be HOST:PORT"),
-        (["--listen", "127.0.0.1:0", "--insecure", "--max-memory", "much"], "--max-memory is 'm"),
+        (
+            ["--listen", "9400", "--insecure"],
+            "listen must be HOST:PORT, such as 10.0.0.5:9400 or [::1]:9400, got '9400'",
+        ),
+        (
+            ["--listen", "127.0.0.1:0", "--insecure", "--max-memory", "much"],
+            "--max-memory must be a size",
+        ),
         (["--listen", "127.0.0.1:0", "--insecure", "--local", "unix:/no/p"], "there is no folder"),
         (["--listen", "127.0.0.1:{taken}", "--insecure"], "Address already in use"),
     ],
@@ -212,7 +218,7 @@ def test_sizes(text: str, size: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "0", "-1", "4TiB", "GiB", "1e9", "nan"])
 def test_sizes_that_are_none(text: str) -> None:
-    with pytest.raises(ValueError, match=r"f is .*must be a size such as"):
+    with pytest.raises(ValueError, match=r"f must be a size such as .*, got "):
         parse_size(text, "f")
 
 

@@ -422,8 +422,11 @@ def test_a_picture_beside_json(tmp_path: Path) -> None:
         ),
         (["--nodes", "4", "--top", "0"], "--top must be at least 1, got 0"),
         (["--nodes", "4", "--max-bytes", "1MB"], "--max-bytes needs --model-bytes"),
-        (["--nodes", "4", "--max-bytes", "lots"], "--max-bytes is 'lots', must be a size such as"),
-        (["--nodes", "4", "--model-bytes", "-4"], "--model-bytes is '-4'"),
+        (
+            ["--nodes", "4", "--max-bytes", "lots"],
+            "--max-bytes must be a size such as 4GiB, 500MB or 1000000, got 'lots'",
+        ),
+        (["--nodes", "4", "--model-bytes", "-4"], "--model-bytes must be a size"),
         (["--nodes", "4", "--matrix"], "--matrix draws one topology; name it"),
         (["ring", "--nodes", "4", "--explain"], "--explain is for choosing"),
         (

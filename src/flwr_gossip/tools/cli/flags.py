@@ -183,7 +183,7 @@ def parse_size(text: str, field: str) -> int:
     if match is not None:
         size = int(float(match[1]) * UNITS[(match[2] or "").upper()])
     if size <= 0:
-        raise ValueError(f"{field} is {text!r}, must be a size such as 4GiB, 500MB or 1000000")
+        raise ValueError(f"{field} must be a size such as 4GiB, 500MB or 1000000, got {text!r}")
     return size
 
 

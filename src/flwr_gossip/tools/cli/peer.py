@@ -68,7 +68,7 @@ def add_to_node_config(options: Sequence[str], address: str, folder: Path) -> li
     address has characters that cannot be quoted.
     """
     if re.search(r'["\\\x00-\x1f]', address):
-        raise ValueError(f"{FIELD} is {address!r}, must be without quotes and backslashes")
+        raise ValueError(f"{FIELD} must not contain quotes or backslashes, got {address!r}")
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument(OPTION, default="", dest="config")
     given, others = parser.parse_known_args(options)
