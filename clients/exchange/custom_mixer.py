@@ -138,7 +138,7 @@ class CustomMixer(Averaging):
     def _call(
         self, mixer: rules.Mixer, arrived: Mapping[Source, ValidModel], slot: int, trains: bool
     ) -> tuple[dict[str, np.ndarray], dict[str, float]]:
-        # Call the mixer, and validate the arrays and metrics that it returns.
+        """Call the mixer, and validate the arrays and metrics that it returns."""
         by_slot = {source.slot: self._for_user(source, model) for source, model in arrived.items()}
         template = dict(next(iter(by_slot.values())).arrays)
         local_model = by_slot.pop(slot, None)

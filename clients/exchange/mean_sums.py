@@ -42,7 +42,7 @@ class Mean(NamedTuple):
 
     model: Model
     slots: list[int]
-    parts: MeanParts = ()  # where they are stored; () if any was computed in place of its owner
+    parts: MeanParts = ()  # (node, id number) of each part; () unless the owners stored all
 
 
 class _PartialSum(NamedTuple):

@@ -120,7 +120,7 @@ class ModelParts(Struct, frozen=True):
         return part_slots[bisect_left(self.group(slot, round), slot) % len(part_slots)]
 
     def part(self, round: int, part_slot: int, of_slot: int | None = None) -> Part:
-        """Return the part that ``part_slot`` names, of the model ``of_slot`` or of an average."""
+        """Return the part that ``part_slot`` names, in ``of_slot``'s model or else an average."""
         part_slots = self.part_slots(part_slot, round)
         has_rest = of_slot is not None and part_slot == self.with_rest(of_slot, round)
         index = part_slots.index(part_slot)

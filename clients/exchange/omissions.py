@@ -70,7 +70,7 @@ _PREFIX_SIZE = 16  # most arrays that differ do so within this many leading numb
 
 
 class _Omitted(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unknown_fields=True):
-    """An omitted array: ``place`` is its index in the message, and ``number`` its name's index.
+    """An array omitted at index ``place`` of a message; ``number`` indexes the run's array names.
 
     It equals the earlier array at index ``tied``. If ``tied`` is None, it is ``factor`` times the
     initial array, or times the slice ``cut`` of the flattened initial array.
@@ -129,7 +129,7 @@ class OmittingPeerClient:
             if name in self._held or self._roles.is_unchanged(name, array):
                 try:
                     initial = self._initial(name)
-                except PeerError:  # the local peer has lost the initial arrays, so send them all
+                except PeerError:  # the local peer has lost the initial arrays, so omit no more
                     break
                 if same_bits(array, initial):
                     same[name] = initial
@@ -139,7 +139,8 @@ class OmittingPeerClient:
         """Apply :meth:`shared` to a half-step model, and free the unused initial arrays."""
         h = self.shared(h)
         self._held = {name: array for name, array in self._held.items() if h.get(name) is array}
-        # The initial arrays are views of one buffer. Copy them out if they use under half of it.
+        # The initial arrays are views of one buffer. If under half is in use, copy that part out,
+        # so that the buffer can be freed.
         if 2 * num_bytes(self._held) < num_bytes(self._loaded):
             self._held = {name: read_only(array.copy()) for name, array in self._held.items()}
             self._loaded = {}

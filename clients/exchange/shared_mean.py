@@ -45,7 +45,7 @@ _MAX_BYTES = 64 << 20
 """The memory limit for all slots' sums. With larger models, the additions dominate anyway."""
 
 _KEPT_MEANS = 2
-"""The cache size: the mean that most nodes get must outlast the deviating means of single nodes."""
+"""The cache size if models are withheld: the mean that most nodes get must outlast the others."""
 
 
 class _Mean(Struct, frozen=True):
@@ -171,7 +171,7 @@ class SharedMean:
         return size * signature_bytes(self.whole_models.signature) <= _MAX_BYTES
 
     def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
-        """Fetch the local slot's model, and count the fetches that this node skips as traffic."""
+        """Fetch the local slot's model, and add the skipped fetches to the reported traffic."""
         answer: ValidModel | Missing | None = mean.missing.get(id.slot)
         if id.node != VACANT and (not isinstance(answer, Missing) or answer.kind == FAILED):
             # Always ask the peer, which then knows that this node is done with older rounds.
@@ -207,7 +207,7 @@ class SharedMean:
                 names.add(self._names(accepted.model))
                 if per_slot:
                     models[source.slot] = accepted.model
-        # Subtract these fetches: this node's traffic is counted like every other node's.
+        # Subtract these fetches, since `_fetch_local` counts them for this node too.
         self._spared_bytes -= self.peer_client.traffic.bytes_fetched - old_traffic.bytes_fetched
         self._spared_fetches -= self.peer_client.traffic.fetches - old_traffic.fetches
         report_dead_nodes(self.peer_client, accumulator.missing)

@@ -62,5 +62,6 @@ class SimulatedPeerClient:
         (answer,) = self._link.fetch([id], timeouts)
         if isinstance(answer, Missing) or FAILED not in raw_metadata_of(answer):
             return answer
-        # Hide the old failure notice, which the reader would report for the requested round.
+        # Return the failure under its own round. Given the notice, the reader would report it for
+        # the requested round.
         return Missing(id, FAILED, not_trained(id.node, raw_metadata_of(answer)[FAILED]))

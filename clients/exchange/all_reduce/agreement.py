@@ -25,7 +25,7 @@ OnRepeat = Callable[[], None]
 
 
 def agreed(all_reduce: TreeAllReduce, on_repeat: OnRepeat) -> frozenset[int] | None:
-    """Return the slots missing from all parts, or None if whole models must be fetched instead."""
+    """Run the all-reduce. Return the slots missing from all parts, or None to use whole models."""
     group = all_reduce.reducer.reduce_group
     attempt = Attempt(0, range(len(group.top.owners)))
     agree = _agree_in_levels if group.top.children else _agree_flat
@@ -41,7 +41,7 @@ def _agree_flat(
     """
     all_reduce.reduce_scatter(attempt)
     owned_missing = [metadata.missing_slots for metadata in all_reduce.metadata.values()]
-    if not _needs_whole(all_reduce):  # else all nodes see that flag, and none wants averages
+    if not _needs_whole(all_reduce):  # else all nodes switch to whole models, and want no averages
         all_reduce.all_gather(attempt)
     if not all_reduce.reducer.reduce_group.is_all_to_all:
         _announce(all_reduce, attempt, "")
@@ -70,8 +70,8 @@ def _agree_in_levels(
         missing_in = {i: set(meta.missing_slots or ()) for i, meta in all_reduce.metadata.items()}
         missing = frozenset[int]().union(*missing_in.values())
         retry_parts = [i for i in sorted(missing_in) if missing_in[i] != missing]
-        # A few owners that are cut off must not cause most models to be dropped.
         number = attempt.number + 1
+        # Give up rather than drop most models because a few owners are cut off.
         is_hopeless = number == trees.MAX_PASSES or 2 * len(missing) > len(group.slots)
         if not retry_parts or is_hopeless or _needs_whole(all_reduce):
             _announce(all_reduce, attempt, "")

@@ -13,7 +13,7 @@ A node's peer needs only one message for each owned part:
 - The average evicts the partial sum. A node that still needs the partial sum recomputes it.
 
 The first average with no missing models proves that all nodes have finished the previous round. It
-evicts that round's remaining averages and this node's model parts.
+evicts the rest of that round: the remaining averages, and this node's model parts.
 """
 
 from __future__ import annotations
@@ -42,9 +42,10 @@ from .part_reducer import Attempt, PartReducer
 
 @dataclass(slots=True)
 class TreeAllReduce:
-    """The state of one round's all-reduce at this node; ``metadata`` has each average's, by part.
+    """The state of one round's all-reduce at this node.
 
-    ``previous_group`` is the previous round's group, until that round's messages have been evicted.
+    ``metadata`` maps each part index to the metadata of its average. ``previous_group`` is the
+    previous round's group, until that round's messages have been evicted.
     """
 
     reducer: PartReducer
