@@ -25,7 +25,7 @@ from .serialization import DTYPES, MAX_DIMENSIONS
 Array = NDArray[Any]
 
 Names = tuple[tuple[str, str], ...]
-"""For each array of a reply, in order: its name in the reply, and its initial name.
+"""For each array of a reply, in order: its name there, and the initial array that it replaces.
 
 Empty for a reply with all initial names in their initial order.
 """

@@ -217,12 +217,15 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         )
 
     def is_positive(self, name: str, array: Array) -> bool:
-        """Return whether an array is a possible variance without the role of a statistic."""
+        """Return whether an array may be a variance, although its role is not "statistics"."""
         may_be = name in self.positive or self.of(name, array) == Role.OPTIMIZER
         return may_be and array.dtype.kind == "f" and bool(array.min(initial=0) >= 0)
 
     def unprotected(self, model: Model) -> list[str]:
-        """Return the small all-zero weights whose names do not rule out that they are variances."""
+        """Return the all-zero weights that are too small to tell a variance from a bias.
+
+        Weights whose names settle the question are left out.
+        """
         return [
             name
             for name, array in model.items()
@@ -233,7 +236,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         ]
 
     def kept_positive(self, name: str, new: Array, fallback: Array) -> Array:
-        """Return ``new``, with ``fallback`` where a possible variance is not positive."""
+        """Return ``new`` itself, or a copy with ``fallback`` where a possible variance is <= 0."""
         if not self.is_positive(name, fallback):
             return new
         is_invalid = (new <= 0) & (new != fallback)

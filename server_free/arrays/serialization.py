@@ -373,7 +373,7 @@ class SharedModel(Struct, frozen=True):
 
 
 ModelBuffer = EncodedModel | SharedModel
-"""A model in a peer's mailbox. Both have ``tensors``, ``nbytes``, ``encoded`` and ``decoded``."""
+"""A model in a peer's mailbox, with ``tensors``, ``nbytes``, ``encoded`` and ``decoded``."""
 
 
 def _freeze(array: NDArray[np.generic], spec: TensorSpec) -> NDArray[np.generic]:

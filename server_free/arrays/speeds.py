@@ -22,7 +22,8 @@ from .trees import MAX_SUBGROUP_SIZE
 MIN_STREAMED_BYTES = 1 << 18
 """A part of at least this size is timed from the arrival of its header.
 
-A smaller part arrives with its header, so it is timed from the request, if it was ready by then.
+A smaller part arrives with its header, so it is timed from the request, and only if it was ready by
+then.
 """
 
 MIN_TIMED_S = 0.1

@@ -36,7 +36,7 @@ MAX_SUBGROUP_SIZE = 16
 MAX_PASSES = 3
 
 _MAX_DISPUTED = 2
-"""A broken link explains this many disputed models. With more, the next pass would disagree too."""
+"""A broken link explains this many models that only some parts lack. More would recur."""
 
 NOBODY = -1
 """The owner of a part in a subgroup in which no member is available."""

@@ -11,7 +11,7 @@ block. "update:int8" has these bounds for the number's change. With "update:int4
 than the change, and than 15 % of the largest change in the block.
 
 A small weight may multiply a large feature, so these bounds hold whatever the shape of the array.
-The sender switches to a finer format if the default is too coarse:
+The sender switches to another format if the default is too coarse or lacks the range:
 
 - int4 and int8 give a block four more bits if more than an eighth of its numbers are tiny compared
   with its largest, and belong to tiny weights. int4 also does so if a block's changes are about as

@@ -1,6 +1,6 @@
 """Lossless entropy coding of quantized numbers and pruning masks, as raw DEFLATE (RFC 1951).
 
-The saving comes from DEFLATE's Huffman codes, not from its matching of repeated strings.
+DEFLATE's Huffman codes do most of the work. Its string matching helps with runs, such as zeros.
 """
 
 from __future__ import annotations

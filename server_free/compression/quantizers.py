@@ -59,7 +59,7 @@ class Quantizer(Protocol):
         """Return whether an encoded array of ``size`` elements can hold ``count`` numbers."""
 
     def for_values(self, values: Array) -> Quantizer | None:
-        """Return the format for these (count,) floats, which may be ``self``; None to keep them."""
+        """Return the format for these (count,) floats, maybe ``self``; None to send them as is."""
 
     def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Encode (count,) floats as a vector of dtype ``dtype``.

@@ -38,7 +38,7 @@ class Magnitudes(NamedTuple):
 
 
 def is_telling(base: Array) -> bool:
-    """Return whether a reply far smaller than this array is enough evidence against a model.
+    """Return whether a reply far smaller than ``base`` shows by itself that it is no model.
 
     A short array may be near zero by chance, and a variance often shrinks in its first round.
     """
@@ -46,7 +46,10 @@ def is_telling(base: Array) -> bool:
 
 
 def is_no_model(arrays: Collection[Magnitudes]) -> bool:
-    """Return whether a telling array, or the total, is far smaller than its difference."""
+    """Return whether a reply looks like a delta: far smaller than its difference to the base.
+
+    That must hold for one array that :func:`is_telling`, or for the sum over all arrays.
+    """
     if any(telling and _MARGIN * reply < difference for telling, reply, difference in arrays):
         return True
     return _MARGIN * fsum(array.reply for array in arrays) < fsum(a.difference for a in arrays)
