@@ -111,11 +111,11 @@ class Accounting:
     def _new_names(
         self, spec: RunSpec, state: RunState, reports: dict[int, Report]
     ) -> Names | None:
-        """Return the array names that the clients return, or None if they are unchanged."""
+        """Return the layout's array names after these reports, or None if they are unchanged."""
         initial = spec.initial
         layout = state.layout(spec)
         warns = spec.settings.unreturned is None or spec.drops_by_default
-        # Such a run has already logged why it keeps all arrays.
+        # A run that has switched to keeping all arrays has already logged why.
         if layout.keeps_all and not spec.resumed:
             warns = False
         closes_early = spec.settings.wait_for < 1
@@ -149,7 +149,7 @@ def _mixer_metrics(reports: dict[int, Report]) -> dict[int, dict[int, Metrics]]:
 
 
 def _last_read(spec: RunSpec, plan: Plan, order: Order, answers: Answers, holder: int) -> int:
-    """Return the last round whose model another node has read from ``holder``; 0 if unknown."""
+    """Return the last round for which another node's mix involved ``holder``; 0 if unknown."""
     # In these runs, a node can mix without a model and not report it as missing.
     is_unknown = spec.orders_models or spec.settings.max_staleness or spec.settings.secure
     if is_unknown or not isinstance(order, SegmentOrder):

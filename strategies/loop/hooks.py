@@ -142,7 +142,7 @@ class Hooks:
         return UserRecords(config, self._evaluation)
 
     def close(self) -> None:
-        """Restore the configs, which the hooks may have changed, if another training follows."""
+        """Undo the hooks' changes to the configs if another training must start from them."""
         settings, arguments = self.strategy.settings, self.arguments
         if settings.rehearsal or settings.compare != "none" or self.strategy.metrics_at_end:
             configs = (arguments.train, arguments.evaluate)

@@ -77,6 +77,9 @@ class SegmentMetrics:
         return sorted([*self._added, *self._failed, *remaining], key=lambda e: e.round)
 
     def _due(self, rounds: range) -> list[int]:
-        """Return the rounds evaluated during ``rounds``. Round t is evaluated in round t + 1."""
+        """Return the rounds evaluated during ``rounds``.
+
+        Nodes evaluate the mixed model of round t before they train it in round t + 1.
+        """
         due = self.order.evaluated
         return due[bisect_left(due, rounds.start - 1) : bisect_left(due, rounds.stop - 1)]

@@ -4,8 +4,8 @@ Each pass updates the membership, sends the next order, and records the metrics.
 after the segment, the ServerApp also fetches or evaluates models before the next order. Finally,
 the loop checks whether to stop early, and has the segment logged and checkpointed.
 
-:func:`run_segments` drives Gossip and Teleportation. Under a project's own strategy, Flower's loop
-drives :class:`SegmentLoop` instead.
+:func:`run_segments` drives Gossip and Teleportation. With ``wait_for`` or a project's own strategy,
+an add-on or Flower's loop drives :class:`SegmentLoop` instead.
 """
 
 from __future__ import annotations
@@ -241,7 +241,7 @@ class SegmentLoop:
         if run.spec.has_common_model:
             plan = with_only(old_plan, order.first, addressed | absent)
         if plan is not old_plan:
-            if order.evaluated:  # evaluate first, since an omitted node gets no further order
+            if order.evaluated:  # evaluate first, since an omitted node gets no order in this round
                 mix_again(run, with_mean=False)
                 self.evaluate(replace(self.policy, waits_for_metrics=True))
             run.apply(ProgressChange(plan=plan))
@@ -364,7 +364,7 @@ class SegmentLoop:
         run.apply(self._provenance.add_segment(run.spec, state, order, answers))
 
     def _adapt(self, first: int, answers: Answers) -> None:
-        """Adapt partitioning, codec and plan to the sizes and times measured in this segment."""
+        """Adapt all-reduce parts, codec and plan to this segment's measured sizes and times."""
         run, last = self.run, answers.last
         run.apply(ModelChange(needs_initial=is_needed_after(run.spec, run.state.plan, answers)))
         reports = [reported.report for reported in answers.reports.values()]

@@ -1,7 +1,7 @@
 """Orders, the ServerApp's instructions to train some rounds or to evaluate, and their policy.
 
-The planner creates each order from a :class:`Policy`, and the carrier turns it into one request per
-node. Checkpoints store orders, but not the :class:`UserRecords` that are sent with them.
+The planner derives each segment's order from a :class:`Policy`. The carrier turns an order into one
+request per node. Checkpoints store the segments' orders, but not their :class:`UserRecords`.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ Classes = tuple[tuple[int, ...], ...]
 
 
 class Participation(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The classes of a run's secure sums so far, separately for trainings and evaluations."""
+    """The classes of a run's secure sums so far. Trainings and evaluations sum different data."""
 
     trainings: Classes = ()
     evaluations: Classes = ()
