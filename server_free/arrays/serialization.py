@@ -145,8 +145,8 @@ def encoded_bytes(tensors: tuple[TensorSpec, ...]) -> int:
     for spec in tensors:
         if spec.dtype not in DTYPES or len(spec.shape) > MAX_DIMENSIONS:
             raise ModelError(
-                f"tensor {spec.name!r} must have one of the dtypes {[*DTYPES]} and at most "
-                f"{MAX_DIMENSIONS} dimensions, got dtype {spec.dtype} and {len(spec.shape)} "
+                f"tensor {spec.name!r} has dtype {spec.dtype} and {len(spec.shape)} dimensions, "
+                f"but must have one of the dtypes {[*DTYPES]} and at most {MAX_DIMENSIONS} "
                 "dimensions. Convert the tensor before you return it."
             )
         try:
@@ -290,7 +290,7 @@ def check_specs(tensors: Sequence[TensorSpec], nbytes: int, max_bytes: int) -> N
     for spec in tensors:
         if spec.dtype not in DTYPES:
             raise WireError(
-                f"tensor {spec.name!r} must have one of the dtypes {[*DTYPES]}, got {spec.dtype!r}"
+                f"tensor {spec.name!r} has dtype {spec.dtype!r}, but must have one of {[*DTYPES]}"
             )
         if len(spec.shape) > MAX_DIMENSIONS or any(not 0 <= size < 2**63 for size in spec.shape):
             raise WireError(f"tensor {spec.name!r} has the impossible shape {spec.shape}")

@@ -145,7 +145,7 @@ def test_a_name_that_is_not_text_is_an_error() -> None:
     ("tensors", "nbytes", "says"),
     [
         ([TensorSpec("a", (2,), "float32")], 9, "states 9 bytes, but its tensors have 8"),
-        ([TensorSpec("a", (2,), "object")], 16, "dtypes .*, got 'object'"),
+        ([TensorSpec("a", (2,), "object")], 16, "dtype 'object', but must"),
         ([TensorSpec("a", (-1, -8), "float32")], 32, "impossible shape"),
         ([TensorSpec("a", (2**63, 0), "float32")], 0, "impossible shape"),
         ([TensorSpec("a", (1,) * 33, "float32")], 4, "impossible shape"),
