@@ -118,6 +118,6 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
     except Exception as error:  # any error: the lease must go on, since the ServerApp may return
         log(WARNING, "gossip: no final model without the ServerApp: %s", one_line(error))
         return
-    if mean is not None:  # else the log has the reason
+    if mean is not None:  # else the reason has been logged
         # Without a digest, the local peer keeps polling for the model that the ServerApp signs.
         save_final_model(folder, mean, {}, request, code)

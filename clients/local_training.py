@@ -1,7 +1,7 @@
 """One local update: call the user's train function, validate its reply, charge the privacy budget.
 
-If round 1 returns other shapes than the initial arrays, the first segment may restart with those
-shapes. It then starts from a placeholder model, and reuses the earlier calls
+If round 1 returns other shapes than the initial arrays, the first segment may restart with the new
+shapes. It then starts from a placeholder model, and reuses the cached results of the train function
 (:mod:`.user.first_reply`).
 """
 
@@ -55,7 +55,7 @@ class Start(Struct, frozen=True):
     extra_records: dict[str, Model] = {}
     # The mixed state, from which the slot continues if it publishes no model.
     unchanged: dict[str, np.ndarray] = {}
-    is_placeholder: bool = False  # see first_reply
+    is_placeholder: bool = False  # placeholder for initial arrays that had other shapes
 
     @property
     def may_change_shapes(self) -> bool:
@@ -147,7 +147,10 @@ class LocalTrainer(Struct, frozen=True):
         return content
 
     def _read(self, reply: TrainReply, start: Start) -> tuple[TrainedModel | None, TrainingOutcome]:
-        """Validate a reply and store its private layers. The model is None if it cannot count."""
+        """Validate a reply, store its private layers, and return the model and the outcome.
+
+        The model is None if it has other shapes, or no weight because it has no examples.
+        """
         code, options = self.code, self.code.run.options
         try:
             returned = code.adapter.arrays(
@@ -223,7 +226,7 @@ class LocalTrainer(Struct, frozen=True):
 
 
 def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
-    """Return the metrics that the mixer shares; raise ``PlanError`` unless all are finite."""
+    """Return the metrics sent with a model for the mixer; raise ``PlanError`` unless finite."""
     for name in names:
         value = metrics.get(name)
         if not (isinstance(value, int | float) and math.isfinite(value)):

@@ -54,7 +54,7 @@ class Noise(msgspec.Struct, frozen=True):
     """What was observed about the differential-privacy noise of a local update."""
 
     is_perturbed: bool = False  # LocalDpMod has perturbed all that the training returned
-    withheld: Sequence[str] = ()  # changed arrays that take no noise, so are sent unchanged
+    withheld: Sequence[str] = ()  # arrays that take no noise, so their changes are dropped
     drew_seeded: bool = False  # it drew from a seeded global generator of PyTorch
     is_predictable: bool = False  # a seed will determine the noise of later calls too
 
@@ -87,7 +87,7 @@ class TrainingOutcome(msgspec.Struct, frozen=True):
     # Needed if the first segment restarts; see first_reply.
     reply: TrainReply | None = None  # round 1's reply, if it has other shapes or no examples
     shapes: Signature = ()  # these other shapes
-    awaits_shapes: bool = False  # the node has not trained, as it knows of such a reply
+    awaits_shapes: bool = False  # the node has not trained, since it expects that restart
 
 
 @dataclass(frozen=True, slots=True)

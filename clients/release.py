@@ -1,7 +1,8 @@
-"""Lets a site's peer delete its checkpointed models once a run is over and its result is saved.
+"""Lets a site's peer delete its checkpointed models once a run is over.
 
 The request carries a mark: ``EXPIRING`` lets the stored models expire, ``RELEASED`` deletes all but
-the final model, and ``CLEARED`` deletes that too.
+the final model, and ``CLEARED`` deletes that too. A site that saves models keeps its store unless
+its final model is on disk.
 """
 
 from __future__ import annotations

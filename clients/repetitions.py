@@ -1,7 +1,9 @@
-"""Snapshots ``Context.state``, and rolls it back if the ServerApp repeats an order.
+"""Snapshots ``Context.state``, and rolls it back if the ServerApp retries an order.
 
-All attempts at an order share the id ``ArrayLayout.attempt``. The snapshot is stored in the node's
-Flower context only between messages, when no user code runs.
+If an order fails after the ServerApp has dropped the arrays that the train function does not
+return, it may be retried with all arrays. Only an order that may be retried has a snapshot, and its
+attempts share the id ``ArrayLayout.attempt``. The snapshot is in the node's Flower context only
+between messages, when no user code runs.
 """
 
 from __future__ import annotations

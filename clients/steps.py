@@ -117,8 +117,8 @@ def train_mixed(
     """Observe the model that was mixed for ``round``, and train it; this empties ``mixed.model``.
 
     A node that does not train publishes its start model if the algorithm needs that, if it has no
-    examples or privacy budget, or during a backoff pause. That leaves no gap in the topology, so
-    the other nodes keep equal weights and need not wait.
+    examples or privacy budget, or during a backoff pause after repeated failures. That leaves no
+    gap in the topology, so the other nodes keep an equal influence on the mean, and need not wait.
     """
     session = node.session
     if instructions.request.first == 1 and awaits_shapes(session.exchange, mixed, progress):
@@ -161,8 +161,8 @@ def train_mixed(
             h, findings = half_step(session.algorithm, mean, saved_state, training)
             h = structs.replace(h, absent=pooled.absent, failed=pooled.failed)
             return h, LocalStep(training, observation, findings)
-        # Neighbours that pause together may retry in every round, which must not leave a lasting
-        # gap. If models are weighted by examples, an untrained model would not close the gap.
+        # If its neighbours pause too, a node retries in every round, and its failures must not
+        # leave a lasting gap. If models are weighted by examples, an untrained model closes none.
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
         leaves_gap = reason and not (session.plan._passes_on or (training.fault and closes_gap))
         if leaves_gap or (trained is None and session.plan.mixer and session.plan.mixer.shares):
@@ -193,7 +193,7 @@ def _start_of(
     observation = observe(session, node.code, instructions, round - 1, state, layout)
     if (masses := session.plan.masses(mixed.next_round)) is not None:
         state = replace(state, mass=float(masses[slot]))
-    if mixed.is_average:  # falling back to an older model is not progress
+    if mixed.is_average:  # else momentum would take the fallback to an older model for progress
         state = with_local(state, node.code, mixed.next_round)
     model, saved_state, findings = session.algorithm.before_training(state)
     # Copy the dict, since the algorithm may have kept the same object.

@@ -31,7 +31,7 @@ DISK_S = 5.0
 """The minimum interval between queries of the local peer's disk status."""
 
 _MAX_SINGLE = 1_000
-"""Longer replays are batched: their rounds were quick, and a report each would delay the run."""
+"""A replay of more rounds is batched: they were quick, and a report each would delay the run."""
 
 
 class InterimReporter:

@@ -112,11 +112,11 @@ class MessageApiAdapter(Struct, frozen=True):
         return metrics_of(content)
 
     def records(self, content: RecordDict, without: Collection[str]) -> PlainRecords:
-        """Return the records of a reply, except for the ArrayRecords ``without``."""
+        """Return the records of a reply, except for the ArrayRecords named in ``without``."""
         return plain_records(content, without)
 
     def group_id(self, round: int, sent: str) -> str:
-        """Return the group id for a call's message, which is ``sent`` by the ServerApp."""
+        """Return the group id for a call's message: the ServerApp's id, ``sent``."""
         return sent
 
 
@@ -201,7 +201,7 @@ class ClientFnAdapter(Struct, frozen=True):
 
 
 Adapter = MessageApiAdapter | ClientFnAdapter
-"""Converts a model and its extra records to the user's input, and converts the reply back.
+"""Converts a model in the user's layout and its extra records to an input, and the reply back.
 
 The methods raise ``ModError`` if the reply is invalid.
 """

@@ -2,7 +2,7 @@
 
 No peer accepts a model with other shapes than the initial arrays, so a node only reports them. If
 all such nodes report the same shapes and no other model has counted, the ServerApp restarts the
-segment, with placeholder zeros as the initial model. Cached results, even failures, then replace
+segment, with placeholder zeros for the reshaped arrays. Cached results, even failures, then replace
 the calls, so the user's function runs at most once per round, as with FedAvg.
 
 The cache is in the node's Flower context only between messages, when no user code runs.

@@ -76,7 +76,7 @@ def plain_records(content: RecordDict, without: Collection[str]) -> PlainRecords
 
 
 def form_of(content: RecordDict, travelling: Collection[str]) -> ReplyForm | None:
-    """Return the key of a reply's model, and each array's name, dtype, shape and size."""
+    """Return the key of a reply's model, and each array's name, dtype, shape and byte size."""
     for key, record in records_of(content, ArrayRecord).items():
         if key not in travelling:
             specs = signature(from_record(record))

@@ -76,9 +76,10 @@ class UserCode:
         """Yield the message for one call. The caller must not keep ``content``, which is freed."""
         metadata = copy(self.metadata)
         is_same_kind = metadata.message_type.partition(".")[0] == kind
-        if not is_same_kind:  # else it may name an action
+        if not is_same_kind:  # else keep the type, which may name an action
             metadata.message_type = kind
-        # A server that evaluates before it trains assigns the evaluation to the next round.
+        # An evaluation keeps its group id, since a server that evaluates before it trains assigns
+        # the evaluation to the next round.
         if not (is_same_kind and kind == MessageType.EVALUATE and metadata.group_id):
             metadata.group_id = self.adapter.group_id(round, metadata.group_id)
         msg = message_with(content, metadata)
