@@ -16,7 +16,7 @@ from .teleportation import Teleportation
 if TYPE_CHECKING:
     from flwr_gossip.addons.serverless.function import serverless
 
-# The adapter builds on Gossip and Teleportation, so they cannot import it.
+# The adapter for ``strategy=`` imports Gossip and Teleportation, so they cannot import it.
 _Decentralized._adapter = staticmethod(_adapt)
 
 __all__ = [

@@ -26,9 +26,9 @@ own number i. From ``clients/one_round.py``::
 
     mixed = _mix(session, slot, round)  # z[i]
     ...
-    h, step = train_mixed(node, told, slot, round, mixed, before)
+    h, step = train_mixed(node, instructions, slot, round, mixed, progress)
     ...
-    published = _publish(session, slot, h, mixed, after)
+    published = _publish(session, slot, h, mixed, new_progress)
 
 docs/architecture.md follows a model from the plan to the gRPC call.
 """
@@ -139,7 +139,7 @@ class Gossip(Decentralized):
         checkpoint: str | Path | bool | None = DEFAULT,
         **options: Unpack[OtherOptions],
     ) -> None:
-        given = explicit_options(
+        explicit = explicit_options(
             average_every=average_every,
             evaluate_every=evaluate_every,
             weighting=weighting,
@@ -151,7 +151,7 @@ class Gossip(Decentralized):
             checkpoint=checkpoint,
             **options,
         )
-        super().__init__(strategy=strategy, **given)
+        super().__init__(strategy=strategy, **explicit)
         self._is_auto = topology == "auto"
         self._is_ordered = self.settings.wait_for < 1 and not self.settings.rehearsal
         self.topology = check_topology(self._default() if self._is_auto else topology)
@@ -175,23 +175,23 @@ class Gossip(Decentralized):
 
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""
-        depends = _is_weighted(self.topology) and not self._gossip_may_rest
-        more = f" (base-graph:3 above {_MOST_COMPLETE} nodes)" if depends else ""
+        depends_on_size = _is_weighted_default(self.topology) and not self._gossip_may_rest
+        suffix = f" (base-graph:3 above {_MAX_COMPLETE} nodes)" if depends_on_size else ""
         active = "the nodes that your code selects" if self._gossip_may_rest else "all nodes active"
-        return f"{active}, topology: {self.topology}{more}"
+        return f"{active}, topology: {self.topology}{suffix}"
 
     # The choice of the topology.
 
     def _gossip_topology(self, num_nodes: int) -> Topology:
         """Return W for ``num_nodes`` nodes; raise ``PlanError`` if an option rules it out."""
-        given = self.topology
+        requested = self.topology
         robust = self.settings.robust
-        if robust and given == _robust_spec(robust) and num_nodes <= 2 * robust + 2:
-            given = "complete"
-        if _is_weighted(given):
-            is_sparse = num_nodes > _MOST_COMPLETE and not self._gossip_may_rest
-            given = "base-graph:3" if is_sparse else "complete"
-        topology = self.settings.method.fit(topology_for(given, num_nodes))
+        if robust and requested == _robust_spec(robust) and num_nodes <= 2 * robust + 2:
+            requested = "complete"
+        if _is_weighted_default(requested):
+            is_sparse = num_nodes > _MAX_COMPLETE and not self._gossip_may_rest
+            requested = "base-graph:3" if is_sparse else "complete"
+        topology = self.settings.method.fit(topology_for(requested, num_nodes))
         refuse({**self.settings.changed(), "topology": topology})
         if robust:
             _check_degrees(topology, robust)
@@ -204,7 +204,7 @@ class Gossip(Decentralized):
         if self.settings.robust:
             return _robust_spec(self.settings.robust)
         if self.settings.needs_fixed_neighbours:
-            return "complete" if self.settings.overlap else "ring"  # it diverges on most rings
+            return "complete" if self.settings.overlap else "ring"  # overlap diverges on most rings
         if self.codec.sends_updates:
             return "complete"
         return _WEIGHTED if self.settings.weighting == EXAMPLES else "one-peer-exponential"
@@ -212,18 +212,26 @@ class Gossip(Decentralized):
     _gossip_project_selects = False
 
     def _gossip_expect_resting(self) -> None:
+        """Record that the project's strategy selects nodes, so that some may sit out a round."""
         self._gossip_project_selects = True
 
     @property
     def _gossip_may_rest(self) -> bool:
-        """True if nodes may rest. A sparse graph loses an update if all who have mixed it do."""
+        """True if user code may let nodes sit out a round.
+
+        A sparse graph then loses an update if all nodes that have mixed it sit out.
+        """
         has_hook = bool(self._own_rounds) or overrides(self, "configure_train")
         return has_hook or self._gossip_project_selects
 
     def _log_plan(self, plan: Plan) -> None:
         if not self._is_auto:
             warn_of_unused_topology(plan)
-        if _is_weighted(self.topology) and plan.num_nodes > _MOST_COMPLETE and plan.is_complete:
+        if (
+            _is_weighted_default(self.topology)
+            and plan.num_nodes > _MAX_COMPLETE
+            and plan.is_complete
+        ):
             log(WARNING, _STAYS_COMPLETE)
 
     # Late nodes, resumed runs and old pickles.
@@ -232,25 +240,29 @@ class Gossip(Decentralized):
     def _chooses_nodes(self) -> bool:
         return self._is_ordered
 
-    def _follow(self, earlier: Plan) -> None:
-        self._is_ordered = isinstance(earlier.schedule, Chosen)
+    def _follow(self, previous_plan: Plan) -> None:
+        """Adopt the schedule's kind and, for "auto", the topology from the plan to resume."""
+        self._is_ordered = isinstance(previous_plan.schedule, Chosen)
         if self.settings.wait_for < 1 and not self._is_ordered:
             raise PlanError(
                 f"wait_for is {self.settings.wait_for!r}, but the checkpoint is of a run without "
                 "it: leave wait_for out, or start a new run."
             )
-        # The default may have been another one when the checkpoint was written.
-        if self._is_auto and (self._is_ordered or earlier.num_slots == earlier.num_nodes):
-            topology = earlier.topology
+        # "auto" may have meant another topology when the checkpoint was written.
+        if self._is_auto and (
+            self._is_ordered or previous_plan.num_slots == previous_plan.num_nodes
+        ):
+            topology = previous_plan.topology
             self.topology = topology if topology.payload else topology.spec
 
     _is_auto = _is_ordered = False  # pickles of earlier versions lack them
 
 
-_MOST_COMPLETE = 32
+_MAX_COMPLETE = 32
 """With more nodes than this, weighted models are averaged in small groups by default."""
 
 _WEIGHTED = DefaultSpec("complete")
+"""The default topology with ``weighting="examples"``, until the number of nodes is known."""
 
 _STAYS_COMPLETE = (
     'The topology is "complete", since your code may select nodes, whose updates a sparse graph '
@@ -258,25 +270,29 @@ _STAYS_COMPLETE = (
 )
 
 
-def _is_weighted(topology: str | Topology) -> bool:
-    """Return True for the default of weighted models, also in a copied or unpickled strategy."""
+def _is_weighted_default(topology: str | Topology) -> bool:
+    """Return whether ``topology`` is ``_WEIGHTED``, also in a copied or unpickled strategy."""
     return isinstance(topology, DefaultSpec) and topology == _WEIGHTED
 
 
-def _robust_spec(liars: int) -> str:
-    """Return a topology for the option ``robust``; a graph of even degree exists for any size."""
-    return f"random-regular:{2 * liars + 2}"
+def _robust_spec(robust: int) -> str:
+    """Return a topology for ``robust`` Byzantine neighbours. An even degree fits any size."""
+    return f"random-regular:{2 * robust + 2}"
 
 
-def _check_degrees(topology: Topology, liars: int) -> None:
-    """Raise ``PlanError`` if a node would clip even neighbours that are all equally far away."""
+def _check_degrees(topology: Topology, robust: int) -> None:
+    """Raise ``PlanError`` if a node has too few neighbours to tolerate ``robust`` Byzantine ones.
+
+    Such a node would clip all its neighbours' models, even if they were equally far away.
+    """
     for round in range(1, (topology.period or 1) + 1):
         for node in range(topology.num_nodes):
             weights = topology.weights(node, round)
             distances = dict.fromkeys(weights.keys() - {node}, 1.0)
-            if 1.0 not in clipping_factors(distances, weights, liars).values():
+            if 1.0 not in clipping_factors(distances, weights, robust).values():
                 raise PlanError(
-                    f"robust is {liars}, for which a node needs {2 * liars + 1} neighbours or "
+                    f"robust is {robust}, for which a node needs {2 * robust + 1} neighbours or "
                     f"more, of equal weight; node {node} of {topology.spec!r} has too few. Use "
-                    f"{_robust_spec(liars)!r} with {2 * liars + 2} or more nodes, or a lower value."
+                    f"{_robust_spec(robust)!r} with {2 * robust + 2} or more nodes, or a lower "
+                    "value."
                 )

@@ -1,4 +1,4 @@
-"""Saving the result of a strategy with a server, so that a report can compare it with others."""
+"""Saves the result of a strategy with a server as a run folder, which reports can compare."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ def save_result(
     name = strategy if isinstance(strategy, str) else type(strategy).__name__
     if folder is None and (recorded := vars(result).get(RUN_FOLDER)):
         return Path(recorded)
-    wanted = default_folder(name) if folder is None else Path(folder).expanduser().absolute()
-    if wanted is None:
+    target = default_folder(name) if folder is None else Path(folder).expanduser().absolute()
+    if target is None:
         return None
     model = from_record(result.arrays) if isinstance(result.arrays, ArrayRecord) else {}
-    last = max((round for field in METRICS for round in getattr(result, field)), default=0)
+    last_round = max((round for field in METRICS for round in getattr(result, field)), default=0)
     num_nodes = len(list(grid.get_node_ids())) if grid else 0
     runtime = "unknown"
     if grid is not None:
@@ -83,21 +83,21 @@ def save_result(
         runtime=runtime,
         num_nodes=num_nodes,
         num_slots=_num_trained(strategy, num_nodes),
-        num_rounds=last,
+        num_rounds=last_round,
         started="",
     )
 
     cells = own_cells(result.train_metrics_clientapp, result.evaluate_metrics_clientapp)
-    # Flower's own method returns no metrics only if no node has trained.
+    # FedAvg's ``aggregate_train`` returns no metrics only if no node has trained.
     if getattr(type(strategy), "aggregate_train", None) is FedAvg.aggregate_train:
-        for round in range(1, last + 1) - result.train_metrics_clientapp.keys():
+        for round in range(1, last_round + 1) - result.train_metrics_clientapp.keys():
             cells.setdefault(round, {})["active"] = 0
 
     def ending(error: BaseException | None) -> Ending:
-        row = end_row(last, math.nan, error, _cells=cells)
-        return Ending(row, model=FinalModel(lambda: model, last))
+        row = end_row(last_round, math.nan, error, _cells=cells)
+        return Ending(row, model=FinalModel(lambda: model, last_round))
 
-    with recorded_run(wanted, config, ending) as writer:
+    with recorded_run(target, config, ending) as writer:
         if writer is None:
             return None
         writer.write(_rows(result, strategy))
@@ -114,15 +114,15 @@ def _num_trained(strategy: Strategy | str, num_nodes: int) -> int:
 
 def _rows(result: Result, strategy: Strategy | str) -> Iterable[Row]:
     """Return the metrics as rows, in the order of the rounds."""
-    kinds = {RoundRow: "train", EvaluationRow: "evaluate"}
+    row_types = {RoundRow: "train", EvaluationRow: "evaluate"}
     rows: list[RoundRow | EvaluationRow | ServerEvaluationRow] = []
-    for kind, name in kinds.items():
+    for row_type, name in row_types.items():
         # Flower's default is a mean weighted by examples, which is "accuracy-weighted" here.
         field = f"{name}_metrics_aggr_fn"
         is_default = getattr(strategy, field, None) in (None, getattr(FedAvg(), field))
         suffix = "-weighted" if is_default else ""
         for round, metrics in getattr(result, f"{name}_metrics_clientapp").items():
-            rows.append(kind(round, math.nan, {key + suffix: v for key, v in metrics.items()}))
+            rows.append(row_type(round, math.nan, {key + suffix: v for key, v in metrics.items()}))
     for round, metrics in result.evaluate_metrics_serverapp.items():
         rows.append(ServerEvaluationRow(round, math.nan, storable(metrics)))
     return sorted(rows, key=lambda row: row.round)

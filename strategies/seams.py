@@ -1,7 +1,9 @@
-"""The places in a run at which an add-on takes part; :mod:`.assembly` fills them.
+"""The ServerApp's extension points, through which optional add-ons take part in a run.
 
-Each class says what a run does without the add-on, which overrides the methods that it needs.
-Resuming has two further ones: :class:`.Resuming` for a ``start``, and :class:`.Checkpointer`.
+The loop calls these interfaces without importing any add-on, and :mod:`.assembly` supplies the
+implementations. The default methods describe a run without the add-on, which overrides the methods
+that it needs. Resuming has two more extension points: :class:`.Resuming` for a call of ``start``,
+and :class:`.Checkpointer`.
 """
 
 from __future__ import annotations
@@ -21,51 +23,54 @@ from .values.outcome import Outcome
 from .values.state import RunState
 
 Aggregate = Callable[[Mapping[int, RecordDict]], MetricRecord | None]
-"""Returns the strategy's metrics for the records of the nodes."""
+"""Aggregates the nodes' records into the strategy's metrics."""
 
 
 PLANNER = "planner"
-"""Names a subclass of Gossip or Teleportation around a project's strategy in a checkpoint."""
+"""The checkpoint key for a subclass of Gossip or Teleportation that wraps a project's strategy."""
 
 
 class AddOn:
-    """Reads its part of the nodes' reports, and may shorten or end a run."""
+    """Hooks with which an add-on reads the nodes' reports, and may shorten a segment or end a run.
+
+    An ``Outcome`` is a list of changes, which the loop applies to the run's state.
+    """
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return what this add-on makes of the answers to an order."""
+        """Return the changes that follow from the nodes' answers to an order."""
         return []
 
     def read_rounds(self, state: RunState, ended: EndedRounds) -> Outcome:
-        """Return the news in rounds that have ended in the middle of a segment."""
+        """Return the changes that follow from rounds that have ended in the middle of a segment."""
         return []
 
     def read_discarded(self, order: Order, answers: Answers) -> Outcome:
-        """Do the same as :meth:`read` for an order that is repeated."""
+        """Like :meth:`read`, but for answers that are discarded because their order is repeated."""
         return []
 
     def explain(
         self, state: RunState, missing: Sequence[MissingModel], outcome: Outcome
     ) -> Sequence[MissingModel]:
-        """Return the entries for the ``missing`` models of an order with this ``outcome``."""
+        """Return an order's ``missing`` models, revised with the causes this add-on knows."""
         return missing
 
     def forget_earlier_run(self, state: RunState) -> None:
-        """Note that the peers begin anew, although they may have worked for an earlier run."""
+        """Record that the peers start afresh, although they may have worked for an earlier run."""
 
     def check_messages(self, messages: Sequence[Message], round: int, evaluating: bool) -> str:
-        """Return what is wrong with messages that a subclass has written, as a clause; or ""."""
+        """Return a clause on what is wrong with the messages of a user's subclass, or ""."""
         return ""
 
     def around(self, aggregate: Aggregate, evaluating: bool) -> Aggregate:
-        """Return the function that calls the strategy's aggregation of metrics."""
+        """Return ``aggregate``, the strategy's aggregation of metrics, or a wrapper around it."""
         return aggregate
 
     def last_round(self, state: RunState, rounds: range) -> int:
-        """Return the round of ``rounds`` with which the next segment ends at the latest."""
+        """Return the latest of ``rounds`` that the next segment may include."""
         return rounds[-1]
 
     def ends_run(self, state: RunState) -> bool:
-        """Return whether the run ends after this segment as a finished one, and log why."""
+        """Return whether the run should end normally after this segment; if so, log why."""
         return False
 
     def why_stuck(self, state: RunState) -> str:
@@ -78,17 +83,20 @@ class AddOn:
 
 
 class Supervision(Protocol):
-    """The command ``flwr-gossip run``, as the ServerApp that it has submitted sees it."""
+    """The ServerApp's view of ``flwr-gossip run``, which submits it and resubmits it if it dies."""
 
     def is_stop_requested(self) -> bool:
         """Return whether the user has pressed Ctrl-C at the command."""
 
     def stoppable(self) -> AbstractContextManager[None]:
-        """Tell the command that the run in the block notices a request to stop."""
+        """Notify the command that, within the block, the run polls for stop requests."""
 
     def revoke(self) -> None:
-        """Note that the SuperLink has ended this attempt."""
+        """Record that the SuperLink has ended this attempt."""
 
 
 supervisions: list[Supervision] = []
-"""The last one is that of this process. The project's code stands between it and ``start``."""
+"""A stack whose last entry supervises this process.
+
+It is global because ``start`` is called by the project's code, which would not pass it on.
+"""

@@ -1,4 +1,9 @@
-"""Chooses the metric by which a search compares its candidates, if the user has named none."""
+"""Chooses the metric by which ``TeleportationSearch`` ranks candidates, if the user has named none.
+
+The choice is a heuristic on the names of the evaluation metrics. It prefers a loss that differs
+between the candidates, and then the name that looks most like an overall accuracy. Measures of
+dispersion (*spreads*), such as "acc_std", are skipped.
+"""
 
 from __future__ import annotations
 
@@ -11,25 +16,26 @@ from flwr_gossip.server_free.runs.metric_names import metric_kind
 LOSSES = ("loss", "eval_loss", "eval-loss", "test_loss", "val_loss")
 
 _ACCURACY = re.compile(r"(?:(?<![a-zA-Z])a|A)(?i:cc(?:uracy)?)(?![a-z])")
-"""Finds the word in "accuracy", "val_acc" and "testAcc", but not in "accepted" or "jaccard"."""
+"""Matches the word in "accuracy", "val_acc" and "testAcc", but not in "accepted" or "jaccard"."""
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 _SPREAD = re.compile(
     "std.*|sd|var|variance|variation|deviation|iqr|range|spread|gap|disparity|dispersion|gini", re.I
 )
 _SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|diff.*", re.I)
-"""At the beginning of a name, "dev" and "cv" are the data on which it was measured."""
+"""These mark a spread except as the first word, where "dev" and "cv" name the evaluation data."""
 
 _NEUTRAL = re.compile(
     "val|valid.*|test|eval.*|dev|cv|mean|avg|average|overall|total|global|central.*|server", re.I
 )
-"""The words that leave an accuracy the overall one."""
+"""Words that do not narrow an accuracy down, so that it still counts as the overall accuracy."""
 
 
 def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
-    """Return the first loss that tells the candidates apart, or else the accuracy; "" without both.
+    """Return the first loss that tells the candidates apart, else the accuracy, else "".
 
-    ``evaluations`` has the metrics of each candidate.
+    ``evaluations`` has the metrics of each candidate. If no such metric varies, the first is
+    returned.
     """
     names = {name for metrics in evaluations for name in metrics}
     options = [name for name in LOSSES if name in names] + best_accuracies(names)[:1]
@@ -43,7 +49,7 @@ def best_accuracies(names: Collection[str]) -> list[str]:
     ranks = {
         name: _rank(name)
         for name in accuracies
-        # Our own aggregation adds names such as "acc_test-min" to "acc_test".
+        # Skip derived names: this package's aggregation adds "acc_test-min" for "acc_test".
         if metric_kind(name) == 0 and name.rpartition("-")[0] not in accuracies
     }
     best = [name for name, rank in ranks.items() if rank == min(ranks.values())]
@@ -51,7 +57,7 @@ def best_accuracies(names: Collection[str]) -> list[str]:
 
 
 def without_spreads(names: Collection[str]) -> list[str]:
-    """Return the names without those of spreads, such as "acc_std"."""
+    """Return the names that do not denote a spread such as "acc_std"."""
     return [name for name in names if not _is_spread(_WORD.findall(name))]
 
 
@@ -66,7 +72,7 @@ def _rank(name: str) -> tuple[bool, ...]:
 
 
 def _varies(values: Sequence[float]) -> bool:
-    """Return whether values may rank their candidates. A single finite one is not yet constant."""
+    """Return whether the finite values differ. A single finite value does not count as constant."""
     finite = list(filter(math.isfinite, values))
     # The means of a constant over different nodes can differ in their last bits.
     return len(finite) == 1 or any(not math.isclose(value, finite[0]) for value in finite)

@@ -1,5 +1,7 @@
-"""The table of which option works with which strategy, runtime and other option.
+"""The compatibility table: which option works with which strategy, runtime and other option.
 
+``TABLE`` maps each option to rules that refuse it, ignore it or warn about it. Strategies call
+:func:`refuse` as soon as they know their options, and :func:`check_run` once the runtime is known.
 An option is applied wherever its row has no rule. docs/reference/compatibility.md has the common
 conflicts, so the message of a rule is often its only explanation.
 """
@@ -30,9 +32,9 @@ ChosenOptions = Mapping[str, Any]
 
 
 class OptionScope(Enum):
-    """A strategy, a runtime or a callback of a run; the value is its name in messages.
+    """A strategy, runtime or callback to which a rule can apply. The value names it in messages.
 
-    A run is in all places that describe it: a search is Teleportation too.
+    A run is in all scopes that describe it: for example, a search is also Teleportation.
     """
 
     TELEPORTATION = "Teleportation"
@@ -52,35 +54,42 @@ class OptionScope(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """An option with any value but its default, or only with the values that pass a ``test``."""
+    """Matches an option that is not at its default and that passes ``test``, if given."""
 
     name: str
-    values: str = ""  # describes those that pass, for readers of the table
-    test: Callable[[ChosenOptions], bool] = lambda chosen: True
+    values: str = ""  # describes the matching values, for readers of the table
+    test: Callable[[ChosenOptions], bool] = lambda opts: True
 
-    def is_in(self, chosen: ChosenOptions) -> bool:
-        """Return whether the option has one of these values."""
-        return self.name in chosen and self.test(chosen)
+    def is_in(self, options: ChosenOptions) -> bool:
+        """Return whether ``options`` sets this option to a matching value."""
+        return self.name in options and self.test(options)
 
 
 @dataclass(frozen=True, slots=True)
 class Off(Option):
-    """A flag at its default."""
+    """Matches a flag that is left at its default, False."""
 
     values: str = "False"
 
-    def is_in(self, chosen: ChosenOptions) -> bool:
+    def is_in(self, options: ChosenOptions) -> bool:
         """Return whether the flag is not set."""
-        return self.name not in chosen
+        return self.name not in options
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """An exception for an option, or for ``only`` some of its values.
+    """A restriction on the option in whose row of the table it stands.
 
-    It holds in each of the places, or beside the other option, that ``where`` names. ``why`` gives
-    the reason and says what to do. For places it starts with the verb: the place is its subject.
-    It does not hold in a run that is also in the place ``unless``.
+    Attributes
+    ----------
+    where : tuple of OptionScope, or Option
+        The rule applies in any of these scopes, or in combination with this other option.
+    why : str
+        The reason and the remedy. With scopes, it starts with a verb, whose subject is the scope.
+    only : Option, optional
+        Limits the rule to certain values of the restricted option.
+    unless : OptionScope, optional
+        The rule does not apply to a run that is also in this scope.
     """
 
     where: tuple[OptionScope, ...] | Option
@@ -89,100 +98,100 @@ class Rule:
     unless: OptionScope | None = None
     in_place: ClassVar[str] = "{option} is {value}, but {place} {why}"
 
-    def message(self, option: str, chosen: ChosenOptions, places: tuple[OptionScope, ...]) -> str:
+    def message(self, option: str, options: ChosenOptions, scopes: tuple[OptionScope, ...]) -> str:
         """Return the text for the user, or "" if the rule does not concern this run."""
-        value, other = _shown(chosen[option]), self.where
-        if self.unless in places:
+        value, other = _shown(options[option]), self.where
+        if self.unless in scopes:
             return ""
         if isinstance(other, Option):
-            if not other.is_in(chosen):
+            if not other.is_in(options):
                 return ""
-            beside = _shown(chosen.get(other.name, False))
-            text = f"{option} is {value} and {other.name} {beside}; {self.why}"
-        elif place := next((one.value for one in other if one in places), ""):
-            text = self.in_place.format(option=option, value=value, place=place, why=self.why)
+            other_value = _shown(options.get(other.name, False))
+            text = f"{option} is {value} and {other.name} {other_value}; {self.why}"
+        elif scope := next((s.value for s in other if s in scopes), ""):
+            text = self.in_place.format(option=option, value=value, place=scope, why=self.why)
         else:
             return ""
-        return text if self.only is None or self.only.is_in(chosen) else ""
+        return text if self.only is None or self.only.is_in(options) else ""
 
 
 class Refused(Rule):
-    """The run does not start."""
+    """A rule that keeps the run from starting."""
 
 
 class Ignored(Rule):
-    """The run goes on as without the option, after a warning."""
+    """A rule under which the run logs a warning, and proceeds as if the option were not set."""
 
     in_place = "{option} is {value}, which has no effect: {place} {why}"
 
 
 class Limited(Rule):
-    """The option is applied, after a warning of a surprising result."""
+    """A rule under which the option is applied, with a warning that the result may surprise."""
 
 
-def _algorithm(chosen: ChosenOptions) -> Algorithm:
-    given = chosen["algorithm"]
-    return given if isinstance(given, Algorithm) else get_algorithm(given)
+def _algorithm(options: ChosenOptions) -> Algorithm:
+    algorithm = options["algorithm"]
+    return algorithm if isinstance(algorithm, Algorithm) else get_algorithm(algorithm)
 
 
-def _corrects(chosen: ChosenOptions) -> bool:
-    """Return whether the algorithm has corrections that rely on W being applied as planned."""
-    method = _algorithm(chosen)
-    return bool(method.mixed) or method.needs_same_node or method.needs_planned_weights
+def _has_corrections(options: ChosenOptions) -> bool:
+    """Return whether the algorithm has corrections that rely on the planned mixing matrix W."""
+    algorithm = _algorithm(options)
+    return bool(algorithm.mixed) or algorithm.needs_same_node or algorithm.needs_planned_weights
 
 
-def _is_at_nodes(chosen: ChosenOptions) -> bool:
-    method = _algorithm(chosen)
-    return bool(method.local) or method.uses_speeds
+def _has_node_state(options: ChosenOptions) -> bool:
+    algorithm = _algorithm(options)
+    return bool(algorithm.local) or algorithm.uses_speeds
 
 
-def _is_server_step(chosen: ChosenOptions) -> bool:
-    return _algorithm(chosen).steps_after_mixing
+def _is_server_step(options: ChosenOptions) -> bool:
+    return _algorithm(options).steps_after_mixing
 
 
-def _is_adaptive(chosen: ChosenOptions) -> bool:
-    return bool(getattr(chosen.get("algorithm"), "_is_adaptive", False))
+def _is_adaptive(options: ChosenOptions) -> bool:
+    return bool(getattr(options.get("algorithm"), "_is_adaptive", False))
 
 
-def _is_unweighted_step(chosen: ChosenOptions) -> bool:
-    return _is_server_step(chosen) and chosen.get("weighting") != "examples"
+def _is_unweighted_step(options: ChosenOptions) -> bool:
+    return _is_server_step(options) and options.get("weighting") != "examples"
 
 
-def _saves_elsewhere(chosen: ChosenOptions) -> bool:
-    return chosen["checkpoint"] is not True and Path(chosen["checkpoint"]) != Path(chosen["resume"])
+def _saves_elsewhere(opts: ChosenOptions) -> bool:
+    return opts["checkpoint"] is not True and Path(opts["checkpoint"]) != Path(opts["resume"])
 
 
-def _changes(chosen: ChosenOptions) -> bool:
-    return isinstance(chosen["topology"], Topology) and chosen["topology"].period != 1
+def _is_time_varying(options: ChosenOptions) -> bool:
+    return isinstance(options["topology"], Topology) and options["topology"].period != 1
 
 
-def _is_directed(chosen: ChosenOptions) -> bool:
-    return isinstance(chosen["topology"], Topology) and not chosen["topology"].symmetric
+def _is_directed(options: ChosenOptions) -> bool:
+    return isinstance(options["topology"], Topology) and not options["topology"].symmetric
 
 
-def _is_lopsided(chosen: ChosenOptions) -> bool:
-    return isinstance(chosen["topology"], Topology) and chosen["topology"]._sums != "both"
+def _is_singly_stochastic(options: ChosenOptions) -> bool:
+    return isinstance(options["topology"], Topology) and options["topology"]._sums != "both"
 
 
-def _needs_equal_shares(chosen: ChosenOptions) -> bool:
-    return _corrects(chosen) and not isinstance(_algorithm(chosen), PushSum)
+def _needs_equal_shares(options: ChosenOptions) -> bool:
+    return _has_corrections(options) and not isinstance(_algorithm(options), PushSum)
 
 
-def _is_sparse(chosen: ChosenOptions, name: str = "Teleportation's topology") -> bool:
-    topology = chosen[name]
+def _is_sparse(options: ChosenOptions, name: str = "Teleportation's topology") -> bool:
+    topology = options[name]
     return getattr(topology, "spec", topology) != "complete"
 
 
-def _cannot_grow(chosen: ChosenOptions) -> bool:
-    topology = chosen["topology"]
+def _cannot_grow(options: ChosenOptions) -> bool:
+    topology = options["topology"]
     if not isinstance(topology, Topology):
         return False
-    larger = (resized(topology, topology.num_nodes + more) for more in (1, 2))
+    larger = (resized(topology, topology.num_nodes + extra) for extra in (1, 2))
     return topology.spec == "alone" or not all(larger)
 
 
-def _has_islands(chosen: ChosenOptions) -> bool:
-    topology = chosen["topology"]
+def _has_islands(options: ChosenOptions) -> bool:
+    topology = options["topology"]
     # Contact traces have a rule of their own.
     if not isinstance(topology, Topology) or has_contacts(topology):
         return bool(topology == "alone")
@@ -194,21 +203,27 @@ _SEARCH = (OptionScope.SEARCH,)
 _SIMULATE = (OptionScope.SIMULATE,)
 _SHARED_PEER = (OptionScope.SIMULATION, OptionScope.SHARDED, OptionScope.IN_PROCESS)
 
-_AUTO = Option("codec", '"auto"', lambda chosen: chosen["codec"] == AUTO)
-_CHOCO = Option("codec", '"choco:..."', lambda chosen: Codec(chosen["codec"]).feeds_back)
-_UPDATE = Option("codec", '"update:..."', lambda chosen: Codec(chosen["codec"]).sends_updates)
-_NO_UPDATE = Option("codec", 'other than "update:..."', lambda c: c["codec"] not in UPDATE_BITS)
-_DIRECT = Option("codec", "without choco", lambda c: c["codec"] != AUTO and not _CHOCO.test(c))
-_CORRECTING = Option("algorithm", "with corrections", _corrects)
+# Matchers for particular values of an option.
+_AUTO = Option("codec", '"auto"', lambda opts: opts["codec"] == AUTO)
+_CHOCO = Option("codec", '"choco:..."', lambda opts: Codec(opts["codec"]).feeds_back)
+_UPDATE = Option("codec", '"update:..."', lambda opts: Codec(opts["codec"]).sends_updates)
+_NO_UPDATE = Option(
+    "codec", 'other than "update:..."', lambda opts: opts["codec"] not in UPDATE_BITS
+)
+_DIRECT = Option(
+    "codec", "without choco", lambda opts: opts["codec"] != AUTO and not _CHOCO.test(opts)
+)
+_CORRECTING = Option("algorithm", "with corrections", _has_corrections)
 _SERVER_STEP = Option("algorithm", "of a server optimizer", _is_server_step)
-_BY_SPEED = Option("algorithm", "of for_devices", lambda chosen: _algorithm(chosen).uses_speeds)
-_CROSS_SITE = Option("compare", '"cross-site"', lambda chosen: chosen["compare"] == "cross-site")
-_SPARSE = Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology"))
+_BY_SPEED = Option("algorithm", "of for_devices", lambda opts: _algorithm(opts).uses_speeds)
+_CROSS_SITE = Option("compare", '"cross-site"', lambda opts: opts["compare"] == "cross-site")
+_SPARSE = Option("topology", 'other than "complete"', lambda opts: _is_sparse(opts, "topology"))
 _SPARSE_SLOTS = Option("Teleportation's topology", 'other than "complete"', _is_sparse)
-_ALONE = Option("topology", '"alone"', lambda chosen: chosen["topology"] == "alone")
-_CONTACTS = Option("topology", "of contacts", lambda chosen: has_contacts(chosen["topology"]))
-_FORWARD = Option("unreachable", '"forward"', lambda chosen: chosen["unreachable"] == "forward")
+_ALONE = Option("topology", '"alone"', lambda opts: opts["topology"] == "alone")
+_CONTACTS = Option("topology", "of contacts", lambda opts: has_contacts(opts["topology"]))
+_FORWARD = Option("unreachable", '"forward"', lambda opts: opts["unreachable"] == "forward")
 
+# Fragments of messages, and rules that several rows share.
 _ONE_OUT = "leave one of them out."
 _EXACT = "a server optimizer needs the same exact average at all nodes"
 _SAME_BASE = "updates need the same exact average at all nodes"
@@ -222,13 +237,15 @@ _USE_FIXED = (
     "codec='bf16' or codec='block-int8:lossy'."
 )
 
-_LOPSIDED = Option("topology", "of which only the rows or the columns sum to 1", _is_lopsided)
+_SINGLY_STOCHASTIC = Option(
+    "topology", "of which only the rows or the columns sum to 1", _is_singly_stochastic
+)
 _PLANNED = f"its state relies on the planned nodes and weights: {_ONE_OUT}"
 
-_OWN_GRAPH = "for_devices has a graph and weights of its own: use Teleportation(momentum=0.8)."
+_DEVICE_GRAPH = "for_devices has a graph and weights of its own: use Teleportation(momentum=0.8)."
 
-_OWN_RULE = (
-    Refused(_BY_SPEED, _OWN_GRAPH),
+_CUSTOM_CODE = (
+    Refused(_BY_SPEED, _DEVICE_GRAPH),
     Refused(Option("secure"), f"a secure sum has fixed groups, and hides each model: {_ONE_OUT}"),
     Refused(Option("wait_for"), f"a late node's update needs one exact average: {_ONE_OUT}"),
     Refused(Option("overlap"), f"its rule is stable only with known weights: {_ONE_OUT}"),
@@ -243,14 +260,14 @@ _OWN_RULE = (
         _SEARCH, "trains its candidates by the built-in rules: use Teleportation(num_active=N)."
     ),
 )
-"""The rules for all of a user's own code in a round."""
-_OWN_NODES = (
-    *_OWN_RULE,
+"""The rules for all user code that steers a round: ``configure_round``, a schedule or a mixer."""
+_CUSTOM_SELECTION = (
+    *_CUSTOM_CODE,
     Refused(Option("admit_new_nodes"), f"the rule is for a fixed number of nodes: {_ONE_OUT}"),
     Refused(_CONTACTS, f"the contacts decide who exchanges models: {_ONE_OUT}"),
     Refused(Option("rehearsal"), f"a rehearsal lets all nodes train: {_ONE_OUT}"),
 )
-_OWN_MODELS = f"each node then keeps a model of its own, and never gets the mean: {_ONE_OUT}"
+_LOCAL_MODELS = f"each node then keeps a model of its own, and never gets the mean: {_ONE_OUT}"
 _ALWAYS_EXACT = (
     "every round then ends with one mean anyway: write evaluate_every for average_every."
 )
@@ -267,14 +284,14 @@ _CHECKPOINTS = (
     Ignored(_SIMULATE, f"always starts anew, and writes no checkpoints. {_USE_GRID}"),
 )
 
-_PERIOD = Option("average_every", "with a number", lambda c: c["average_every"] != "auto")
+_PERIOD = Option("average_every", "with a number", lambda opts: opts["average_every"] != "auto")
 _BUILT_IN = f"the averages need the built-in rounds: {_ONE_OUT}"
 _AGAINST_AVERAGES = (
     Refused(Option("configure_round"), _BUILT_IN),
     Refused(Option("schedule"), _BUILT_IN),
-    Refused(Option("mixer"), _OWN_MODELS),
-    Refused(Option("robust"), _OWN_MODELS),
-    Refused(Option("final_average"), _OWN_MODELS),
+    Refused(Option("mixer"), _LOCAL_MODELS),
+    Refused(Option("robust"), _LOCAL_MODELS),
+    Refused(Option("final_average"), _LOCAL_MODELS),
     Refused(_CONTACTS, _OTHER_LINKS),
     Refused(
         Option("topology", 'with islands, or "alone"', _has_islands),
@@ -291,18 +308,18 @@ _AGAINST_AVERAGES = (
     Refused(Option("fetch_models"), f"the mean is always that of all slots: {_ONE_OUT}"),
     _ONE_RUN,
 )
-"""These refuse a number in ``average_every``; "auto" gives way to them."""
+"""Conflicts with periodic averaging: ``average_every=N`` is refused, and "auto" is turned off."""
 
 TABLE: Mapping[str, tuple[Rule, ...]] = {
     "num_active": (
         Refused(
             _SIMULATE,
             "trains once, and a search several times: call simulate_search(...) with it instead.",
-            Option("num_active", '"auto"', lambda chosen: chosen["num_active"] == "auto"),
+            Option("num_active", '"auto"', lambda opts: opts["num_active"] == "auto"),
         ),
     ),
-    "configure_round": (*_OWN_NODES, _NO_HOOKS),
-    "schedule": _OWN_NODES,
+    "configure_round": (*_CUSTOM_SELECTION, _NO_HOOKS),
+    "schedule": _CUSTOM_SELECTION,
     "seed": (),
     "evaluate_every": (
         Ignored(Option("simulate's evaluate_every"), _BY_ARGUMENT),
@@ -324,7 +341,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Ignored(
             (OptionScope.SIMULATION, OptionScope.SHARDED, OptionScope.FEW_WORKERS),
             "may run clients one after another, so a message has one round. Leave it out.",
-            Option("rounds_per_message", "above 1", lambda c: c["rounds_per_message"] > 1),
+            Option("rounds_per_message", "above 1", lambda opts: opts["rounds_per_message"] > 1),
             unless=OptionScope.CLOCK,
         ),
         Ignored(_SIMULATE, "sends no messages. With a network, use its argument replan_every."),
@@ -361,15 +378,15 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             _TELEPORTATION,
             "moves a slot to another node each round, and the algorithm corrects for the data of "
             "a slot's node; use momentum=0.7, or Gossip.",
-            Option("algorithm", "for fixed nodes", lambda c: _algorithm(c).needs_same_node),
+            Option("algorithm", "for fixed nodes", lambda opts: _algorithm(opts).needs_same_node),
         ),
         Refused(
             (OptionScope.SEARCH, OptionScope.SIMULATE),
             "keeps no arrays at the nodes. Run Teleportation(num_active=N) on an InProcessGrid.",
-            Option("algorithm", "of for_devices, or with local arrays", _is_at_nodes),
+            Option("algorithm", "of for_devices, or with local arrays", _has_node_state),
         ),
         Refused(
-            _LOPSIDED,
+            _SINGLY_STOCHASTIC,
             "its corrections need nodes of equal weight: use 'push-sum' or momentum=0.7.",
             Option("algorithm", "with corrections, except push-sum", _needs_equal_shares),
         ),
@@ -399,7 +416,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(Option("robust"), f"its rule is not known to be stable with clipping: {_ONE_OUT}"),
         Refused(Option("max_staleness"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
-        Refused(_LOPSIDED, f"its rule needs nodes of equal weight: {_ONE_OUT}"),
+        Refused(_SINGLY_STOCHASTIC, f"its rule needs nodes of equal weight: {_ONE_OUT}"),
         Refused(
             Option("travelling"),
             f"those records would arrive after the training that needs them: {_ONE_OUT} A node "
@@ -488,7 +505,9 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(Option("wait_for"), f"a late node's update would be in several sums: {_ONE_OUT}"),
         Refused(Option("overlap"), f"a node would go on from its own update: {_ONE_OUT}"),
         Refused(
-            Option("algorithm", "other than a server optimizer", lambda c: not _is_server_step(c)),
+            Option(
+                "algorithm", "other than a server optimizer", lambda opts: not _is_server_step(opts)
+            ),
             f"{_SAME_START}: {_ONE_OUT}",
         ),
         Refused(Option("momentum"), f"{_SAME_START}: use serverless(FedAvgM(...)) for momentum."),
@@ -530,11 +549,13 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(_TELEPORTATION, f"has other active nodes in each round. {_USE_FIXED}", _CHOCO),
         Refused(
-            Option("topology", "that changes", _changes),
+            Option("topology", "that changes", _is_time_varying),
             f"a node has other neighbours each round. {_USE_FIXED}",
             _CHOCO,
         ),
-        Refused(_LOPSIDED, "error feedback needs nodes of equal weight: use 'bf16'.", _CHOCO),
+        Refused(
+            _SINGLY_STOCHASTIC, "error feedback needs nodes of equal weight: use 'bf16'.", _CHOCO
+        ),
         Refused(_SIMULATE, "has no error feedback. Use another codec or an InProcessGrid.", _CHOCO),
         Refused(
             _SPARSE,
@@ -563,7 +584,9 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             unless=OptionScope.CLOCK,
         ),
         Limited(
-            Option("algorithm", "without after_rounding", lambda c: keeps_noise(_algorithm(c))),
+            Option(
+                "algorithm", "without after_rounding", lambda opts: keeps_noise(_algorithm(opts))
+            ),
             "rounding errors may add up in its state: give it that method, or use 'choco:bf16'.",
             _DIRECT,
         ),
@@ -597,7 +620,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "tensorboard": (
         Ignored(_SIMULATE, "writes no event files. Use plot_histories or result.to_pandas()."),
         Ignored(
-            Option("folder", '""', lambda chosen: not chosen["folder"]),
+            Option("folder", '""', lambda opts: not opts["folder"]),
             "no event files are written without a run folder: name one.",
         ),
     ),
@@ -648,7 +671,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "train_metrics_aggr_fn": (_NO_CLIENTS,),
     "evaluate_metrics_aggr_fn": (_NO_CLIENTS,),
     "mixer": (
-        *_OWN_RULE,
+        *_CUSTOM_CODE,
         Refused(Option("travelling"), f"a mixer gets only the models: {_ONE_OUT}"),
         _NO_HOOKS,
     ),
@@ -661,23 +684,23 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
 }
 
 
-def refuse(chosen: ChosenOptions, *places: OptionScope) -> None:
-    """Raise ``PlanError`` if the table refuses the options together, or in one of the places."""
-    for _, rule, message in _matches(chosen, places):
+def refuse(options: ChosenOptions, *scopes: OptionScope) -> None:
+    """Raise ``PlanError`` if the table refuses the options together, or in one of the scopes."""
+    for _, rule, message in _matches(options, scopes):
         if isinstance(rule, Refused):
             raise PlanError(message)
 
 
-def obstacle_to_averages(plan: Plan, chosen: ChosenOptions) -> str:
+def obstacle_to_averages(plan: Plan, opts: ChosenOptions) -> str:
     """Return the name of an option that rules out periodic averages, or ""."""
-    chosen = {**chosen, "topology": plan.topology}
-    options = (rule.where for rule in _AGAINST_AVERAGES if isinstance(rule.where, Option))
-    return next((one.name for one in options if one.is_in(chosen)), "")
+    opts = {**opts, "topology": plan.topology}
+    conflicts = (rule.where for rule in _AGAINST_AVERAGES if isinstance(rule.where, Option))
+    return next((option.name for option in conflicts if option.is_in(opts)), "")
 
 
-def warn_without_averages(plan: Plan, chosen: ChosenOptions) -> None:
-    """Warn that ``average_every="auto"`` has given way, unless each round is exact anyway."""
-    obstacle = chosen.get("average_every") == "auto" and obstacle_to_averages(plan, chosen)
+def warn_without_averages(plan: Plan, options: ChosenOptions) -> None:
+    """Warn if a conflict has turned ``average_every="auto"`` off, unless all rounds are exact."""
+    obstacle = options.get("average_every") == "auto" and obstacle_to_averages(plan, options)
     is_exact = plan.is_complete and plan._is_linear and not plan.algorithm.overlaps
     if obstacle and not (is_exact and plan.is_known_ahead):
         text = (
@@ -688,26 +711,27 @@ def warn_without_averages(plan: Plan, chosen: ChosenOptions) -> None:
         log(WARNING, text, "for_devices" if plan.algorithm.uses_speeds else obstacle)
 
 
-def check_run(chosen: ChosenOptions, *places: OptionScope) -> ChosenOptions:
-    """Return the options that a run applies, after one warning for each that has a rule.
+def check_run(options: ChosenOptions, *scopes: OptionScope) -> ChosenOptions:
+    """Log a warning for each option that matches a rule; return the options that are not ignored.
 
     Call it once for each run that the user starts. Raises ``PlanError`` as :func:`refuse` does.
     """
-    refuse(chosen, *places)
-    found: dict[str, Rule] = {}
-    for option, rule, message in _matches(chosen, places):
-        if option not in found:
-            found[option] = rule
+    refuse(options, *scopes)
+    matched: dict[str, Rule] = {}
+    for option, rule, message in _matches(options, scopes):
+        if option not in matched:
+            matched[option] = rule
             log(WARNING, "%s", message)
-    return {name: v for name, v in chosen.items() if not isinstance(found.get(name), Ignored)}
+    return {name: v for name, v in options.items() if not isinstance(matched.get(name), Ignored)}
 
 
 def _matches(
-    chosen: ChosenOptions, places: tuple[OptionScope, ...]
+    options: ChosenOptions, scopes: tuple[OptionScope, ...]
 ) -> Iterator[tuple[str, Rule, str]]:
+    """Yield (option, rule, message) for each rule that applies, in the order of the table."""
     for option, rules in TABLE.items():
-        for rule in rules if option in chosen else ():
-            if message := rule.message(option, chosen, places):
+        for rule in rules if option in options else ():
+            if message := rule.message(option, options, scopes):
                 yield option, rule, message
 
 
@@ -717,5 +741,5 @@ def _shown(value: object) -> str:
         return repr(value.spec)
     if isinstance(value, PathLike):
         return repr(fspath(value))
-    plain = list(value) if isinstance(value, tuple) else value
-    return getattr(value, "__qualname__", None) or repr(plain)
+    literal = list(value) if isinstance(value, tuple) else value
+    return getattr(value, "__qualname__", None) or repr(literal)

@@ -1,7 +1,7 @@
-"""Flower's strategies and mods that need a server, and the nearest thing without one.
+"""Lists Flower's strategies and mods that need a server, with advice on serverless alternatives.
 
-``serverless`` and ``flwr-gossip convert`` refuse these by their name, before anything trains. Any
-other strategy runs, and is stopped only if it does read a single node's numbers.
+``serverless`` and ``flwr-gossip convert`` refuse these by name, before anything trains. Any other
+strategy runs, and is stopped only if it actually reads the values of a single node's model.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _SECAGG_MOD = (
 )
 
 FIXED_CLIPPING = r"DifferentialPrivacy(Server|Client)SideFixedClipping"
-"""The wrappers of either API whose clipping and noise the nodes take over."""
+"""Matches Flower's central DP wrappers, of either API, whose clipping and noise the nodes apply."""
 
 NOT_EXTENDED = (
     "The nodes take over the clipping and the noise, so its methods would never run. Use Flower's "
@@ -56,7 +56,7 @@ _ADVICE = {
     ),
     r"FedAvgAndroid": f"decodes the bytes of each node's model itself. {INSTEAD}",
 }
-"""Names of either API, as patterns -> why they need a server, and what to do."""
+"""Pattern of class names, in either of Flower's APIs -> why they need a server, and what to do."""
 
 CLIPPING_MOD = "fixedclipping_mod"
 
@@ -74,7 +74,7 @@ _ADAPTIVE_MOD = (
 def base_advice(name: str, is_extended: bool = False) -> str:
     """Return what to do instead of Flower's class ``name``, or "" if it may need no server.
 
-    With ``is_extended``, the advice is for a subclass of it.
+    With ``is_extended``, the advice is for a subclass of that class.
     """
     name = name.rpartition(".")[2]
     if is_extended and re.fullmatch(FIXED_CLIPPING, name):
@@ -94,7 +94,7 @@ def why_unsupported(text: str) -> str:
         return _SECAGG_MOD
     if "adaptiveclipping_mod" in text:
         return _ADAPTIVE_MOD
-    # Its other errors are about the app's arrays, and speak for themselves.
+    # The clipping mod's other errors concern the app's arrays, and need no advice.
     if text == CLIPPING_MOD or (CLIPPING_MOD in text and "clipping_norm" in text):
         return _CLIPPING_MOD
     return ""

@@ -1,4 +1,5 @@
-"""The parts of orders and reports that only an add-on fills.
+"""The sections of the ServerApp's orders and the nodes' reports that only an add-on fills.
 
-They are data without rules. The core validates those that travel, and checkpoints store some.
+These are plain data types, whose logic is in the add-ons. The core validates the sections that are
+sent, and checkpoints store some sections.
 """

@@ -1,4 +1,8 @@
-"""The terms of an order that need not wait for all its nodes, and who is left at work."""
+"""Data types for ending an order without its stragglers, under the option ``wait_for``.
+
+The ServerApp stops waiting soon after enough nodes have replied. The late nodes keep working, and a
+later order may collect their updates. The logic is in the add-on ``late_sites``.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +15,20 @@ class EarlyCutoff:
 
     share: float
     earlier: frozenset[int] | None = None
-    """For a training: the nodes whose earlier trainings count for it, if they end in time.
+    """In a training order: the nodes whose earlier, unfinished trainings count if they end in time.
 
-    All other earlier ones are given up. An evaluation has None, and leaves them as they are.
+    All other unfinished trainings are abandoned. An evaluation order has None, and leaves
+    unfinished trainings as they are.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class StillWorking:
-    """The nodes that an order was closed without, and those that are at any such order."""
+    """The stragglers after an order has ended early.
+
+    The order has ended without the ``late`` nodes. The ``training`` and ``evaluating`` nodes still
+    work on this order or an earlier one.
+    """
 
     late: frozenset[int] = frozenset()
     training: frozenset[int] = frozenset()

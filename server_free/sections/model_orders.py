@@ -1,4 +1,9 @@
-"""The model that an order is about, if a project's strategy decides on it and not the plan."""
+"""Describes the model that an order's nodes work on, if the ServerApp chooses it and not the plan.
+
+Under ``serverless``, a project's strategy decides which weighted mean the nodes train or evaluate,
+but the arrays stay at the nodes. So the ServerApp sends a :class:`ModelOrder`, which says how to
+compute or fetch this *server-directed* model. Gossip with ``wait_for`` uses these orders too.
+"""
 
 from __future__ import annotations
 
@@ -13,25 +18,25 @@ INITIAL_NUMBER = 0
 
 
 COPIES = 2
-"""Nodes of a deployment that store a model which they cannot compute, so that one may die."""
+"""How many nodes of a deployment store a model that cannot be recomputed, in case one fails."""
 
 MOST_HOLDERS = 4
-"""Nodes that are asked for an ordered model before it counts as lost."""
+"""How many holders are asked for a server-directed model before it counts as lost."""
 
 
 class Update(msgspec.Struct, frozen=True, kw_only=True):
-    """The change that a node's training has made to its model, as kept for ``wait_for``."""
+    """Describes a node's update, which its peer stores for rounds in which that node is late."""
 
     round: int
-    """That of the training."""
+    """The round in which the training began."""
     arrived: int
     """The round in which the node has replied."""
     place: int
-    """Which of the two updates at the node's peer it is."""
+    """The index of the buffer that holds the update; the node's peer has two."""
     examples: float
 
     def delay(self, round: int) -> int:
-        """Return the rounds that its training has missed, or the next one has, if that is more."""
+        """Return the rounds that this training missed, or the next one by ``round``, if more."""
         return max(self.arrived - self.round, round - self.arrived)
 
 
@@ -39,51 +44,57 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """A model that the nodes have, or can compute. The default is the initial model."""
 
     number: int = INITIAL_NUMBER
-    """Tells the models of a training apart."""
+    """Identifies the model within a training."""
     round: int = 0
     weights: dict[int, float] = {}
-    """Slot -> the weight of its trained model of ``round``; empty unless this is their mean."""
+    """In a mean: slot -> the weight of its trained model of ``round``. Otherwise empty."""
     holders: tuple[int, ...] = ()
-    """The nodes whose peers have it. Without any, it is computed."""
+    """The nodes whose peers store the model. If there are none, it is computed."""
     stored: int = 0
-    """The round under which they have stored it."""
+    """The round under which the holders have stored the model."""
     names: Names = ()
-    """Those of its :class:`.ArrayLayout`."""
+    """The array names of the model's :class:`.ArrayLayout`."""
     stand_ins: dict[int, Update | None] = {}
-    """In a mean: the slot of each late node -> the update that stands in for its model, if any."""
+    """In a mean: the slot of each late node -> the stale update that replaces its model, if any."""
     start: ModelAtNodes | None = None
-    """With ``stand_ins``: the model from which ``round`` began, to which these are added."""
+    """With ``stand_ins``: the starting model of ``round``, to which the stale updates are added."""
     catch_up: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
-    """With ``stand_ins``: the factor c of :mod:`.stale_updates`. Below 1, it needs their models."""
+    """With ``stand_ins``: the factor c in h_i + c (z - z_i); see :mod:`.stale_updates`.
+
+    Below 1, the late nodes' trained models h_i are needed as well as their updates.
+    """
 
     @property
     def included_slots(self) -> set[int]:
-        """The slots whose trained models are in it."""
+        """The slots whose trained models are in this mean."""
         return {slot for slot, weight in self.weights.items() if weight}
 
     def without(self, slots: Collection[int]) -> ModelAtNodes:
-        """Return the mean of the other slots' models; without any, it cannot be computed."""
+        """Return this mean without ``slots``. If no slot remains, the mean cannot be computed."""
         if not slots:
             return self
-        weights = {slot: 0.0 if slot in slots else one for slot, one in self.weights.items()}
+        weights = {slot: 0.0 if slot in slots else w for slot, w in self.weights.items()}
         return msgspec.structs.replace(self, weights=weights if any(weights.values()) else {})
 
 
 class Vote(NamedTuple):
-    """The ServerApp's decision on an ordered mean; the default is that no node lacked a model."""
+    """The ServerApp's choice among the nodes' differing averages for a server-directed mean.
+
+    Averages differ if nodes miss some models. The default means that no node has missed any.
+    """
 
     absent: frozenset[int] = frozenset()
-    """The slots whose models the mean does without from now on."""
+    """The slots whose models are excluded from the mean from now on."""
     holders: frozenset[int] = frozenset()
-    """Nodes that have stored it."""
+    """The nodes that have stored the winning average."""
     outvoted: frozenset[int] = frozenset()
-    """The nodes that have stored another average under its id."""
+    """The nodes that have stored another average under the mean's id."""
     diverged: frozenset[int] = frozenset()
     """The nodes that have done the work of the order with another average."""
 
 
 class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Tells the nodes of an order how they get its model, and which of them keep it."""
+    """Instructs the nodes of an order how to get its model, and which of them store it."""
 
     model: ModelAtNodes = ModelAtNodes()
     averagers: tuple[int, ...] = ()
@@ -91,13 +102,13 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     parents: dict[int, int] = {}
     """Node -> the node of the same order that passes the model on to it."""
     keepers: frozenset[int] = frozenset()
-    """They store the model under the last round of the order."""
+    """The replicas: the nodes that store the model, under the last round of the order."""
     upload: int = 0
     """If set, the arrays in the message replace the model's, and the result has this number."""
     change_from: int = -1
-    """The node that may send the mean as a change, since the ServerApp has its round's start."""
+    """The node that may send the mean as a delta from the round's start, which the server has."""
     update_places: dict[int, int] = {}
-    """Node -> the :attr:`Update.place` for the update of its training, if it is to keep that."""
+    """Node -> the buffer (:attr:`Update.place`) for its new update, if it is to store it."""
 
     @property
     def is_initial(self) -> bool:

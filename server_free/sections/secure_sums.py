@@ -1,4 +1,8 @@
-"""The parts of the ServerApp's requests and of the nodes' reports that concern secure sums."""
+"""The sections of the ServerApp's requests and the nodes' reports for secure aggregation.
+
+In a *secure sum*, a group of nodes (its *members*) adds up masked updates and metrics, so that only
+their mean is revealed. The add-on ``secure`` implements the protocol.
+"""
 
 from __future__ import annotations
 
@@ -16,17 +20,17 @@ UPDATE_BITS: dict[str, Literal[0, 4, 8]] = {"none": 0, "update:int4": 4, "update
 """The codecs of a secure run -> ``Secure.update_bits``."""
 
 MIN_GROUP_KEY = "gossip-min-group"
-"""The key in a site's node-config with which it insists on secure sums."""
+"""The key in a site's node-config with which the site requires secure sums."""
 
 
 MOST_WITHHELD = 20
-"""The largest number of names in a list of a ``SumReport``."""
+"""The maximum length of each list of names in a ``SumReport``."""
 
 LEFT_OUT = "did not take part in the secure sum"
-"""Follows a node in the reason why its model is missing; also its value in ``Arrived.missing``."""
+"""Follows "node N" in the reason for a missing model; also the value in ``Arrived.missing``."""
 
 NOT_TRAINED = "has not trained"
-"""Follows a node in that reason if it took part, but without a model."""
+"""Follows "node N" in the reason for a missing model if the node took part without a model."""
 
 SUM_SKIPPED = "its secure sum was skipped"
 """The start of the reason why a healthy node has no model or no metrics.
@@ -36,7 +40,7 @@ The ServerApp looks for these words, so that it does not blame that node for a m
 
 
 class SharedNoise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The clipping and the noise inside the sums of a training; see :mod:`.noise`."""
+    """The clipping and noise for differential privacy inside secure sums; see :mod:`.noise`."""
 
     multiplier: Annotated[float, msgspec.Meta(ge=0, le=1e6)]
     clipping_norm: Annotated[float, msgspec.Meta(ge=1e-30, le=1e30)]
@@ -47,11 +51,11 @@ class SharedNoise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     unchanged: tuple[str, ...] = ()
     """The arrays that keep their initial values, so that nothing of them leaves a node."""
     variances: tuple[str, ...] = ()
-    """The arrays in which a number keeps its value if the noise would leave it at zero or below."""
+    """The arrays in which a number keeps its old value if the noise would make it zero or less."""
 
 
 class OwnAggregation(msgspec.Struct, frozen=True, array_like=True):
-    """The steps whose metrics the project aggregates itself. Their integers keep their totals."""
+    """The steps whose metrics the project aggregates itself; integer metrics keep their totals."""
 
     training: bool = False
     evaluation: bool = False
@@ -67,7 +71,7 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     update_bits: Literal[0, 4, 8] = 0
     """The precision of a node's update, if it is compressed."""
     in_turn: bool = False
-    """True in a simulation whose clients cannot wait for each other, and so use no masks."""
+    """True in a simulation whose clients run sequentially, cannot wait, and so use no masks."""
     noise: SharedNoise | None = None
     weighs_trainings: bool = False
     """True if train metrics are weighted by examples, whichever weights the models have."""
@@ -78,38 +82,41 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Unsummed(msgspec.Struct, frozen=True):
-    """A node's data for a sum that the ServerApp has yet to compute; see ``Secure.in_turn``."""
+    """A node's data for a sum that the ServerApp computes in a simulation without masks."""
 
     model: str
-    """The digest of the model that it received."""
+    """The digest of the model that the node received."""
     config: str
-    """The digest of the other records. Only nodes that agree in both sum together."""
+    """The digest of the other records. Only nodes that agree in both digests sum together."""
     weight: Annotated[float, msgspec.Meta(ge=0, le=MAX_EXAMPLES)] | None = None
-    """None if it has no model."""
+    """The node's weight in the sum, or None if it has no model."""
     binds: bool = False
-    """False if it has changed nothing, so that other nodes may sum from that model again."""
+    """True if later sums from that model must have the same members.
+
+    False if the node has changed nothing, so that other nodes may sum from that model again.
+    """
     is_unchanged: bool = False
-    """See :class:`.Input`."""
+    """True if the update is zero and has no noise, so it hides no others; see :class:`.Input`."""
     bounds: dict[str, float] = {}
     limits: dict[str, float] = {}
-    """See :class:`.StartModel` for both."""
+    """Per-array values for quantization; see :class:`.StartModel` for both."""
 
 
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node's report on the secure sum of one training or evaluation."""
 
     members: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)] = ()
-    """The nodes whose inputs are in it."""
+    """The nodes whose inputs are in the sum."""
     retries: Annotated[int, msgspec.Meta(ge=0, le=16)] = 0
     skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """The reason why this node has no result, or ""."""
     is_refusal: bool = False
-    """True if that reason is an earlier sum from the same model, on other terms."""
+    """True if an earlier sum from the same model, on other conditions, forbids this sum."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Names of values that stay at the node: they are not numbers, or some members lack them."""
     swallowed: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
-    """Names of arrays whose step was too coarse for some of this node's numbers."""
+    """Names of arrays whose quantization step was too coarse for some of this node's numbers."""
     is_uneven: bool = False
-    """True if members with very different numbers of examples have counted alike."""
+    """True if members with very different numbers of examples had equal weight."""
     unsummed: Unsummed | None = None
     """Set only in a simulation without masks, whose ServerApp then fills in the other fields."""
