@@ -1,1 +1,1 @@
-"""The import paths in the pickles that versions 0.8 and 0.9 made of ``serverless(...)``."""
+"""Old import paths, so that pickles of ``serverless(...)`` from versions 0.8 and 0.9 load."""

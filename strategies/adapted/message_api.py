@@ -1,4 +1,4 @@
-"""An import path in the pickles of versions 0.8 and 0.9."""
+"""An old import path, kept so that pickles of versions 0.8 and 0.9 load."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Chooses the facade for the API of a project's strategy."""
+"""Wraps a project's strategy in the facade for its Flower API, or explains why it cannot.
+
+A facade is the proxy that ``serverless(strategy)`` or ``Gossip(strategy=...)`` returns. The
+``planner`` is the Gossip or Teleportation object that supplies the plan; ``serverless`` has none.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +21,17 @@ from .message_api import MessageApiStrategy
 
 
 def adapt(planner: Decentralized, strategy: Any | None) -> Any:
-    """Return what runs a project's ``strategy`` with the plan of Gossip or Teleportation.
+    """Return the facade that runs a project's ``strategy`` with the plan of ``planner``.
 
-    Without a strategy, Flower's old server has called the ``planner`` itself.
+    ``strategy`` is None if Flower's old server has called ``planner`` directly.
     """
     if strategy is None:
-        # Imported only now, since Flower may remove its old API.
+        # Imported lazily, since Flower may remove its old API.
         from .old_api import take_place_of
 
         return take_place_of(planner)
     options: Any = dict(planner.settings.changed())
-    if not planner._sizes.is_due:  # the user has chosen, if only the default
+    if not planner._sizes.is_due:  # the user has chosen a weighting, possibly the default
         options["weighting"] = planner.settings.weighting
     return facade_for(strategy, "auto", options, planner)
 
@@ -43,14 +47,14 @@ def facade_for(
         raise PlanError(f"{name} needs no server as it is: start it without {label}(...).")
     if isinstance(strategy, Strategy):
         return MessageApiStrategy(strategy, topology, options, planner)
-    # A proxy's start is that of the strategy inside it, which never calls the proxy.
-    started = getattr(getattr(strategy, "start", None), "__self__", None)
-    if isinstance(started, Strategy):
-        return MessageApiStrategy(started, topology, options, planner)
+    # Unwrap a proxy whose start is bound to the strategy inside it, which never calls the proxy.
+    inner = getattr(getattr(strategy, "start", None), "__self__", None)
+    if isinstance(inner, Strategy):
+        return MessageApiStrategy(inner, topology, options, planner)
     # Flower's old server takes any object with these methods, such as a wrapper.
     has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
     if is_flowers(strategy, "Strategy") or has_methods:
-        # Imported only now, since Flower may remove its old API.
+        # Imported lazily, since Flower may remove its old API.
         from .old_api import facade_of
 
         return facade_of(strategy, topology, options, planner)

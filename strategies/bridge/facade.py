@@ -1,4 +1,8 @@
-"""The base class of the objects that stand in for a project's strategy."""
+"""The base class of the proxies that ``serverless(strategy)`` returns to the ServerApp.
+
+A facade remembers the user's options, and creates a decentralized :class:`.ProjectStrategy` for
+each run. One subclass for each of Flower's two APIs intercepts the calls that drive the run.
+"""
 
 from __future__ import annotations
 
@@ -17,16 +21,17 @@ from .strategy_info import Setting
 from .wrapped_strategy import WrappedStrategy
 
 _TRAINED: WeakSet[Any] = WeakSet()
-"""The strategy objects with an optimizer that have had a run."""
+"""The strategy objects with a server optimizer that have been run before."""
 
 
 class Facade:
-    """Base class of what ``serverless`` returns: its attributes are those of the strategy.
+    """A proxy that forwards attribute reads and writes to the project's strategy.
 
-    With a ``planner``, it is what ``Gossip(strategy=...)`` or ``Teleportation(strategy=...)``
-    returns. The topology is then the planner's.
+    ``Gossip(strategy=...)`` and ``Teleportation(strategy=...)`` also return one. That object is
+    then the ``planner``, and supplies the topology.
     """
 
+    # Keeps the recorder for strategies with a server from recording this run again.
     records_itself = True
     _strategy: Any
     _arguments: tuple[str | Topology, Options]
@@ -40,7 +45,7 @@ class Facade:
         planner: Decentralized | None = None,
     ) -> None:
         vars(self).update(_strategy=strategy, _arguments=(topology, options), _planner=planner)
-        self._new_run(Setting())  # reports mistakes at once
+        self._new_run(Setting())  # validates the arguments early
 
     @property
     def _label(self) -> str:
@@ -48,7 +53,7 @@ class Facade:
 
     @property
     def _choices(self) -> list[str]:
-        """The names of all that the user has chosen beyond a plain ``serverless(strategy)``."""
+        """The names of the user's choices beyond a bare ``serverless(strategy)``."""
         topology, options = self._arguments
         if self._planner:
             return [f"{self._label}(...)", *options]
@@ -59,12 +64,14 @@ class Facade:
         if self._planner is None:
             run: ProjectStrategy = serverless_run(self._strategy, setting, topology, options)
             return run
-        # The log, the run folder and the checkpoint go by the name of the class.
-        named: type[WrappedStrategy] = type(self._label, (WrappedStrategy,), {"label": self._label})
-        return named(self._strategy, setting, self._planner, options)
+        # The log, the run folder and the checkpoint use the class name.
+        subclass: type[WrappedStrategy] = type(
+            self._label, (WrappedStrategy,), {"label": self._label}
+        )
+        return subclass(self._strategy, setting, self._planner, options)
 
     def _next_run(self, setting: Setting) -> ProjectStrategy:
-        """Return the strategy for one run; the project may have changed attributes before it."""
+        """Return a fresh strategy for one run, since the project may have changed attributes."""
         run = self._new_run(setting)
         if run.optimizer and run.strategy_info.strategy in _TRAINED and not run.settings.resume:
             text = (

@@ -1,4 +1,10 @@
-"""A decentralized run that advances when the project's strategy asks for the next round."""
+"""A decentralized run whose main loop belongs to Flower or to the project's strategy.
+
+Control is inverted: the adapters for Flower's two APIs open the run at the ServerApp, pass it the
+strategy's train and evaluate messages round by round, and close it. :class:`.Rounds` executes these
+messages. This module manages the run's lifetime, skips the rounds that a checkpoint has or an early
+stop cancels, and replaces Flower's node sampling where a plan or a seed decides.
+"""
 
 from __future__ import annotations
 
@@ -52,19 +58,19 @@ class FlowerLoopRun:
     is_open: bool = False
     """False after the run, and if it has nothing to train: a rehearsal, or a complete run."""
     has_ended: bool = False
-    """True after an error."""
+    """True once an error has aborted the run."""
     round: int = 0
-    """The last one whose replies the strategy has got."""
+    """The last round whose replies the strategy has received."""
     _loop: SegmentLoop = field(init=False)
     _num_rounds: int = 0
     _unevaluated: int | None = None
-    """The round of the checkpoint, if its evaluation is part of the next segment."""
+    """The checkpoint's round, if its evaluation is part of the next segment."""
     _offered: list[int] | None = None
-    """The latest answer of :meth:`node_ids`."""
+    """The latest result of :meth:`node_ids`."""
     _refills: set[int] = field(default_factory=set)
-    """The nodes that :meth:`drawn` has drawn among allowed ones."""
+    """The nodes that :meth:`drawn` has picked when it was limited to ``allowed`` nodes."""
     _secure: dict[bool, Sampling] = field(default_factory=dict)
-    """By whether it is for evaluations; only for the steps whose results are secure sums."""
+    """The node sampling by ``evaluating``, only for steps whose results are secure sums."""
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.strategy_info.name)
@@ -82,12 +88,13 @@ class FlowerLoopRun:
     ) -> None:
         """Begin the run with the arguments of ``start``; ``initial`` is the loop's first model.
 
-        ``methods`` replace those of Flower's classes for the strategy object. ``train_by_round``
-        returns the configs of a search.
+        ``methods`` override methods of Flower's classes for this strategy object.
+        ``train_by_round`` returns the train configs for a search.
         """
-        strategy, traits = self.strategy, self.strategy.strategy_info
+        strategy, info = self.strategy, self.strategy.strategy_info
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
-        # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
+        # Neighbours wait a quarter of the run's timeout, but a slow node must get the strategy's
+        # whole timeout.
         given_s = arguments.timeout_s
         arguments = replace(arguments, timeout_s=4 * given_s, given_timeout_s=given_s)
         self.arguments = arguments
@@ -98,13 +105,13 @@ class FlowerLoopRun:
         self._stack.callback(self._quiet.end)
 
         def saved_model() -> Any:
-            return resumed and content_in(resumed.result.arrays, traits.is_old)
+            return resumed and content_in(resumed.result.arrays, info.is_old)
 
         if finished := strategy._finished_result(grid, arguments, saved_model):
             self.result = finished
             self._begin_own_state(saved_model)
             return
-        roster = arguments.roster(grid, strategy.settings, traits.min_nodes)
+        roster = arguments.roster(grid, strategy.settings, info.min_nodes)
         if strategy.settings.rehearsal:
             self.result = strategy._execute(roster, arguments)
             return
@@ -112,13 +119,13 @@ class FlowerLoopRun:
         plan = strategy._plan_of(roster, arguments)
         strategy.log_plan(plan)
         strategy.log_evaluations(plan, arguments)
-        policy, is_ordered = policy_for(strategy, plan, arguments), strategy.orders_models(plan)
+        policy, is_directed = policy_for(strategy, plan, arguments), strategy.orders_models(plan)
         kind = RunKind(
             counts_idle=False,
-            orders_models=is_ordered,
-            waits_for_arrivals=is_ordered,
-            min_nodes=traits.min_train_nodes,
-            has_optimizer=bool(traits.optimizers),
+            orders_models=is_directed,
+            waits_for_arrivals=is_directed,
+            min_nodes=info.min_train_nodes,
+            has_optimizer=bool(info.optimizers),
             admits=strategy.admits(plan),
             absent_sites=arguments.absent_sites(roster, plan),
             follows_search=strategy.searches,
@@ -126,14 +133,14 @@ class FlowerLoopRun:
         enter = self._run_stack.enter_context
         run = self.run = enter(open_run(strategy, roster, plan, arguments, policy, kind))
         self.result, self.round = run.state.result, run.state.last
-        sampling = partial(secure_sampling, run, traits, strategy.imposes_nodes, self.refusals)
+        sampling = partial(secure_sampling, run, info, strategy.imposes_nodes, self.refusals)
         if strategy.settings.secure:
             self._secure[False] = sampling(evaluating=False)
         if strategy.settings.pools_metrics:
             self._secure[True] = sampling(evaluating=True)
         is_stop_requested = enter(stop_requests(run.runtime, arguments.recording.written))
-        enter(sealed_arrays_in_flower(traits.is_old))
-        enter(own_methods(traits.strategy, methods))
+        enter(sealed_arrays_in_flower(info.is_old))
+        enter(own_methods(info.strategy, methods))
         enter(strategy.standing_in(self.refusals))
         loop = self._loop = SegmentLoop(
             strategy,
@@ -143,7 +150,7 @@ class FlowerLoopRun:
             lambda _: self.rounds.finish(),
             is_stop_requested,
             lambda: self.rounds.save_models(),
-            vars(traits.strategy),
+            vars(info.strategy),
         )
         rounds = strategy.directed_rounds(loop, self.refusals, initial)
         if rounds is None:
@@ -152,27 +159,27 @@ class FlowerLoopRun:
         self.rounds = rounds
         self._begin_own_state(lambda: rounds.current_content)
         if strategy.settings.secure:
-            self.rounds = secure_rounds(rounds, run, traits, self.refusals)
+            self.rounds = secure_rounds(rounds, run, info, self.refusals)
         self.is_open = True
 
-    def _begin_own_state(self, current: Callable[[], Any]) -> None:
-        """Restore what the project's code has remembered, before any of it runs again."""
-        self.arguments.resuming.restore_code(current)
+    def _begin_own_state(self, current_model: Callable[[], Any]) -> None:
+        """Restore the checkpointed state of the project's code, before any of it runs again."""
+        self.arguments.resuming.restore_code(current_model)
         if self.arguments.resuming.state and self.strategy.strategy_info.setting.has_own_server:
             text = "The checkpoint lacks the state of the app's own Server or ClientManager."
             log(WARNING, "%s", text)
 
     def enter(self, block: AbstractContextManager[None]) -> None:
-        """Enter a block that lasts until the run ends, also by an error."""
+        """Enter a context manager, and exit it when the run ends or fails."""
         self._stack.enter_context(block)
 
     def skip_earlier_log(self) -> None:
-        """Leave out what Flower's loop is about to log of the rounds before the checkpoint."""
+        """Suppress the log lines of Flower's loop about the rounds before the checkpoint."""
         self._quiet.begin()
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
-        """End the run if the block fails, or if code in it has caught a reason to stop."""
+        """Abort the run if the block raises, or if its code has swallowed a refusal."""
         try:
             yield
             self.refusals.check()
@@ -181,15 +188,15 @@ class FlowerLoopRun:
             self._abort(cause)
             raise cause from cause.__cause__
 
-    def end_with(self, grid: Grid, is_driven: Callable[[], bool]) -> None:
-        """Let the run fail when the grid is closed, if its loop has been left by an error.
+    def end_with(self, grid: Grid, is_loop_running: Callable[[], bool]) -> None:
+        """Abort the run when ``grid`` closes, if an error has ended Flower's loop.
 
-        The old API tells a strategy nothing of an error outside its methods. A loop that still
-        ``is_driven``, as when a signal handler closes the grid, must not lose its run meanwhile.
+        The old API does not notify a strategy of errors outside its methods. A loop that is still
+        running, as when a signal handler closes the grid, must keep its run.
         """
 
         def abort() -> None:
-            if not is_driven():
+            if not is_loop_running():
                 self._abort(sys.exception() or GossipError(_ABANDONED))
 
         self.enter(intercepting(grid, Hooks(before_close=abort)))
@@ -198,7 +205,7 @@ class FlowerLoopRun:
         was_open, self.is_open, self.has_ended = self.is_open, False, True
         try:
             if was_open and not isinstance(cause, GossipError | KeyboardInterrupt):
-                with suppress(GossipError):  # a model that is lost says so when it is read
+                with suppress(GossipError):  # a lost model raises when it is read
                     self.rounds.rescue()
         finally:
             self._stack.__exit__(type(cause), cause, cause.__traceback__)
@@ -206,8 +213,9 @@ class FlowerLoopRun:
     def is_due(self, round: int, evaluating: bool = False) -> bool:
         """Return whether the strategy's code is to run for a round, or for its evaluation.
 
-        It does not for the rounds that a checkpoint has in full, nor for those after an early stop.
-        Asking about a new round completes the previous one, since that may stop the run.
+        Checkpointed rounds are skipped, unless their evaluation is pending, and so are rounds after
+        an early stop. Asking about a new round completes the previous one, since that may stop the
+        run.
         """
         self.refusals.check()
         if not self.is_open:
@@ -215,7 +223,7 @@ class FlowerLoopRun:
         if 0 < self.run.spec.resumed >= round:
             return round == self._unevaluated
         if round:
-            self._quiet.end()  # a loop of the project may log no header
+            self._quiet.end()  # a custom loop may log no round header to end the silence
         state = self.run.state
         if round > state.last:
             self._end_last_round()
@@ -231,9 +239,9 @@ class FlowerLoopRun:
             self.rounds.complete(is_done=True)
 
     def reach(self, round: int) -> None:
-        """Let the run last until ``round``, if a loop of the project goes on beyond its end.
+        """Extend the run to ``round``, if the project's own loop goes beyond ``num_rounds``.
 
-        Raises ``PlanError`` if a plan has fixed that end.
+        Raises ``PlanError`` if a plan has fixed the number of rounds.
         """
         if round <= self._num_rounds:
             return
@@ -249,19 +257,19 @@ class FlowerLoopRun:
         self._extend_to(round)
 
     def insert_round(self) -> None:
-        """Make room for a training that the strategy starts within one of Flower's rounds.
+        """Add a round for an extra training that the strategy starts within a round of Flower.
 
-        It is a round of its own, so anything that goes by the number of a round rules it out.
+        This shifts the round numbers, so it is refused with any feature that depends on them.
         """
         settings, arguments = self.strategy.settings, self.arguments
         obstacle = f"{self.strategy.strategy_info.name} trains more than once in a round"
-        given = {
+        conflicts = {
             "checkpoint": not self.run.checkpointer.gives_up(obstacle),
             "evaluate_every": (settings.evaluate_every or 1) > 1,
             "should_stop": arguments.should_stop,
             "on_round": arguments.on_round,
         }
-        cause = next((name for name, value in given.items() if value), "")
+        cause = next((name for name, is_set in conflicts.items() if is_set), "")
         if cause or not self.run.spec.orders_models:
             cause = cause or self.strategy.planned_by
             remedy = f"With {cause}, send all train messages of a round together."
@@ -277,33 +285,35 @@ class FlowerLoopRun:
         self._num_rounds = round
 
     def node_ids(self, online: Sequence[int]) -> list[int]:
-        """Return the nodes to offer to the strategy, given those that Flower has, in that order.
+        """Return the node ids to offer to the strategy, in the order of Flower's ``online`` ids.
 
-        Absent members are among them if the strategy would otherwise wait for them forever, or if
-        a plan says who trains.
+        Absent members are added if the strategy would otherwise wait for them forever, or if a plan
+        says who trains.
         """
         run, roster = self.run, self.run.roster
-        members = {one.node_id: node for node, one in enumerate(roster.members)}
-        traits = self.strategy.strategy_info
-        wanted = traits.min_nodes if traits.extends_fedavg else 0
+        members = {member.node_id: node for node, member in enumerate(roster.members)}
+        info = self.strategy.strategy_info
+        min_nodes = info.min_nodes if info.extends_fedavg else 0
         # New nodes enter a plan only between two rounds, so a wait for them would never end.
-        has_own_code = traits.selects or traits.overridden
-        may_wait = len(members) < wanted or (run.spec.absent_sites and has_own_code)
+        has_custom_code = info.selects or info.overridden
+        may_wait = len(members) < min_nodes or (run.spec.absent_sites and has_custom_code)
         admits = run.planner.arrivals.admits and (run.spec.orders_models or may_wait)
         offered = [id for id in online if members.get(id) not in roster.removed]
         offered = [id for id in offered if id not in run.planner.arrivals.requests.refusing]
         offered = [id for id in offered if admits or id in members]
         present = set(offered)
-        away = sorted(members.keys() - present, key=lambda id: members[id] in roster.removed)
+        absent = sorted(members.keys() - present, key=lambda id: members[id] in roster.removed)
         if not run.spec.orders_models:
-            wanted = max(wanted, len(members) - len(roster.removed))
-        self._offered = run.runtime.time.offered(offered + away[: max(0, wanted - len(offered))])
+            min_nodes = max(min_nodes, len(members) - len(roster.removed))
+        self._offered = run.runtime.time.offered(
+            offered + absent[: max(0, min_nodes - len(offered))]
+        )
         return list(self._offered)
 
     def drawn(
         self, round: int, count: int, evaluating: bool, allowed: Collection[int] | None = None
     ) -> list[int] | None:
-        """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn.
+        """Return the node ids that replace Flower's sample of ``count`` nodes; None keeps it.
 
         A plan draws among the ``allowed`` node ids, if these are given.
         """
@@ -327,21 +337,21 @@ class FlowerLoopRun:
             active = schedule.active(round, tuple(map(run.roster.node_of, node_ids)))
         return [run.roster.members[node].node_id for node in active if node != VACANT]
 
-    def _warn_of_sample(self, count: int, active: int) -> None:
+    def _warn_of_sample(self, num_sampled: int, num_active: int) -> None:
         plan = self.run.state.plan
-        if count in (active, plan.num_slots, len(self._offered or ())):
+        if num_sampled in (num_active, plan.num_slots, len(self._offered or ())):
             return
-        # convert has said that its Gossip trains all nodes, so that needs no warning.
+        # `flwr-gossip convert` has already said that its Gossip trains all nodes: do not warn.
         is_converted = self.strategy.settings.average_every
         level = INFO if is_converted and isinstance(plan.schedule, AllActive) else WARNING
         text = "%s samples %s, but %s decides who trains, and activates %d."
         if self.strategy._gossip_is_sampled:
-            text += f" 'sampled' cannot observe that in advance: write num_active={count}."
+            text += f" 'sampled' cannot observe that in advance: write num_active={num_sampled}."
         details = (
             self.strategy.strategy_info.name,
-            format_count(count, "node"),
+            format_count(num_sampled, "node"),
             self.strategy.label,
-            active,
+            num_active,
         )
         warn_once(self.arguments.warned, "sample", text, *details, level=level)
 
@@ -355,26 +365,26 @@ class FlowerLoopRun:
         if secure := self._secure.get(False):
             secure.check(round, sent, self._offered)
         if round == 1 and self.strategy.imposes_nodes:
-            self._check_choice({self.run.roster.node_of(one.node_id) for one in sent})
+            self._check_choice({self.run.roster.node_of(message.node_id) for message in sent})
         if self.strategy.imposes_nodes and self.strategy.strategy_info.selects:
             self._warn_of_selection({message.node_id for message in sent})
         return self.rounds.train(round, sent, timeout_s)
 
-    def _warn_of_selection(self, chosen: set[int]) -> None:
-        """Say once that Gossip does not train the nodes which the strategy leaves out."""
+    def _warn_of_selection(self, selected: set[int]) -> None:
+        """Warn once that Gossip does not train the nodes that the strategy omits."""
         roster = self.run.roster
         offered = {id for id in self._offered or () if roster.node_of(id) in roster.live}
-        if isinstance(self.run.state.plan.schedule, AllActive) and offered - chosen:
+        if isinstance(self.run.state.plan.schedule, AllActive) and offered - selected:
             details = (
                 self.strategy.strategy_info.name,
-                len(offered & chosen),
+                len(offered & selected),
                 len(offered),
                 self.round,
             )
             warn_once(self.arguments.warned, "selection", _SELECTION, *details)
 
     def _check_choice(self, nodes: set[int]) -> None:
-        """Stop a strategy that leaves the plan no nodes to draw from, before any training."""
+        """Refuse, before any training, a selection that leaves the plan no nodes to draw from."""
         plan = self.run.state.plan
         idle = (nodes & self.run.roster.live).difference(plan.active(1), self._refills)
         is_drawn = isinstance(plan.schedule, Teleport) and plan.has_idle_nodes
@@ -396,10 +406,10 @@ class FlowerLoopRun:
         self.run.apply(MetricChange(server_metrics={round: metrics}))
 
     def end_round(self, round: int) -> None:
-        """Log and save the segment if it ends with this round, for which all code has run."""
-        # A loop of the project may still go on, or return another model than the last.
-        has_own_end = self.strategy.strategy_info.has_own_loop
-        if self.is_open and round == self.round and not (has_own_end and self.run.state.is_over):
+        """Log and save the segment if it ends with ``round``, whose project code has all run."""
+        # A custom loop may still continue, or return a model other than the last one.
+        has_own_loop = self.strategy.strategy_info.has_own_loop
+        if self.is_open and round == self.round and not (has_own_loop and self.run.state.is_over):
             self.rounds.complete()
 
     def close(self, final: Any | None = None) -> GossipResult:
@@ -420,7 +430,7 @@ class FlowerLoopRun:
 
 
 def _log_fetches(name: str, run: TrainingRun, rounds: set[int]) -> None:
-    if run.state.plan.average_every:  # the log has the cost of a mean between two averages
+    if run.state.plan.average_every:  # the cost of a mean between two averages is logged elsewhere
         return
     if count := len(rounds - {0, run.state.last}):
         size = size_text(count * run.spec.model_bytes)

@@ -1,4 +1,10 @@
-"""Runs a project's strategy of Flower's Message API."""
+"""The adapter that runs a project's strategy of Flower's Message API on decentralized rounds.
+
+At the ServerApp, :meth:`MessageApiStrategy.start` opens a :class:`.FlowerLoopRun`, and calls the
+strategy's own ``start`` with a :class:`.StrategyGrid`, which turns train and evaluate messages into
+rounds. Meanwhile Flower's loop and FedAvg's sampling are patched for this strategy object, to skip
+calls that are not *due* (as after a resume) and to let a plan or seed pick the nodes.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +55,7 @@ class MessageApiStrategy(Facade):
         on_round: OnRound | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Train as the strategy's own ``start`` would, which gets the same arguments.
+        """Call the strategy's ``start`` with these arguments, and train on decentralized rounds.
 
         ``should_stop`` and ``on_round`` are as in :meth:`.Gossip.start`. Returns a
         :class:`.GossipResult` with the metrics that the strategy has aggregated.
@@ -57,59 +63,61 @@ class MessageApiStrategy(Facade):
         strategy = unwrapped(self._strategy)
         if should_stop and _has_own_should_stop(strategy):
             kwargs, should_stop = {**kwargs, "should_stop": should_stop}, None
-        given = start_arguments(strategy, args, kwargs)
-        given.pop("should_stop", None)
-        real, evaluate_fn = given.pop("grid"), given.get("evaluate_fn")
-        has_network = getattr(real, "network", None) is not None
+        arguments = start_arguments(strategy, args, kwargs)
+        arguments.pop("should_stop", None)
+        real_grid, evaluate_fn = arguments.pop("grid"), arguments.get("evaluate_fn")
+        has_network = getattr(real_grid, "network", None) is not None
         setting = Setting(has_callbacks=bool(evaluate_fn or should_stop), has_network=has_network)
-        driven = FlowerLoopRun(self._next_run(setting))
-        traits = driven.strategy.strategy_info
-        if "start" in traits.overridden and driven.strategy.settings.resume:
+        flower_run = FlowerLoopRun(self._next_run(setting))
+        info = flower_run.strategy.strategy_info
+        if "start" in info.overridden and flower_run.strategy.settings.resume:
             raise PlanError(
-                f"resume is given, but {traits.name} has a start of its own, which would begin "
+                f"resume is given, but {info.name} has a start of its own, which would begin "
                 "with round 1. Leave resume out, or move that code to evaluate_fn or on_round."
             )
-        start = dict(given, should_stop=should_stop, on_round=on_round)
-        is_rehearsal = driven.strategy.settings.rehearsal
+        run_arguments = dict(arguments, should_stop=should_stop, on_round=on_round)
+        is_rehearsal = flower_run.strategy.settings.rehearsal
         if is_rehearsal and evaluate_fn and not takes_flowers_arguments(evaluate_fn):
             text = (
                 "The rehearsal leaves out evaluate_fn, since only the start of %s knows its "
                 "arguments. Its forecast lacks the time and the traffic of that evaluation."
             )
-            log(WARNING, text, traits.name)
-            start["evaluate_fn"] = None
-        if isinstance(strategy, FedProx) and driven.strategy.trains_by_itself:
+            log(WARNING, text, info.name)
+            run_arguments["evaluate_fn"] = None
+        if isinstance(strategy, FedProx) and flower_run.strategy.trains_by_itself:
             mu = {"proximal-mu": strategy.proximal_mu}
-            # Not a copy: the checkpoint has what the strategy changes in it.
-            config = given.get("train_config")
-            start["train_config"] = ConfigRecord() if config is None else config
-            start["train_config"].update(mu)
-        # A start without that argument may have a deadline of its own, of any length.
-        timeout = given.get("timeout", 0.0 if has_network else None)
-        grid = StrategyGrid(driven, real, inf if timeout is None else timeout)
-        swaps: dict[int, object] = {id(real): grid}
+            # Do not copy it: the checkpoint must see the strategy's changes to this config.
+            config = arguments.get("train_config")
+            run_arguments["train_config"] = ConfigRecord() if config is None else config
+            run_arguments["train_config"].update(mu)
+        # A custom start without a timeout argument may have its own deadline, of any length.
+        timeout = arguments.get("timeout", 0.0 if has_network else None)
+        grid = StrategyGrid(flower_run, real_grid, inf if timeout is None else timeout)
+        swaps: dict[int, object] = {id(real_grid): grid}
         if evaluate_fn:
-            swaps[id(evaluate_fn)] = _ServerEvaluation(driven, grid, evaluate_fn)
+            swaps[id(evaluate_fn)] = _ServerEvaluation(flower_run, grid, evaluate_fn)
         methods: dict[tuple[type, str], Method] = {
-            (Strategy, "start"): partial(_start, driven, grid),
-            (FedAvg, "configure_train"): partial(_configure_drawn, driven, grid, False),
-            (FedAvg, "configure_evaluate"): partial(_configure_drawn, driven, grid, True),
+            (Strategy, "start"): partial(_start, flower_run, grid),
+            (FedAvg, "configure_train"): partial(_configure_drawn, flower_run, grid, False),
+            (FedAvg, "configure_evaluate"): partial(_configure_drawn, flower_run, grid, True),
         }
-        initial = given["initial_arrays"]
-        with driven.guarded():
+        initial = arguments["initial_arrays"]
+        with flower_run.guarded():
             content = content_of(initial) if isinstance(initial, ArrayRecord) else None
-            driven.open(real, content, methods, **start)
-            if not driven.is_open:
-                return _without_rounds(driven)
-            theirs = _call_with(swaps, strategy.start, args, kwargs)
-            has_own = isinstance(theirs, Result) and "start" in traits.overridden and theirs.arrays
-        result = driven.close(content_of(theirs.arrays) if has_own else None)
-        if type(theirs) is not Result:
-            return theirs
-        if has_own:
-            result.arrays = record_with(dict(theirs.arrays.items()))
+            flower_run.open(real_grid, content, methods, **run_arguments)
+            if not flower_run.is_open:
+                return _close_without_rounds(flower_run)
+            returned = _call_with(swaps, strategy.start, args, kwargs)
+            has_custom_model = (
+                isinstance(returned, Result) and "start" in info.overridden and returned.arrays
+            )
+        result = flower_run.close(content_of(returned.arrays) if has_custom_model else None)
+        if type(returned) is not Result:
+            return returned
+        if has_custom_model:
+            result.arrays = record_with(dict(returned.arrays.items()))
         for name in METRICS:
-            setattr(result, name, dict(getattr(theirs, name)))
+            setattr(result, name, dict(getattr(returned, name)))
         return result
 
     def _only_in_start(self, *_: Any, **__: Any) -> NoReturn:
@@ -123,32 +131,32 @@ class MessageApiStrategy(Facade):
     configure_train = configure_evaluate = _only_in_start
 
 
-def _earlier_metrics(outcome: Sequence[Change]) -> dict[str, dict[int, MetricRecord]]:
-    """Return field of the result -> round -> the metrics that Flower's loop got in earlier runs.
+def _checkpoint_metrics(outcome: Sequence[Change]) -> dict[str, dict[int, MetricRecord]]:
+    """Return the checkpointed metrics of Flower's loop, by result field and round.
 
-    That loop begins with round 1, and passes through these without any code of the project.
+    A resumed loop begins with round 1, and replays these metrics without running project code.
     """
     saved = merged(MetricChange, outcome)
-    left_out = set(saved.unaggregated)  # the checkpoint has the nodes' own means for these
+    skipped = set(saved.unaggregated)  # for these, the checkpoint has only the nodes' means
     return {
-        name: {round: one for round, one in by_round.items() if (name, round) not in left_out}
+        name: {round: record for round, record in by_round.items() if (name, round) not in skipped}
         for name, by_round in saved.by_field().items()
     }
 
 
-def _without_rounds(driven: FlowerLoopRun) -> GossipResult:
-    """Return the result of a rehearsal, or that of a checkpoint whose run was complete."""
-    result = driven.close()
-    if driven.arguments.resuming.state:
-        for name, by_round in _earlier_metrics(driven.arguments.resuming.outcome).items():
+def _close_without_rounds(flower_run: FlowerLoopRun) -> GossipResult:
+    """Return the result of a rehearsal, or of a resumed run that was already complete."""
+    result = flower_run.close()
+    if flower_run.arguments.resuming.state:
+        for name, by_round in _checkpoint_metrics(flower_run.arguments.resuming.outcome).items():
             setattr(result, name, by_round)
     return result
 
 
 def _has_own_should_stop(strategy: Strategy) -> bool:
-    """Return whether a ``start`` of the project has that argument, and so calls it itself."""
-    is_own = type(strategy).start is not Strategy.start
-    return is_own and "should_stop" in signature(strategy.start).parameters
+    """Return whether a custom ``start`` takes ``should_stop``, and so calls it itself."""
+    is_custom = type(strategy).start is not Strategy.start
+    return is_custom and "should_stop" in signature(strategy.start).parameters
 
 
 def takes_flowers_arguments(evaluate_fn: Any) -> bool:
@@ -165,29 +173,31 @@ def takes_flowers_arguments(evaluate_fn: Any) -> bool:
 def start_arguments(
     strategy: Strategy, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return those arguments of the strategy's ``start`` that Flower's has too, by its names.
+    """Return the arguments of the strategy's ``start`` that Flower's also has, by Flower's names.
 
-    The first three may have other names, if they have the place and the type of Flower's.
+    The first three may have other names, if their position and type match Flower's.
     """
-    own = signature(strategy.start)
-    own.bind(*args, **kwargs)
-    named = [n for n, one in own.parameters.items() if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
-    given = {n: one.default for n, one in own.parameters.items() if one.default is not one.empty}
-    given |= dict(zip([*named, *_START[len(named) :]], args, strict=False)) | kwargs
-    for name, theirs, fits in zip(_START, named, _FIRST_ARGUMENTS, strict=False):
-        if name not in given and theirs not in _START and fits(given.get(theirs)):
-            given[name] = given[theirs]
-    if missing := [name for name in _START[:2] if name not in given]:
+    declared = signature(strategy.start)
+    declared.bind(*args, **kwargs)
+    positional = [
+        n for n, p in declared.parameters.items() if p.kind is Parameter.POSITIONAL_OR_KEYWORD
+    ]
+    arguments = {n: p.default for n, p in declared.parameters.items() if p.default is not p.empty}
+    arguments |= dict(zip([*positional, *_START[len(positional) :]], args, strict=False)) | kwargs
+    for name, alias, fits in zip(_START, positional, _FIRST_ARGUMENTS, strict=False):
+        if name not in arguments and alias not in _START and fits(arguments.get(alias)):
+            arguments[name] = arguments[alias]
+    if missing := [name for name in _START[:2] if name not in arguments]:
         raise PlanError(
             f"{type(strategy).__name__}.start has no argument {missing[0]!r}; give its arguments "
             f"the names that Flower's start has: {', '.join(_START)}."
         )
-    return {name: given[name] for name in _START if name in given}
+    return {name: arguments[name] for name in _START if name in arguments}
 
 
-def _handed(driven: FlowerLoopRun, arrays: ArrayRecord) -> ArrayRecord:
-    """Return the model for the project's code, which the loop has given as ``arrays``."""
-    return _with_content(arrays, driven.rounds.for_project(content_of(arrays)))
+def _for_project(flower_run: FlowerLoopRun, arrays: ArrayRecord) -> ArrayRecord:
+    """Return the loop's model ``arrays`` in the form that the project's code gets."""
+    return _with_content(arrays, flower_run.rounds.for_project(content_of(arrays)))
 
 
 def _with_content(arrays: ArrayRecord, content: Any) -> ArrayRecord:
@@ -197,14 +207,14 @@ def _with_content(arrays: ArrayRecord, content: Any) -> ArrayRecord:
 class _ServerEvaluation:
     """Calls an ``evaluate_fn`` when it is due, and records its metrics.
 
-    A ``start`` of the project may give it any arguments, and count its rounds in any way. So the
-    round is that of the latest training.
+    A custom ``start`` may pass it any arguments, and count rounds in any way, so the metrics are
+    recorded under the round of the latest training.
     """
 
     __slots__ = ("__wrapped__", "_driven", "_grid")
 
-    def __init__(self, driven: FlowerLoopRun, grid: StrategyGrid, function: EvaluateFn) -> None:
-        self._driven = driven
+    def __init__(self, flower_run: FlowerLoopRun, grid: StrategyGrid, function: EvaluateFn) -> None:
+        self._driven = flower_run
         self._grid = grid
         self.__wrapped__ = function
 
@@ -212,12 +222,12 @@ class _ServerEvaluation:
         return getattr(object.__getattribute__(self, "__wrapped__"), name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        driven, round = self._driven, self._grid.latest_round
-        if not driven.is_due(round, evaluating=True):
+        flower_run, round = self._driven, self._grid.latest_round
+        if not flower_run.is_due(round, evaluating=True):
             return None
         metrics = self.__wrapped__(*args, **kwargs)
         if metrics is not None:
-            driven.add_server_metrics(round, metrics)
+            flower_run.add_server_metrics(round, metrics)
         return metrics
 
 
@@ -227,7 +237,7 @@ def _call_with(
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
 ) -> Any:
-    """Call a function with other values for the arguments whose ids are in ``swaps``."""
+    """Call ``function``, replacing each argument whose ``id()`` is a key of ``swaps``."""
     return function(
         *(swaps.get(id(value), value) for value in args),
         **{name: swaps.get(id(value), value) for name, value in kwargs.items()},
@@ -235,46 +245,46 @@ def _call_with(
 
 
 class _Ended(BaseException):
-    """Leaves Flower's loop once the run is over. It is no error that the project could catch."""
+    """Breaks out of Flower's loop once the run is over, past any ``except Exception``."""
 
 
 @dataclass
 class _ForFlowersLoop(Strategy):
-    """Passes the calls of Flower's loop to the strategy, as far as they are due."""
+    """Forwards the calls of Flower's loop to the strategy if they are due."""
 
     strategy: Strategy
     driven: FlowerLoopRun
     grid: StrategyGrid
     evaluate_fn: EvaluateFn | None
-    result: Result = field(default_factory=Result)  # that of the loop, in case it is left early
+    result: Result = field(default_factory=Result)  # mirrors the loop's, for an early exit
 
     def __post_init__(self) -> None:
-        self._saved_metrics = _earlier_metrics(self.driven.arguments.resuming.outcome)
+        self._saved_metrics = _checkpoint_metrics(self.driven.arguments.resuming.outcome)
 
     def configure_train(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's train messages."""
-        driven, round = self.driven, self.grid.round_of(server_round)
-        if not driven.is_due(round):
-            if round > driven.run.state.plan.num_rounds:
+        flower_run, round = self.driven, self.grid.round_of(server_round)
+        if not flower_run.is_due(round):
+            if round > flower_run.run.state.plan.num_rounds:
                 raise _Ended
             return []
         with self.grid.sampling(round):
             messages = self._configure(self.strategy.configure_train, server_round, *args)
         self.grid.expect(self.grid.round_of(server_round))  # the strategy may have trained
-        if not messages:  # the round counts, although a loop that polls has nothing to push
+        if not messages:  # the round counts, but a polling loop would push nothing
             self.grid.send_and_receive([])
         return messages
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the next model and the strategy's metrics."""
-        driven, round = self.driven, self.grid.round_of(server_round)
-        if round <= driven.run.spec.resumed:
+        flower_run, round = self.driven, self.grid.round_of(server_round)
+        if round <= flower_run.run.spec.resumed:
             return None, self._earlier(_TRAIN, round)
-        if not driven.is_due(round):
+        if not flower_run.is_due(round):
             return None, None
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
-        driven.rounds.check_metrics(metrics, evaluating=False)
-        content = driven.rounds.aggregated(None if arrays is None else content_of(arrays))
+        flower_run.rounds.check_metrics(metrics, evaluating=False)
+        content = flower_run.rounds.aggregated(None if arrays is None else content_of(arrays))
         if content is not None:
             arrays = record_with(content) if arrays is None else _with_content(arrays, content)
             self.result.arrays = arrays
@@ -283,7 +293,7 @@ class _ForFlowersLoop(Strategy):
             self._leave_out(_TRAIN, round)
         else:
             self.result.train_metrics_clientapp[server_round] = metrics
-            driven.run.remember(MetricChange(train_metrics={round: metrics}))
+            flower_run.run.remember(MetricChange(train_metrics={round: metrics}))
         return arrays, metrics
 
     def configure_evaluate(self, server_round: int, *args: Any) -> list[Message]:
@@ -294,20 +304,20 @@ class _ForFlowersLoop(Strategy):
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the strategy's metrics."""
-        driven, round = self.driven, self.grid.round_of(server_round)
-        is_due = driven.is_due(round, evaluating=True)
-        if not is_due and round <= driven.run.spec.resumed:
+        flower_run, round = self.driven, self.grid.round_of(server_round)
+        is_due = flower_run.is_due(round, evaluating=True)
+        if not is_due and round <= flower_run.run.spec.resumed:
             return self._earlier(_EVALUATE, round)
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
-        driven.rounds.check_metrics(metrics, evaluating=True)
+        flower_run.rounds.check_metrics(metrics, evaluating=True)
         if metrics is None:
             self._leave_out(_EVALUATE, round)
         else:
             self.result.evaluate_metrics_clientapp[server_round] = metrics
-            # The run folder has the nodes' own means.
-            driven.run.remember(MetricChange(evaluate_metrics={round: metrics}))
+            # Only for the checkpoint: the run folder keeps the means of the nodes' metrics.
+            flower_run.run.remember(MetricChange(evaluate_metrics={round: metrics}))
         if self.evaluate_fn is None:
-            driven.end_round(self.grid.round_of(server_round))
+            flower_run.end_round(self.grid.round_of(server_round))
         return metrics
 
     def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
@@ -316,7 +326,7 @@ class _ForFlowersLoop(Strategy):
             return None
         if 0 < self.driven.run.spec.resumed >= server_round:
             return self._earlier(_SERVER, server_round)
-        metrics = self.evaluate_fn(server_round, _handed(self.driven, arrays))
+        metrics = self.evaluate_fn(server_round, _for_project(self.driven, arrays))
         if metrics is not None:
             self.result.evaluate_metrics_serverapp[server_round] = metrics
         self.driven.end_round(self.grid.round_of(server_round))
@@ -328,37 +338,37 @@ class _ForFlowersLoop(Strategy):
         self.driven.skip_earlier_log()
 
     def _earlier(self, name: str, round: int) -> MetricRecord | None:
-        """Return the metrics of a round before the checkpoint, by their field in the result."""
+        """Copy a round's checkpointed metrics to the result field ``name``, and return them."""
         metrics = self._saved_metrics[name].get(round)
         if metrics is not None:
             getattr(self.result, name)[round] = metrics
         return metrics
 
     def _leave_out(self, name: str, round: int) -> None:
-        """Keep a resumed run from taking the nodes' own means for metrics of the strategy."""
+        """Keep a resumed run from mistaking the nodes' mean metrics for the strategy's."""
         if round in getattr(self.driven.result, name):
             self.driven.run.remember(MetricChange(unaggregated=((name, round),)))
 
     def _configure(self, method: Any, round: int, arrays: ArrayRecord, *args: Any) -> list[Message]:
-        driven = self.driven
-        messages = list(method(round, _handed(driven, arrays), *args))
-        if driven.run.spec.orders_models:
+        flower_run = self.driven
+        messages = list(method(round, _for_project(flower_run, arrays), *args))
+        if flower_run.run.spec.orders_models:
             return messages
-        # Copies, since the strategy may keep its messages and read their arrays later.
+        # Copy the messages, since the strategy may keep them and read their arrays later.
         copies = [copy(message) for message in messages]
         models: dict[int, ArrayRecord] = {}
         for message in copies:
-            key = model_key(message.content, driven.strategy.settings.arrayrecord_key)
+            key = model_key(message.content, flower_run.strategy.settings.arrayrecord_key)
             if key is not None:
                 record: Any = message.content[key]
                 if id(record) not in models:
-                    models[id(record)] = record_with(driven.rounds.for_loop(content_of(record)))
+                    models[id(record)] = record_with(flower_run.rounds.for_loop(content_of(record)))
                 message.content = RecordDict({**message.content, key: models[id(record)]})
         return copies
 
 
 def _start(
-    driven: FlowerLoopRun,
+    flower_run: FlowerLoopRun,
     grid: StrategyGrid,
     original: Method,
     strategy: Strategy,
@@ -366,29 +376,34 @@ def _start(
     *args: Any,
     **kwargs: Any,
 ) -> Result:
-    """Run Flower's own loop for the strategy."""
-    given = dict(zip(_START, args, strict=False)) | kwargs
-    if driven.run.checkpointer.is_saving:  # Flower's loop would make records that it does not have
-        ours = {
-            "train_config": driven.arguments.train,
-            "evaluate_config": driven.arguments.evaluate,
+    """Replace ``Strategy.start``: run Flower's loop on a :class:`_ForFlowersLoop`."""
+    arguments = dict(zip(_START, args, strict=False)) | kwargs
+    if flower_run.run.checkpointer.is_saving:  # or the loop creates configs that are not saved
+        configs = {
+            "train_config": flower_run.arguments.train,
+            "evaluate_config": flower_run.arguments.evaluate,
         }
-        given |= {name: one for name, one in ours.items() if given.get(name) is None}
+        arguments |= {
+            name: config for name, config in configs.items() if arguments.get(name) is None
+        }
     grid.begin_loop()
-    num_rounds = given.get("num_rounds", signature(original).parameters["num_rounds"].default)
-    driven.reach(grid.round_of(num_rounds))
-    named = type(driven.strategy.strategy_info.name, (_ForFlowersLoop,), {"records_itself": True})
-    loop = named(strategy, driven, grid, given.get("evaluate_fn"))  # Flower logs that name
+    num_rounds = arguments.get("num_rounds", signature(original).parameters["num_rounds"].default)
+    flower_run.reach(grid.round_of(num_rounds))
+    subclass = type(
+        flower_run.strategy.strategy_info.name, (_ForFlowersLoop,), {"records_itself": True}
+    )
+    # Flower logs the class name
+    loop = subclass(strategy, flower_run, grid, arguments.get("evaluate_fn"))
     if loop.evaluate_fn:
-        given["evaluate_fn"] = loop.evaluate
+        arguments["evaluate_fn"] = loop.evaluate
     with suppress(_Ended):
-        return start_without_polling(original, loop, **given)  # type: ignore[no-any-return]
+        return start_without_polling(original, loop, **arguments)  # type: ignore[no-any-return]
     return loop.result  # type: ignore[no-any-return]
 
 
 def _configure_drawn(
-    driven: FlowerLoopRun,
-    own_grid: StrategyGrid,
+    flower_run: FlowerLoopRun,
+    strategy_grid: StrategyGrid,
     evaluating: bool,
     original: Method,
     strategy: FedAvg,
@@ -397,12 +412,12 @@ def _configure_drawn(
     config: ConfigRecord,
     grid: Any,
 ) -> Iterable[Message]:
-    """Return Flower's messages; for other nodes, if a seed draws from all of them."""
+    """Return FedAvg's messages, readdressed if a plan or a seed draws from all nodes."""
     messages = list(original(strategy, server_round, arrays, config, grid))
-    is_flowers = "_construct_messages" not in driven.strategy.strategy_info.overridden
-    if not (messages and grid is own_grid and is_flowers):
+    is_flowers = "_construct_messages" not in flower_run.strategy.strategy_info.overridden
+    if not (messages and grid is strategy_grid and is_flowers):
         return messages
-    node_ids = driven.drawn(own_grid.round_of(server_round), len(messages), evaluating)
+    node_ids = flower_run.drawn(strategy_grid.round_of(server_round), len(messages), evaluating)
     if node_ids is None:
         return messages
     first = messages[0]

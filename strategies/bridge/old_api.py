@@ -1,4 +1,8 @@
-"""Runs a strategy of Flower's old API, which a ``Server`` or a workflow calls.
+"""The adapter that runs a strategy of Flower's old API on decentralized rounds.
+
+Flower's ``Server`` or workflow calls :class:`OldApiStrategy` like any strategy. But
+``configure_fit`` and ``configure_evaluate`` already run the step at the nodes, and return client
+proxies that only replay the results. The project's strategy then aggregates these as usual.
 
 ``gossip_result`` has the numbers of the ``History``, and the nodes' means for metrics that the
 strategy does not aggregate. After ``start``, its arrays have the names of ``initial_arrays``, while
@@ -81,7 +85,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
 
     _run: _Run | None = None
     _gossip_before_run: ExitStack | None = None
-    _gossip_initial: Any = None  # the Parameters that start was given
+    _gossip_initial: Any = None  # the Parameters that were passed to start
     gossip_result: GossipResult | None = None
 
     @property  # type: ignore[misc]
@@ -103,7 +107,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         initial_arrays: ArrayRecord | None = None,
         num_rounds: int = 3,
         timeout: float | None = None,
-        **others: object,
+        **extra: object,
     ) -> GossipResult | None:
         """Run Flower's server on ``grid``, as a ``server_fn`` would, and return ``gossip_result``.
 
@@ -111,9 +115,9 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         client. ``timeout`` is the ``round_timeout`` in seconds. Raises ``PlanError`` for the other
         arguments of the Message API.
         """
-        if others:
+        if extra:
             raise PlanError(
-                f"start got {', '.join(others)}, but a strategy of Flower's older API has its own "
+                f"start got {', '.join(extra)}, but a strategy of Flower's older API has its own "
                 "configs and callbacks: write FedAvg(evaluate_fn=..., on_fit_config_fn=...)."
             )
         if not isinstance(initial_arrays, ArrayRecord | None):
@@ -123,13 +127,15 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             )
         initial = _parameters(initial_arrays) if initial_arrays else None
         object.__setattr__(self, "_gossip_initial", initial)
-        own = getattr(self._strategy, "initial_parameters", None)
+        strategy_initial = getattr(self._strategy, "initial_parameters", None)
         try:
             start_grid(grid=grid, strategy=self, config=old.ServerConfig(num_rounds, timeout))
         finally:
             object.__setattr__(self, "_gossip_initial", None)
-            if own is not None:  # FedAvg clears it, but a notebook's cell may run again
-                self._strategy.initial_parameters = own
+            if (
+                strategy_initial is not None
+            ):  # FedAvg clears it, but a notebook's cell may run again
+                self._strategy.initial_parameters = strategy_initial
         result = self.gossip_result
         if result and initial_arrays and _shapes(result.arrays) == _shapes(initial_arrays):
             # The old API numbers the arrays, but load_state_dict needs their names.
@@ -146,7 +152,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         if parameters is None:
             parameters = self._gossip_initial
         elif self._gossip_initial and self._gossip_initial.tensors != parameters.tensors:
-            log(WARNING, _TWO_MODELS)  # a server optimizer has begun with the strategy's
+            log(WARNING, _TWO_MODELS)  # a server optimizer has started from the strategy's model
         _, options = self._arguments
         is_protected = options.get("secure") or options.get("max_epsilon")
         if parameters is None and (is_protected or is_central_dp(self._strategy)):
@@ -164,7 +170,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             return run.evaluate(server_round, run.caller.model(parameters))
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
-        """Train a round, and return clients that have their results at hand."""
+        """Train a round, and return client proxies that already hold their results."""
         run = self._running(parameters)
         with run.driven.guarded():
             return run.ask(server_round, parameters, client_manager, evaluating=False)
@@ -176,13 +182,13 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             return run.aggregate_fit(server_round, _as_sent(results), _in_order(failures))
 
     def configure_evaluate(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
-        """Evaluate at the nodes, and return clients that have their results at hand."""
+        """Evaluate at the nodes, and return client proxies that already hold their results."""
         run = self._running(parameters)
         with run.driven.guarded():
-            asked = run.ask(server_round, parameters, client_manager, evaluating=True)
-            if not asked:
+            clients = run.ask(server_round, parameters, client_manager, evaluating=True)
+            if not clients:
                 run.driven.end_round(server_round)
-        return asked
+        return clients
 
     def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the strategy's loss and metrics."""
@@ -191,7 +197,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             return run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures))
 
     def _running(self, parameters: Any) -> _Run:
-        """Return the run of the loop that calls. Its first call with a model begins that run."""
+        """Return the calling loop's run, which its first call with a model opens."""
         caller = _caller(self._label)
         run = self._run
         if run is not None and run.caller.owner is caller.owner and not run.driven.has_ended:
@@ -218,22 +224,22 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def _close(self, run: _Run) -> None:
         object.__setattr__(self, "_run", None)
         object.__setattr__(self, "gossip_result", run.close())
-        if self._planner:  # without a strategy of its own, the project has only that object
+        if self._planner:  # a project without a strategy object has only the planner
             self._planner.gossip_result = self.gossip_result
 
 
 def facade_of(
     strategy: Any, topology: str | Topology, options: Options, planner: Decentralized | None = None
 ) -> OldApiStrategy:
-    """Return the facade, whose class has the strategy's name: a ``Server`` may decide by that."""
+    """Return a facade whose class is named like the strategy's, which a ``Server`` may check."""
     kind = type(strategy)
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    named: type[OldApiStrategy] = type(kind.__name__, (OldApiStrategy,), names)
-    return named(strategy, topology, options, planner)
+    subclass: type[OldApiStrategy] = type(kind.__name__, (OldApiStrategy,), names)
+    return subclass(strategy, topology, options, planner)
 
 
 def take_place_of(planner: Decentralized) -> OldApiStrategy:
-    """Give the loop that has called ``planner`` a strategy of its own API, and return that.
+    """Replace ``planner`` in the calling loop with a facade around FedAvg, and return the facade.
 
     The two APIs have methods of the same name, so one object cannot serve both.
     """
@@ -245,8 +251,8 @@ def take_place_of(planner: Decentralized) -> OldApiStrategy:
             f"the other way round: {name}(strategy=...) takes the outermost strategy."
         )
     options: Any = {**planner.settings.changed(), "weighting": planner.settings.weighting}
-    share = options.pop("fraction_evaluate", 1.0)
-    if share and not planner.settings.average_every:
+    fraction = options.pop("fraction_evaluate", 1.0)
+    if fraction and not planner.settings.average_every:
         options["evaluate_every"] = planner._evaluate_every(caller.config.num_rounds)
     for option in options.keys() & OF_THE_STRATEGY:
         raise PlanError(
@@ -254,20 +260,20 @@ def take_place_of(planner: Decentralized) -> OldApiStrategy:
             f"{name}(strategy=FedAvg(...)) with the functions that aggregate your metrics."
         )
     minimums = {f"min_{kind}_clients": 1 for kind in ("fit", "evaluate", "available")}
-    facade = facade_of(old.FedAvg(fraction_evaluate=share, **minimums), "auto", options, planner)
+    facade = facade_of(old.FedAvg(fraction_evaluate=fraction, **minimums), "auto", options, planner)
     caller.owner.strategy = facade
     return facade
 
 
 def _caller(label: str) -> OldCaller:
-    found = old_caller()
-    if found is None:
+    caller = old_caller()
+    if caller is None:
         raise PlanError(
             f"{label}(...) needs a ServerApp with server_fn or DefaultWorkflow(); start_server, "
             "start_simulation and other loops cannot run it. `flwr-gossip convert FOLDER` writes "
             "such an app. In place of Flower's SecAgg+, write serverless(strategy, secure=True)."
         )
-    return found
+    return caller
 
 
 def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
@@ -291,12 +297,12 @@ def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
 
 
 @dataclass(frozen=True)
-class _Answered:
-    """Stands for the ``proxy`` of a client whose reply has arrived already."""
+class _AnsweredProxy:
+    """Wraps the ``proxy`` of a client whose reply has already arrived."""
 
     proxy: Any
     place: int
-    result: Any  # or the reason why it has none
+    result: Any  # or the reason for the failure, as a string
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.proxy, name)
@@ -311,15 +317,15 @@ class _Answered:
 
 
 class _Failure(GossipError):
-    """The failure of the client that has this ``place`` among those that were asked."""
+    """A client's failure; ``place`` is the client's index in node order."""
 
-    def __init__(self, reason: str, place: int = 0) -> None:
+    def __init__(self, reason: str, index: int = 0) -> None:
         super().__init__(reason)
-        self.place = place
+        self.place = index
 
 
-class _Sent:
-    """Stands for the instructions that a client has got already."""
+class _SentInstructions:
+    """A placeholder for instructions that were already sent. Using it raises ``PlanError``."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -338,20 +344,22 @@ def _shapes(arrays: ArrayRecord) -> list[tuple[int, ...]]:
     return [tuple(array.shape) for array in arrays.values()]
 
 
-def _as_sent(results: list[tuple[_Answered, Any]]) -> list[tuple[Any, Any]]:
+def _as_sent(results: list[tuple[_AnsweredProxy, Any]]) -> list[tuple[Any, Any]]:
     """Return the results with the strategy's proxies, in the order of the nodes."""
-    return [(one.proxy, result) for one, result in sorted(results, key=lambda pair: pair[0].place)]
+    return [
+        (client.proxy, result) for client, result in sorted(results, key=lambda pair: pair[0].place)
+    ]
 
 
 def _in_order(failures: list[Any]) -> list[Any]:
-    """Return the failures in the order of the nodes, with the class that Flower's proxies raise."""
-    failures = sorted(failures, key=lambda one: getattr(one, "place", 0))
-    return [ValueError(*one.args) if isinstance(one, _Failure) else one for one in failures]
+    """Return the failures in node order, as the ``ValueError`` that Flower's proxies raise."""
+    failures = sorted(failures, key=lambda failure: getattr(failure, "place", 0))
+    return [ValueError(*f.args) if isinstance(f, _Failure) else f for f in failures]
 
 
 @dataclass
 class _Run:
-    """Translates between the calls of Flower's loop and the run."""
+    """Translates the calls of Flower's old loop into calls of a :class:`.FlowerLoopRun`."""
 
     driven: FlowerLoopRun
     caller: OldCaller
@@ -378,19 +386,19 @@ class _Run:
 
     def open(self, parameters: Any, num_rounds: int, close: Callable[[], None]) -> None:
         """Begin the run, and have the loop ``close`` it at its end."""
-        driven, strategy = self.driven, self.strategy
-        overridden = driven.strategy.strategy_info.overridden
+        flower_run, strategy = self.driven, self.strategy
+        overridden = flower_run.strategy.strategy_info.overridden
         evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
         methods: dict[tuple[type, str], Method] = {
             (old.FedAvg, "configure_fit"): partial(self._drawn, False),
             (old.FedAvg, "configure_evaluate"): partial(self._drawn, True),
         }
-        searches = driven.strategy.searches
+        searches = flower_run.strategy.searches
         try:
             initial = ArrayRecord(old.parameters_to_ndarrays(parameters))
         except (ValueError, TypeError, EOFError):  # numpy would advise loading them as a pickle
             raise PlanError(f"the first model's Parameters have {OWN_BYTES}") from None
-        driven.open(
+        flower_run.open(
             self.grid,
             parameters.tensors,
             methods,
@@ -402,19 +410,21 @@ class _Run:
             evaluate_config=self._config("on_evaluate_config_fn", num_rounds if searches else 1),
             evaluate_fn=self._evaluate_record if evaluates else None,
         )
-        if not driven.is_open and driven.result.arrays:  # the run to resume was complete
-            self.server.parameters = _parameters(driven.result.arrays)
-        driven.arguments.resuming.restore_history(self.caller.history)
-        driven.skip_earlier_log()
-        driven.enter(self.caller.running(parameters, close))
-        driven.end_with(self.grid, partial(is_serving, get_ident()))
+        if not flower_run.is_open and flower_run.result.arrays:  # the run to resume was complete
+            self.server.parameters = _parameters(flower_run.result.arrays)
+        flower_run.arguments.resuming.restore_history(self.caller.history)
+        flower_run.skip_earlier_log()
+        flower_run.enter(self.caller.running(parameters, close))
+        flower_run.end_with(self.grid, partial(is_serving, get_ident()))
 
     def close(self) -> GossipResult:
         """End the run, and leave its final model in the server."""
         is_trained = self.driven.is_open and self.driven.run.state.last
-        has_own = self.driven.strategy.strategy_info.setting.has_own_server and is_trained
-        result = self.driven.close(self.server.parameters.tensors or None if has_own else None)
-        if is_trained and not has_own:
+        has_own_server = self.driven.strategy.strategy_info.setting.has_own_server and is_trained
+        result = self.driven.close(
+            self.server.parameters.tensors or None if has_own_server else None
+        )
+        if is_trained and not has_own_server:
             self.server.parameters = _parameters(result.arrays)
         return result
 
@@ -422,40 +432,40 @@ class _Run:
         """Return the strategy's evaluation of the model, and record it."""
         if not self.driven.is_due(round, evaluating=True):
             return None
-        given = self._handed(parameters)
-        found = self.strategy.evaluate(round, parameters=given)
-        if given is not parameters:
-            self.driven.rounds.for_loop(given.tensors)  # a change would be lost
+        model = self._handed(parameters)
+        evaluation = self.strategy.evaluate(round, parameters=model)
+        if model is not parameters:
+            self.driven.rounds.for_loop(model.tensors)  # checks for a change, which would be lost
         elif round == self.driven.round and parameters is self.server.parameters:
-            self.driven.rounds.aggregated(parameters.tensors)  # it may have other tensors now
-        if found is not None:
-            self.driven.add_server_metrics(round, MetricRecord(old_evaluation(*found)))
-            self._checkpointer.remember_history(round, "loss_centralized", found[0])
-            self._checkpointer.remember_history(round, "metrics_centralized", found[1])
-        return found
+            self.driven.rounds.aggregated(parameters.tensors)  # its tensors may have been replaced
+        if evaluation is not None:
+            self.driven.add_server_metrics(round, MetricRecord(old_evaluation(*evaluation)))
+            self._checkpointer.remember_history(round, "loss_centralized", evaluation[0])
+            self._checkpointer.remember_history(round, "metrics_centralized", evaluation[1])
+        return evaluation
 
     def ask(self, round: int, parameters: Any, manager: Any, evaluating: bool) -> list[Any]:
         """Train or evaluate as the strategy configures it; return the clients that were asked."""
-        driven = self.driven
-        driven.reach(round)
-        if not driven.is_due(round, evaluating):
+        flower_run = self.driven
+        flower_run.reach(round)
+        if not flower_run.is_due(round, evaluating):
             return []
         proxies, sent = self._configured(round, parameters, manager, evaluating)
         if evaluating:
-            replies = driven.evaluate(sent, self.timeout_s) if sent else []
+            replies = flower_run.evaluate(sent, self.timeout_s) if sent else []
         else:
-            replies = driven.train(round, sent, self.timeout_s)
-        # Flower's order is that of its threads. That of the nodes is the same in each run.
-        nodes = [driven.run.roster.node_of(one.node_id) for one in sent]
-        turn = sorted(zip(nodes, proxies, replies, strict=True), key=lambda one: one[0])
-        asked = [
-            _Answered(proxy, place, _result(reply))
-            for place, (_, proxy, reply) in enumerate(turn)
+            replies = flower_run.train(round, sent, self.timeout_s)
+        # Flower returns results in thread order. Number them in node order, which is reproducible.
+        nodes = [flower_run.run.roster.node_of(message.node_id) for message in sent]
+        by_node = sorted(zip(nodes, proxies, replies, strict=True), key=lambda row: row[0])
+        clients = [
+            _AnsweredProxy(proxy, index, _result(reply))
+            for index, (_, proxy, reply) in enumerate(by_node)
             if reply
         ]
-        if not (asked or evaluating):  # the server does not aggregate such a round
+        if not (clients or evaluating):  # the server does not aggregate such a round
             self.server.parameters = self._next_model(None) or self.server.parameters
-        return [(client, _Sent()) for client in asked]
+        return [(client, _SentInstructions()) for client in clients]
 
     def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the next model for Flower's server, and the strategy's metrics."""
@@ -464,20 +474,24 @@ class _Run:
         self._checkpointer.remember_history(round, "metrics_distributed_fit", metrics)
         model = self._next_model(parameters)
         means = self.driven.result.train_metrics_clientapp
-        self.driven.run.remember(MetricChange(train_metrics=_with_own(means, round, None, metrics)))
+        self.driven.run.remember(
+            MetricChange(train_metrics=_merge_metrics(means, round, None, metrics))
+        )
         return model, metrics
 
     def aggregate_evaluate(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the strategy's loss and metrics, and end the round."""
-        found = self.strategy.aggregate_evaluate(round, results, failures)
-        self.driven.rounds.check_metrics(found, evaluating=True)
-        if found and found[0] is not None:  # else Flower's server drops the metrics too
-            self._checkpointer.remember_history(round, "loss_distributed", found[0])
-            self._checkpointer.remember_history(round, "metrics_distributed", found[1])
+        evaluation = self.strategy.aggregate_evaluate(round, results, failures)
+        self.driven.rounds.check_metrics(evaluation, evaluating=True)
+        if evaluation and evaluation[0] is not None:  # else Flower's server drops the metrics too
+            self._checkpointer.remember_history(round, "loss_distributed", evaluation[0])
+            self._checkpointer.remember_history(round, "metrics_distributed", evaluation[1])
             means = self.driven.result.evaluate_metrics_clientapp
-            self.driven.run.remember(MetricChange(evaluate_metrics=_with_own(means, round, *found)))
+            self.driven.run.remember(
+                MetricChange(evaluate_metrics=_merge_metrics(means, round, *evaluation))
+            )
         self.driven.end_round(round)
-        return found
+        return evaluation
 
     def _next_model(self, parameters: Any) -> Any:
         rounds = self.driven.rounds
@@ -486,8 +500,9 @@ class _Run:
             return None
         if parameters and tensors is parameters.tensors:
             return parameters
-        has_own = self.driven.strategy.strategy_info.setting.has_own_server  # which may keep it
-        return old.Parameters(rounds.for_project(tensors) if has_own else tensors, _NUMPY)
+        # A custom Server may keep the model, so it counts as the project's code.
+        is_custom = self.driven.strategy.strategy_info.setting.has_own_server
+        return old.Parameters(rounds.for_project(tensors) if is_custom else tensors, _NUMPY)
 
     def _handed(self, parameters: Any) -> Any:
         tensors = self.driven.rounds.for_project(parameters.tensors)
@@ -497,19 +512,19 @@ class _Run:
         self, round: int, parameters: Any, manager: Any, evaluating: bool
     ) -> tuple[list[Any], list[Sent]]:
         """Return the clients that the strategy chooses, and what it sends to each."""
-        driven = self.driven
+        flower_run = self.driven
         method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
-        # The manager asks the grid before each of its answers.
+        # The client manager queries the grid whenever it is asked for clients.
         with (
-            intercepting(self.grid, Hooks(node_ids=driven.node_ids)),
-            driven.run.runtime.time.waiting_in(self.server.client_manager()),
+            intercepting(self.grid, Hooks(node_ids=flower_run.node_ids)),
+            flower_run.run.runtime.time.waiting_in(self.server.client_manager()),
             nullcontext() if evaluating else self._sampling(round),
         ):
-            given = self._handed(parameters)
-            pairs = list(method(server_round=round, parameters=given, client_manager=manager) or [])
+            model = self._handed(parameters)
+            pairs = list(method(server_round=round, parameters=model, client_manager=manager) or [])
         header = Header(MessageType.EVALUATE if evaluating else MessageType.TRAIN, str(round))
         contents = {id(ins.parameters.tensors): ins.parameters.tensors for _, ins in pairs}
-        models = {key: driven.rounds.for_loop(one) for key, one in contents.items()}
+        models = {key: flower_run.rounds.for_loop(tensors) for key, tensors in contents.items()}
         sent = [
             Sent(
                 node_id=proxy.node_id,
@@ -523,16 +538,16 @@ class _Run:
         return [proxy for proxy, _ in pairs], sent
 
     def _sampling(self, round: int) -> AbstractContextManager[object]:
-        """Let Flower's manager sample the active nodes of a round, if a plan has them."""
+        """Patch the client manager to sample a round's active nodes, if a plan imposes them."""
         strategy, manager = self.driven.strategy, self.server.client_manager()
         if not strategy.imposes_nodes or strategy.strategy_info.setting.has_own_manager:
             return nullcontext()
 
         def sample(num_clients: int, min_num_clients: Any = None, criterion: Any = None) -> Any:
-            run, least = self.driven.run, max(num_clients, min_num_clients or 0)
-            if run.spec.absent_sites and least > manager.num_available():
+            run, min_nodes = self.driven.run, max(num_clients, min_num_clients or 0)
+            if run.spec.absent_sites and min_nodes > manager.num_available():
                 raise RosterError(
-                    f"{strategy.strategy_info.name} asks for {least} nodes, but the run began "
+                    f"{strategy.strategy_info.name} asks for {min_nodes} nodes, but the run began "
                     f"without {format_list(run.spec.absent_sites)}. Start all sites, or ask for "
                     "fewer."
                 )
@@ -543,8 +558,8 @@ class _Run:
     def _proxies(
         self, round: int, count: int, evaluating: bool, criterion: Any = None
     ) -> list[Any] | None:
-        """Return the clients that replace a sample of ``count``, if any do."""
-        proxies = {one.node_id: one for one in self.server.client_manager().all().values()}
+        """Return the clients that replace a sample of ``count``; None keeps the sample."""
+        proxies = {proxy.node_id: proxy for proxy in self.server.client_manager().all().values()}
         if criterion is not None:
             proxies = {id: proxy for id, proxy in proxies.items() if criterion.select(proxy)}
         node_ids = self.driven.drawn(round, count, evaluating, allowed=proxies)
@@ -559,20 +574,20 @@ class _Run:
         parameters: Any,
         client_manager: Any,
     ) -> Any:
-        """Return Flower's instructions; for other clients, if a seed draws from all of them."""
+        """Return FedAvg's instructions, readdressed if a plan or a seed draws from all clients."""
         pairs = original(strategy, server_round, parameters, client_manager)
         is_from_all = client_manager is self.server.client_manager()
-        traits = self.driven.strategy.strategy_info
-        if not (pairs and is_from_all) or traits.setting.has_own_manager:
+        info = self.driven.strategy.strategy_info
+        if not (pairs and is_from_all) or info.setting.has_own_manager:
             return pairs
-        counting = "num_evaluation_clients" if evaluating else "num_fit_clients"
-        if self.driven.strategy.settings.secure and counting in traits.overridden:
+        count_method = "num_evaluation_clients" if evaluating else "num_fit_clients"
+        if self.driven.strategy.settings.secure and count_method in info.overridden:
             return pairs  # batches have a fixed size, and would silently ignore that method
         proxies = self._proxies(server_round, len(pairs), evaluating)
         return pairs if proxies is None else [(proxy, pairs[0][1]) for proxy in proxies]
 
     def _config(self, name: str, round: int) -> ConfigRecord:
-        """Return a config for the trainings that do not pass the strategy's methods."""
+        """Return a config for trainings that bypass the strategy's methods, as in a rehearsal."""
         strategy = self.strategy
         if not self.driven.strategy.trains_by_itself:
             return ConfigRecord()
@@ -581,12 +596,12 @@ class _Run:
         return ConfigRecord({**(function(round) if function else {}), **mu})
 
     def _evaluate_record(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        found = self.strategy.evaluate(round, _parameters(arrays))
-        return None if found is None else MetricRecord(old_evaluation(*found))
+        evaluation = self.strategy.evaluate(round, _parameters(arrays))
+        return None if evaluation is None else MetricRecord(old_evaluation(*evaluation))
 
 
 class _WatchedEvaluateRes(old.EvaluateRes):  # type: ignore[misc, name-defined]
-    """A result after a secure sum, whose loss is watched like its metrics."""
+    """An evaluation result after a secure sum, which reports reads of its loss."""
 
     def __getattribute__(self, name: str) -> Any:
         if name == "loss" and isinstance(self.metrics, WatchedValues):
@@ -595,7 +610,7 @@ class _WatchedEvaluateRes(old.EvaluateRes):  # type: ignore[misc, name-defined]
 
 
 class _WatchedFitRes(old.FitRes):  # type: ignore[misc, name-defined]
-    """The same for a training, and for its number of examples."""
+    """A training result after a secure sum, which reports reads of ``num_examples``."""
 
     def __getattribute__(self, name: str) -> Any:
         if name == "num_examples" and isinstance(self.metrics, WatchedValues):
@@ -604,35 +619,36 @@ class _WatchedFitRes(old.FitRes):  # type: ignore[misc, name-defined]
 
 
 def _result(reply: Reply) -> Any:
-    """Return the result in a reply, or what is wrong with it."""
+    """Return a reply's ``FitRes`` or ``EvaluateRes``, or a string that says why it has none."""
     if reply.records is None:
         return reply.failure
     records: Any = reply.records
     fields, metrics = (
         content_of(records.get(k, ConfigRecord())) for k in (OLD_RESULT, OLD_METRICS)
     )
-    fields = dict(dict.items(fields))  # this does not count as reading them
-    evaluated, trained = _WatchedEvaluateRes, _WatchedFitRes
+    fields = dict(dict.items(fields))  # bypasses the tracking of reads
+    evaluate_class, fit_class = _WatchedEvaluateRes, _WatchedFitRes
     if not isinstance(metrics, WatchedValues):
-        evaluated, trained = old.EvaluateRes, old.FitRes
+        evaluate_class, fit_class = old.EvaluateRes, old.FitRes
         metrics = dict(metrics)
     count, loss = fields.get("num_examples"), fields.get("loss", 0.0 if reply.trained else None)
     if not isinstance(count, int | float) or not isinstance(loss, int | float):
         return "its reply has no number of examples or no loss: the ClientApp needs a client_fn"
     if reply.trained is None:
-        return evaluated(_OK, loss, count, metrics)
-    return trained(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
+        return evaluate_class(_OK, loss, count, metrics)
+    return fit_class(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
 
 
-def _with_own(
+def _merge_metrics(
     means: dict[int, MetricRecord], round: int, loss: Any, metrics: Any
 ) -> dict[int, MetricRecord]:
-    """Return round -> our ``means``, with the strategy's numbers in their place; {} without any.
+    """Return ``{round: means}`` updated with the strategy's numbers, or {} if it has none.
 
-    The others stay, since these strategies drop all metrics unless they have a function for them.
+    The nodes' other means stay, since old strategies drop all metrics without an aggregation
+    function.
     """
-    own = old_evaluation(loss, metrics)
-    return {round: MetricRecord({**means.get(round, {}), **own})} if own else {}
+    aggregated = old_evaluation(loss, metrics)
+    return {round: MetricRecord({**means.get(round, {}), **aggregated})} if aggregated else {}
 
 
 def _parameters(arrays: ArrayRecord) -> Any:

@@ -1,8 +1,12 @@
-"""Rounds in which the plan says how models are mixed, whatever a project's strategy does.
+"""Serves a project's strategy from rounds in which a fixed plan decides how models are mixed.
 
-That is so for one of Flower's own classes without a callback, whose rounds are known in advance
-and run in long segments. It is also so if an option such as a sparse topology gives each node a
-model of its own. The strategy then still chooses nodes and configs, but not the mean.
+The ServerApp uses these rounds in two cases. One of Flower's own classes without callbacks has
+rounds that are known in advance, so the nodes train long segments, whose replies are buffered and
+handed out round by round. Or an option such as a sparse topology gives each node its own model. The
+strategy then still chooses nodes and configs, but a change to the mean stops the run.
+
+Models are passed as *contents*, the containers of arrays inside Flower's records, and are fetched
+lazily.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ _EVALUATES_SLOTS = "Before the last round, each node evaluates a local model, no
 
 
 class PlannedMeans:
-    """Hands out the mean of the nodes' models, and checks that the strategy leaves it as it is."""
+    """Hands out the global model lazily, and checks that the strategy does not change it."""
 
     def __init__(
         self,
@@ -71,14 +75,14 @@ class PlannedMeans:
         self._every = evaluate_every
         self._strategy = strategy
         self._refusals = refusals
-        self.round = run.state.last  # the last one whose replies the strategy has got
+        self.round = run.state.last  # the last round whose replies the strategy has received
         self.fetched: set[int] = set()
         self._logged: set[str] = set()
         self._handed: list[weakref.ref[Any]] = []
-        self._read: list[tuple[Any, ArrayRecord]] = []  # each with what it was
+        self._read: list[tuple[Any, ArrayRecord]] = []  # each loaded content and its copy
 
     def mean(self, for_loop: bool = False) -> Any:
-        """Return the content of the global model. Flower's own loops only pass it on."""
+        """Return the global model's content, tracked unless Flower's loop only passes it on."""
         content = deferred(
             self, partial(self._lend, self.round), self._strategy.strategy_info.is_old
         )
@@ -87,21 +91,21 @@ class PlannedMeans:
         return content
 
     def mean_of(self, examples: Weights, weights: Weights) -> Any:
-        """Return the mean, if the strategy has given all replies their own weights."""
+        """Return the mean; refuse ``weights`` that omit replies or differ from the plan's."""
         self._strategy.check_mean(self._refusals, self.round)
-        examples = {place: count for place, count in examples.items() if count}
+        examples = {index: count for index, count in examples.items() if count}
         if len(weights) < len(examples):
             self.refuse(f"averages only {len(weights)} of {len(examples)} replies")
-        is_alike = isclose(min(weights.values()), max(weights.values()))
-        if is_alike and self._strategy.settings.weighting == EQUAL:
+        is_uniform = isclose(min(weights.values()), max(weights.values()))
+        if is_uniform and self._strategy.settings.weighting == EQUAL:
             return self.mean()
         scale = sum(examples.values()) / sum(weights.values())
-        if not all(isclose(scale * w, examples.get(p, 0.0)) for p, w in weights.items()):
+        if not all(isclose(scale * w, examples.get(i, 0.0)) for i, w in weights.items()):
             self.refuse("changes the weights of the replies")
         return self.mean()
 
     def check(self, content: Any) -> None:
-        """Stop unless ``content`` is the global model; after a checkpoint, the loop has none."""
+        """Refuse any content but the global model, which a just resumed loop does not have yet."""
         if is_unread(content) or 0 < self._run.spec.resumed == self.round:
             return
         if not has_numbers_of(record_of(content), self._record(self.round)):
@@ -110,25 +114,25 @@ class PlannedMeans:
     def next_round(self, round: int) -> None:
         """Fetch the mean if the strategy has kept it, since the nodes are about to replace it.
 
-        Stop if it has changed the mean in place, since a server would go on from that.
+        Refuse a change to the mean in place, since a server would continue from the changed model.
         """
-        # An empty one was converted with keep_input=False.
+        # Skip empty contents, which a conversion with keep_input=False has cleared.
         if any(lent and not has_numbers_of(record_of(lent), mean) for lent, mean in self._read):
             self.refuse("changes or replaces the averaged model")
         self.fetch_kept()
         self._handed, self._read, self.round = [], [], round
 
     def fetch_kept(self) -> None:
-        """Load the means to which code of the project still refers."""
+        """Load the means that the project's code still references."""
         for content in (reference() for reference in self._handed):
             if content is not None:
                 _ = content.data
 
-    def refuse(self, deed: str) -> NoReturn:
+    def refuse(self, action: str) -> NoReturn:
         """End the run, because the plan cannot follow what the strategy does."""
         cause, advice = self._strategy.planned_by, self._strategy.without_plan
         remedy = f"With {cause}, the nodes mix their models by a fixed rule. {advice}"
-        self._refusals.refuse(deed, self.round, remedy)
+        self._refusals.refuse(action, self.round, remedy)
 
     def _lend(self, round: int) -> Any:
         record = self._record(round)
@@ -137,6 +141,7 @@ class PlannedMeans:
         return lent
 
     def _record(self, round: int) -> ArrayRecord:
+        """Return the global model of ``round``, fetching it from the nodes if necessary."""
         run, result = self._run, self._run.state.result
         if round == run.state.last and result.served_round < round:
             mix_again(run, with_mean=True)
@@ -156,7 +161,7 @@ class PlannedMeans:
 
 
 class PlannedRounds(Rounds):
-    """See :class:`.Rounds`. A segment may have many rounds, whose replies are then kept."""
+    """Implements :class:`.Rounds`, and buffers a segment's replies until they are requested."""
 
     def __init__(self, strategy: ProjectStrategy, loop: SegmentLoop, refusals: Refusals) -> None:
         self._strategy = strategy
@@ -165,9 +170,10 @@ class PlannedRounds(Rounds):
         self._refusals = refusals
         self._means = PlannedMeans(run, strategy, refusals, loop.arguments.evaluate_every)
         self._policy = loop.policy.round_by_round() if run.runtime.sequential else loop.policy
-        self._config = loop.arguments.train  # the latest one for the training
+        self._config = loop.arguments.train  # the latest train config
         self._is_complete = True
         self._is_saved = False  # the nodes were asked to save the final model
+        # (round, whether it is an evaluation) -> node -> the records of its reply
         self._replies: dict[tuple[int, bool], dict[int, RecordDict]] = {}
         self._forms: dict[int, ReplyForm] = {}
         self._trained: TrainedModels | None = None
@@ -175,7 +181,7 @@ class PlannedRounds(Rounds):
 
     @property
     def fetched(self) -> set[int]:
-        """The rounds after which the ServerApp has got a model."""
+        """The rounds whose global model the ServerApp has fetched."""
         return self._means.fetched
 
     @property
@@ -185,35 +191,35 @@ class PlannedRounds(Rounds):
         return last if run.evaluations.last_complete(run.state, self._policy, last) < last else None
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
-        """Return the replies of a round, which is trained now unless a segment has done so."""
-        written = self._by_node(sent)
+        """Return a round's replies, training it first unless an earlier segment has covered it."""
+        messages = self._by_node(sent)
         if round == self._run.spec.resumed:  # its evaluation starts a segment, which needs a config
-            self._keep_config(written)
+            self._keep_config(messages)
             return [None] * len(sent)
         if self._trained:
             self._trained.close()
         self._means.next_round(round)
-        idle = self._idle(round, written)
-        written = {node: one for node, one in written.items() if one.node_id not in idle}
+        idle = self._idle(round, messages)
+        messages = {node: m for node, m in messages.items() if m.node_id not in idle}
         if round > self._run.state.last:
-            self._choose(round, written)
-            self._advance(written)
+            self._choose(round, messages)
+            self._advance(messages)
         records = self._replies.pop((round, False), {})
-        records = {node: one for node, one in records.items() if node in self._forms}
+        records = {node: reply for node, reply in records.items() if node in self._forms}
         key = self._strategy.settings.weighted_by_key
-        examples = {node: metrics_of(one).get(key, 1.0) for node, one in records.items()}
+        examples = {node: metrics_of(reply).get(key, 1.0) for node, reply in records.items()}
         forms = {node: self._forms[node] for node in records}
         mean_of = partial(self._means.mean_of, examples)
         self._trained = TrainedModels(round, forms, mean_of, self._refusals)
         replies = _replies_to(self._run, sent, records, self._trained)
-        return [None if one.node_id in idle else it for one, it in zip(sent, replies, strict=True)]
+        return [None if m.node_id in idle else r for m, r in zip(sent, replies, strict=True)]
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies of an evaluation after the current round."""
         run, state, round = self._run, self._run.state, self._means.round
-        written = self._by_node(sent)
+        messages = self._by_node(sent)
         of_mean = self._evaluates_mean()
-        if written and run.spec.settings.weighting == EQUAL:
+        if messages and run.spec.settings.weighting == EQUAL:
             warn_once(self._warned, "plain", _PLAIN_MEANS, level=INFO)
         if not self._policy.waits_for_metrics:
             if round == state.last and not state.is_over:
@@ -229,26 +235,26 @@ class PlannedRounds(Rounds):
         slots = run.evaluations.evaluators.candidates(
             state.plan, round, range(state.plan.num_slots)
         )
-        able = sorted(slots.keys() & run.roster.evaluating & written.keys())
-        evaluated = _evaluate(run, {node: slots[node] for node in able}, written, of_mean)
+        nodes = sorted(slots.keys() & run.roster.evaluating & messages.keys())
+        evaluated = _evaluate(run, {node: slots[node] for node in nodes}, messages, of_mean)
         self._is_saved = state.is_over
-        if able:
+        if nodes:
             add_evaluation(self._strategy, run, evaluated)
         run.roster.check_alive()
         return _replies_to(run, sent, _with_metrics(evaluated))
 
     def for_project(self, model: Any) -> Any:
-        """Return the mean in a content of its own, so that it is known whether code keeps it."""
+        """Return the mean in a new content, whose lifetime shows whether the project keeps it."""
         self._means.check(model)
         return self._means.mean()
 
     def for_loop(self, model: Any) -> Any:
-        """Return the mean without a reference that would count as the project's."""
+        """Return the mean in an untracked content, which does not count as kept by the project."""
         self._means.check(model)
         return self._means.mean(for_loop=True)
 
     def aggregated(self, model: Any | None) -> Any | None:
-        """Return the mean, also if the strategy has discarded the round."""
+        """Return the mean, even if the strategy has discarded the round."""
         if model is not None:
             return self.for_loop(model)
         if self._trained and self._trained.forms:
@@ -287,7 +293,7 @@ class PlannedRounds(Rounds):
         self._means.next_round(self._means.round)
 
     def rescue(self) -> None:
-        """Fetch the mean if code of the project has kept it, before its error ends the run."""
+        """Fetch the mean if the project's code has kept it, before its error ends the run."""
         self._means.fetch_kept()
 
     def _warn_if_unevaluated(self) -> None:
@@ -299,7 +305,7 @@ class PlannedRounds(Rounds):
             log(WARNING, text)
 
     def _evaluates_mean(self) -> bool:
-        """Return whether the nodes evaluate the global model, and say so where it matters."""
+        """Return whether the nodes evaluate the global model, and log that where it matters."""
         settings, plan = self._run.spec.settings, self._run.state.plan
         # The policy does not count configure_train as a reader, but it may have read the mean.
         is_read = self._strategy.imposes_nodes and bool(self.fetched - {0})
@@ -314,34 +320,34 @@ class PlannedRounds(Rounds):
         return of_mean
 
     def _by_node(self, sent: Sequence[Sent]) -> dict[int, Sent]:
-        for model in {id(one.model): one.model for one in sent}.values():
+        for model in {id(message.model): message.model for message in sent}.values():
             self._means.check(model)
-        if len({one.node_id for one in sent}) < len(sent):
+        if len({message.node_id for message in sent}) < len(sent):
             self._means.refuse("asks a node more than once")
-        by_node = {self._run.roster.node_of(one.node_id): one for one in sent}
-        return {node: one for node, one in by_node.items() if node >= 0}
+        by_node = {self._run.roster.node_of(message.node_id): message for message in sent}
+        return {node: message for node, message in by_node.items() if node >= 0}
 
-    def _idle(self, round: int, written: Mapping[int, Sent]) -> set[int]:
-        """Return the ids of the nodes that the strategy writes to, but that get no slot."""
+    def _idle(self, round: int, messages: Mapping[int, Sent]) -> set[int]:
+        """Return the ids of the nodes that have a message from the strategy, but get no slot."""
         if not self._strategy.imposes_nodes:
             return set()
-        active = set(refilled(self._run.state.plan, round, written.keys()))
-        return {one.node_id for node, one in written.items() if node not in active}
+        active = set(refilled(self._run.state.plan, round, messages.keys()))
+        return {message.node_id for node, message in messages.items() if node not in active}
 
-    def _choose(self, round: int, written: Mapping[int, Sent]) -> None:
-        """Make the plan of a round fit the nodes that the strategy has written to."""
+    def _choose(self, round: int, messages: Mapping[int, Sent]) -> None:
+        """Adapt the plan of a round, or the policy, to the nodes that have ``messages``."""
         run, plan = self._run, self._run.state.plan
-        if self._strategy._gossip_is_sampled and len(written) < len(holders(plan, round)):
+        if self._strategy._gossip_is_sampled and len(messages) < len(holders(plan, round)):
             text = (
                 "num_active is 'sampled', but the code of %s trains only %d of the %d active nodes "
                 "in round %d, which could not be observed in advance. The others rest, and the "
                 "round is planned without them."
             )
-            counts = len(written), len(holders(plan, round)), round
+            counts = len(messages), len(holders(plan, round)), round
             warn_once(self._warned, "sampled", text, self._strategy.strategy_info.name, *counts)
         if isinstance(plan.schedule, Chosen):
             live = plan.live_in(round) or range(plan.num_nodes)
-            nodes = [node for node in written if node in live]
+            nodes = [node for node in messages if node in live]
             if len(nodes) > plan.num_slots:
                 text = "%s samples %d nodes, but with %s only the first %d can train."
                 cause = self._strategy.planned_by
@@ -351,14 +357,14 @@ class PlannedRounds(Rounds):
         elif plan.has_idle_nodes:
             active = holders(plan, round).keys()
             if not self._strategy.imposes_nodes:
-                if self._policy.by_round and not written.keys() <= active:
+                if self._policy.by_round and not messages.keys() <= active:
                     self._means.refuse("replaces nodes that Flower's code has sampled by others")
-            elif not written.keys() >= active & run.roster.live:
+            elif not messages.keys() >= active & run.roster.live:
                 self._policy = self._policy.round_by_round()
-        elif len(written) < plan.num_nodes:
+        elif len(messages) < plan.num_nodes:
             self._policy = self._policy.round_by_round()
 
-    def _advance(self, written: Mapping[int, Sent]) -> None:
+    def _advance(self, messages: Mapping[int, Sent]) -> None:
         """Train the next segment, and keep the replies of its rounds."""
         # If the mean is needed regularly, it comes with the replies, which saves two orders.
         run, last = self._run, self._run.state.last
@@ -369,8 +375,8 @@ class PlannedRounds(Rounds):
         if policy.by_round:
             policy = replace(policy, pauses=policy.pauses or policy.fetches_mean)
         if self._loop.arguments.on_round and _loses_only_round_trips(run):
-            policy = replace(policy, length=policy.length or 1)  # it runs in Flower's loop
-        evaluations = self._loop.train(policy, lambda _: self._records(written))
+            policy = replace(policy, length=policy.length or 1)  # on_round runs in Flower's loop
+        evaluations = self._loop.train(policy, lambda _: self._records(messages))
         self._is_complete = False
         trained = self._strategy.take_trained()
         self._add_forms({node for records in trained.values() for node in records})
@@ -380,46 +386,49 @@ class PlannedRounds(Rounds):
             self._replies[evaluated.round, True] = _with_metrics(evaluated)
 
     def _add_forms(self, nodes: set[int]) -> None:
-        """Note the forms of these nodes' replies.
+        """Record the form (array names, dtypes and shapes) of these nodes' models.
 
         Only a final reply has a form. A node that died before its first one gets another node's.
         """
         reports = self._strategy.reports
-        self._forms |= {node: one.model.form for node, one in reports.items() if one.model.form}
-        if usual := next(iter(self._forms.values()), None):
-            self._forms = dict.fromkeys(nodes - reports.keys(), usual) | self._forms
+        self._forms |= {
+            node: report.model.form for node, report in reports.items() if report.model.form
+        }
+        if fallback := next(iter(self._forms.values()), None):
+            self._forms = dict.fromkeys(nodes - reports.keys(), fallback) | self._forms
 
-    def _records(self, written: Mapping[int, Sent]) -> UserRecords:
-        """Return the records for a segment, which may go on beyond the round that was written."""
+    def _records(self, messages: Mapping[int, Sent]) -> UserRecords:
+        """Return the user's records for a segment, which may outlast the round of ``messages``."""
         if self._policy.by_round:
-            return records_of(written)
-        self._keep_config(written)
+            return records_of(messages)
+        self._keep_config(messages)
         return UserRecords(self._config)
 
-    def _keep_config(self, written: Mapping[int, Sent]) -> None:
-        if one := next(iter(written.values()), None):  # Flower's classes write the same to all
-            self._config = one.records.config_records.get(one.keys[1], ConfigRecord())
+    def _keep_config(self, messages: Mapping[int, Sent]) -> None:
+        # Flower's classes send one config to all
+        if message := next(iter(messages.values()), None):
+            self._config = message.records.config_records.get(message.keys[1], ConfigRecord())
 
 
 def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the policy with the longest segments in which no code of the project runs."""
-    traits, settings = strategy.strategy_info, strategy.settings
+    info, settings = strategy.strategy_info, strategy.settings
     policy = _mean_policy(strategy, plan, arguments)
-    if traits.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
+    if info.steers_training or isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         if settings.max_staleness:
             text = (
                 "max_staleness gains nothing, since code of your %s runs in each round: a function "
                 "for the train config or metrics, or a subclass. Remove that code, or use "
                 "serverless(strategy, wait_for=0.8) instead."
             )
-            log(WARNING, text, traits.name)
+            log(WARNING, text, info.name)
         # That code may also begin to evaluate in a later round.
         every = strategy._evaluate_every(plan.num_rounds)
         return replace(policy.round_by_round(), evaluate_every=every, pauses=policy.pauses)
-    # Within a segment, all nodes evaluate, and only those that train next have the model.
-    # A secure sum of metrics needs an order of its own, too.
+    # An evaluation within a segment runs at all nodes, but only the next round's trainers have the
+    # model. A secure sum of metrics needs a separate order, too.
     needs_order = plan.has_idle_nodes or settings.secure
-    waits = policy.pauses or traits.steers_evaluation or (traits.evaluates and needs_order)
+    waits = policy.pauses or info.steers_evaluation or (info.evaluates and needs_order)
     return replace(
         policy,
         length=settings.rounds_per_message,
@@ -431,11 +440,11 @@ def policy_for(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments)
 
 def _mean_policy(strategy: ProjectStrategy, plan: Plan, arguments: StartArguments) -> Policy:
     """Return the part of the policy that lets the nodes evaluate the global model, if they do."""
-    traits, settings = strategy.strategy_info, strategy.settings
+    info, settings = strategy.strategy_info, strategy.settings
     # These two options exist to avoid waits, and on_round promises not to cause any.
     is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)
-    is_read = traits.reads_results or is_logged
-    # In Gossip, the mean would cost more than the rounds, so it is computed only for a reader.
+    is_read = info.reads_results or is_logged
+    # In Gossip, the mean would cost more than the rounds, so compute it only if code reads it.
     is_wanted = plan.average_every or is_read or not isinstance(plan.schedule, AllActive)
     if not (is_wanted and strategy.imposes_nodes and may_evaluate_mean(settings, plan)):
         return Policy()
@@ -444,13 +453,13 @@ def _mean_policy(strategy: ProjectStrategy, plan: Plan, arguments: StartArgument
     is_sparse = is_sparse or is_between_averages(plan, arguments.evaluate_every)
     return Policy(
         evaluates_mean=True,
-        pauses=at_server or traits.evaluates,
-        fetches_mean=at_server or (traits.evaluates and is_sparse),
+        pauses=at_server or info.evaluates,
+        fetches_mean=at_server or (info.evaluates and is_sparse),
     )
 
 
 def _loses_only_round_trips(run: TrainingRun) -> bool:
-    """Return whether an order for each round costs no more than its way to the peers and back."""
+    """Return whether one order per round costs only a round trip to the peers."""
     settings = run.spec.settings
     return run.runtime.all_live and not (settings.overlap or settings.max_staleness)
 
@@ -462,30 +471,30 @@ def _replies_to(
     models: TrainedModels | None = None,
 ) -> list[Reply | None]:
     replies: list[Reply | None] = []
-    for one in sent:
-        node = run.roster.node_of(one.node_id)
+    for message in sent:
+        node = run.roster.node_of(message.node_id)
         is_unasked = node in run.roster.live and node not in run.answers.reports
         if node in records:
             replies.append(Reply.of(records[node], models, node))
         elif node < 0 or (run.runtime.network and models and is_unasked):  # it has not failed
             replies.append(None)
         else:
-            replies.append(Reply.failed(run.roster, one.node_id))
+            replies.append(Reply.failed(run.roster, message.node_id))
     return replies
 
 
 def _evaluate(
     run: TrainingRun,
     evaluators: Mapping[int, int],
-    written: Mapping[int, Sent],
+    messages: Mapping[int, Sent],
     of_mean: bool = False,
 ) -> Evaluated:
-    """Let the ``evaluators``, node -> slot, evaluate; after the last round, nodes also save."""
+    """Evaluate at ``evaluators`` (node -> slot); after the last round, nodes save the model."""
     order = evaluation_order(run, evaluators, of_mean)
-    return evaluate_at_nodes(run, order, records_of({node: written[node] for node in evaluators}))
+    return evaluate_at_nodes(run, order, records_of({node: messages[node] for node in evaluators}))
 
 
 def _with_metrics(evaluated: Evaluated) -> dict[int, RecordDict]:
     """Return node -> the contents of its reply, if that has metrics."""
-    contents = {node: one.content for node, one in evaluated.replies.items() if not one.has_error()}
+    contents = {node: r.content for node, r in evaluated.replies.items() if not r.has_error()}
     return {node: content for node, content in contents.items() if metrics_of(content)}

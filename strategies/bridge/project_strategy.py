@@ -1,4 +1,9 @@
-"""The decentralized strategy that does the work of a project's own."""
+"""The base class of the decentralized strategies that run on behalf of a project's strategy.
+
+It derives a run's options from the project's strategy, and buffers the nodes' train records for
+that strategy. ``serverless`` and ``Gossip(strategy=...)`` each have a subclass, whose hooks
+:class:`.FlowerLoopRun` calls at the ServerApp.
+"""
 
 from __future__ import annotations
 
@@ -45,13 +50,13 @@ class ProjectStrategy(Decentralized):
     Attributes
     ----------
     planned_by : str
-        What decides on the mixing instead of the strategy; "" if it can order any mean.
+        What fixes the mixing, for error messages; "" if the strategy can request any mean.
     searches : bool
         True if a search for the number of active nodes precedes the run.
     """
 
     label = "serverless"
-    """The name that the user has written around the strategy."""
+    """The name of the wrapper that the user has put around the strategy."""
 
     imposes_nodes = False
     """True if the plan says who trains, whichever nodes the strategy samples."""
@@ -69,27 +74,27 @@ class ProjectStrategy(Decentralized):
     def __init__(self, strategy_info: StrategyInfo, options: Options) -> None:
         super().__init__(**options)
         self.strategy_info = strategy_info
-        self.reports: dict[int, Report] = {}  # by node, on the latest segment
+        self.reports: dict[int, Report] = {}  # by node, for the latest segment
         self._trained: ByRound = {}  # until the project's strategy gets them
         self._options = options
 
     def _completed(
-        self, traits: StrategyInfo, options: Options, keeps_arrays: bool = False
+        self, info: StrategyInfo, options: Options, keeps_arrays: bool = False
     ) -> Options:
-        """Return the options with those that the project's strategy decides on."""
+        """Return ``options``, extended by the settings that the project's strategy determines."""
         for name in options.keys() & OF_THE_STRATEGY:
             raise PlanError(
                 f"{self.label}(...) got {name}, but the strategy decides that: leave it out, and "
-                f"set it in {traits.name}(...)."
+                f"set it in {info.name}(...)."
             )
-        given: Any = dict(options)
+        completed: Any = dict(options)
         if not (options.get("unreturned") or keeps_arrays):
-            given["unreturned"] = DROP
+            completed["unreturned"] = DROP
             self._drops_by_default = True
-        given["fraction_evaluate"] = float(traits.evaluates)
-        if traits.extends_fedavg and not traits.is_old:
-            given |= {name: getattr(traits.strategy, name) for name in _KEYS}
-        return cast(Options, given)
+        completed["fraction_evaluate"] = float(info.evaluates)
+        if info.extends_fedavg and not info.is_old:
+            completed |= {name: getattr(info.strategy, name) for name in _KEYS}
+        return cast(Options, completed)
 
     @abstractmethod
     def _inner(self, num_nodes: int) -> Decentralized:
@@ -97,7 +102,7 @@ class ProjectStrategy(Decentralized):
 
     @abstractmethod
     def log_plan(self, plan: Plan) -> None:
-        """Say how the nodes work."""
+        """Log how the nodes will train."""
 
     @property
     def is_seeded(self) -> bool:
@@ -110,7 +115,7 @@ class ProjectStrategy(Decentralized):
 
     @property
     def trains_by_itself(self) -> bool:
-        """True if some trainings, such as a rehearsal's, do not pass the project's strategy."""
+        """True if some trainings, such as a rehearsal's, bypass the project's strategy."""
         return self.searches or self.settings.rehearsal or self.settings.compare != "none"
 
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
@@ -124,14 +129,14 @@ class ProjectStrategy(Decentralized):
         return not obstacle_to_averages(plan, self._chosen(plan))
 
     def log_evaluations(self, plan: Plan, arguments: StartArguments) -> None:
-        """Say what the evaluations cost, or which of the project's are skipped."""
+        """Log what the evaluations cost, or which of the project's evaluations are skipped."""
 
     def orders_models(self, plan: Plan) -> bool:
-        """Return whether the nodes do exactly what the strategy does in a run with this plan."""
+        """Return whether the run is server-directed: nodes do exactly what the strategy does."""
         return False
 
     def directed_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
-        """Return the rounds of such a run; None if a plan says how the models are mixed."""
+        """Return the rounds of a server-directed run; None if a plan fixes the mixing."""
         return None
 
     def admits(self, plan: Plan) -> bool:
@@ -139,31 +144,31 @@ class ProjectStrategy(Decentralized):
         return self.settings.admit_new_nodes
 
     def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
-        """Return a block in which the project's strategy leaves its steps to the nodes."""
+        """Return a context in which the project's strategy leaves optimizer steps to the nodes."""
         return nullcontext()
 
     def check_round(self, refusals: Refusals, round: int) -> None:
         """Stop if the project has changed settings that the nodes have taken over."""
 
     def check_mean(self, refusals: Refusals, round: int) -> None:
-        """Stop the run if the project needs a plain mean that the nodes cannot compute."""
+        """Stop the run if the project needs a mean without the nodes' optimizer step."""
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
-        """Keep the nodes' records of each round for the project's strategy, and record them."""
+        """Buffer each round's records for the project's strategy, and record their metrics."""
         run = self._current
-        self.reports = {node: one.report for node, one in run.answers.reports.items()}
+        self.reports = {node: answer.report for node, answer in run.answers.reports.items()}
         return None, self._add_train_metrics(run.metrics_by_round(replies))
 
     def take_trained(self) -> ByRound:
         """Return the records of the rounds since the last call.
 
-        They include those of a node that has reported a round, and died before its reply.
+        They include the records of a node that reported a round, but died before its reply.
         """
         trained, self._trained = self._trained, {}
         return trained
 
     def add_round(self, round: int, records: dict[int, RecordDict]) -> None:
-        """Record the train metrics of one round, whose records the project's strategy has."""
+        """Record the train metrics of a round whose records need no buffering."""
         if records:
             super()._add_train_metrics({round: records})
 
@@ -176,7 +181,7 @@ class ProjectStrategy(Decentralized):
         """Search for the number of active nodes, if the plan needs that."""
 
     def with_search(self, result: GossipResult) -> GossipResult:
-        """Return the result of the run with that of the search before it."""
+        """Return ``result``, merged with the result of the preceding search."""
         return result
 
     def _own_aggregation(self) -> OwnAggregation:
@@ -197,5 +202,5 @@ class ProjectStrategy(Decentralized):
         return self.strategy_info.strategy, {}
 
     def _why_not_resumable(self) -> str:
-        has_own = "start" in self.strategy_info.overridden
-        return f"{self.strategy_info.name} has a start of its own" if has_own else ""
+        has_own_start = "start" in self.strategy_info.overridden
+        return f"{self.strategy_info.name} has a start of its own" if has_own_start else ""

@@ -1,4 +1,9 @@
-"""Stops a run whose strategy does something that needs a server, and names the line."""
+"""Stops a run when a project's strategy does something that decentralized rounds cannot do.
+
+A *refusal* is a ``PlanError``, for example for reading a single node's arrays, which stay at that
+node. If the action needs a server, the error names the project's source line. A *doubt* is a
+provisional refusal that can be withdrawn.
+"""
 
 from __future__ import annotations
 
@@ -23,43 +28,43 @@ _SIZES = (
 _LIBRARIES = {"flwr", __name__.partition(".")[0], "numpy", "torch", *sys.stdlib_module_names}
 
 _SEALED_TYPES = ("SealedTensor", "SumOfReplies", "StackOfReplies")
-"""Libraries that want real numbers raise a ``TypeError`` that names one of these classes."""
+"""Libraries that need real arrays raise a ``TypeError`` that names one of these placeholders."""
 
 
 @dataclass(slots=True)
 class Refusals:
-    """The reasons to stop the strategy with this ``name``."""
+    """Collects the refusals for the strategy called ``name``."""
 
     name: str
     first: PlanError | None = None
-    """It is kept, since the strategy's code may catch exceptions."""
+    """The first refusal, stored because the strategy's code may catch exceptions."""
     _doubts: list[PlanError] = field(default_factory=list)
 
     def check(self) -> None:
-        """Raise the first reason to stop. A doubt that was not withdrawn counts as one."""
+        """Raise the first refusal, if any. A doubt that was not withdrawn counts as one."""
         self.first = self.first or next(iter(self._doubts), None)
         if self.first:
             raise self.first
 
-    def doubt(self, deed: str, round: int) -> Callable[[], None]:
-        """Note a reason to stop at the project's running line, and return what withdraws it."""
-        error = self._error(deed, round, walk_stack(sys._getframe()))
+    def doubt(self, action: str, round: int) -> Callable[[], None]:
+        """Record a doubt at the project's current line; return a function that withdraws it."""
+        error = self._error(action, round, walk_stack(sys._getframe()))
         self._doubts.append(error)
         return partial(self._doubts.remove, error)
 
-    def needs_server(self, deed: str, round: int) -> NoReturn:
-        """End the run, because of the project's line that is running now."""
-        self.first = self.first or self._error(deed, round, walk_stack(sys._getframe()))
+    def needs_server(self, action: str, round: int) -> NoReturn:
+        """Raise a refusal that names the project's current line."""
+        self.first = self.first or self._error(action, round, walk_stack(sys._getframe()))
         raise self.first
 
-    def refuse(self, deed: str, round: int, remedy: str) -> NoReturn:
-        """End the run for something that the strategy has done."""
-        text = f"{self.name} {deed}{f' in round {round}' if round else ''}. {remedy}"
+    def refuse(self, action: str, round: int, remedy: str) -> NoReturn:
+        """Raise a refusal that names the strategy's ``action`` and a ``remedy``."""
+        text = f"{self.name} {action}{f' in round {round}' if round else ''}. {remedy}"
         self.first = self.first or PlanError(text)
         raise self.first
 
     def cause_of(self, error: BaseException, round: int) -> BaseException:
-        """Return the reason to give for an error that has ended the run."""
+        """Return the exception to report for an ``error`` that has ended the run."""
         is_sealed = isinstance(error, TypeError) and any(n in str(error) for n in _SEALED_TYPES)
         if is_sealed and not self.first:
             return self._error(READS, round, reversed(list(walk_tb(error.__traceback__))))
@@ -67,14 +72,14 @@ class Refusals:
             return self.first or self._doubts[0]
         return self.first or error
 
-    def _error(self, deed: str, round: int, frames: Iterable[tuple[FrameType, int]]) -> PlanError:
-        """Return the error with the first of the ``frames`` that belongs to the project."""
-        place = ""
+    def _error(self, action: str, round: int, frames: Iterable[tuple[FrameType, int]]) -> PlanError:
+        """Build a refusal that points to the first project frame in ``frames``."""
+        where = ""
         for frame, line in frames:
             if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
-                place = f" ({frame.f_code.co_filename}:{line})"
+                where = f" ({frame.f_code.co_filename}:{line})"
                 break
         return PlanError(
-            f"{self.name} {deed} in round {max(1, round)}{place}, which needs a server that has "
-            f"all models. {_SIZES if deed == READS else ''}{INSTEAD}"
+            f"{self.name} {action} in round {max(1, round)}{where}, which needs a server that has "
+            f"all models. {_SIZES if action == READS else ''}{INSTEAD}"
         )

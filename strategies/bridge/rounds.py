@@ -1,4 +1,9 @@
-"""The messages of a project's strategy, their replies, and what carries them out."""
+"""The interface between a project's strategy and the decentralized rounds at the ServerApp.
+
+The adapters for Flower's two APIs convert messages to :class:`Sent`, and get a :class:`Reply` for
+each from :class:`Rounds`. A model is passed as its *content*, the container of arrays inside an
+``ArrayRecord`` or ``Parameters``.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +29,15 @@ class Sent:
     model: Any
     """The content of its model."""
     records: RecordDict
-    """All others."""
+    """All records except the model."""
     header: Header
     keys: tuple[str, str]
-    """Those of the model and of the config."""
+    """The record keys of the model and the config."""
 
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """The model in a reply."""
+    """The model in a reply: its record key, and placeholders for its arrays."""
 
     key: str
     tensors: list[SealedTensor]
@@ -50,35 +55,35 @@ class Reply:
     """True if Flower would have no reply at all."""
 
     @staticmethod
-    def of(records: RecordDict, models: TrainedModels | None = None, place: int = 0) -> Reply:
-        """Return a node's records; those of a training come with its place among the ``models``."""
-        trained = Trained(models.forms[place][0], models.tensors(place)) if models else None
+    def of(records: RecordDict, models: TrainedModels | None = None, index: int = 0) -> Reply:
+        """Return a successful reply; after a training, with model ``index`` of ``models``."""
+        trained = Trained(models.forms[index][0], models.tensors(index)) if models else None
         return Reply(RecordDict(dict(records.items())), trained)
 
     @staticmethod
     def failed(roster: Roster, node_id: int, late: Collection[int] = ()) -> Reply:
-        """Return the reply that has the latest failure of a node."""
+        """Return a reply with a node's latest failure."""
         node = roster.node_of(node_id)
         return Reply(failure=roster.failures.get(node, [_NO_REPLY])[-1], is_late=node in late)
 
 
 class Rounds(Protocol):
-    """Carries out what a strategy does. Models are contents; see :mod:`.arrays.deferred`."""
+    """Executes a strategy's messages at the nodes, by a fixed plan or one order at a time."""
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return each message's reply; None if a simulated node was offline, or not awaited."""
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
-        """Do the same for an evaluation after the current round."""
+        """Return the replies, like :meth:`train`, for an evaluation after the current round."""
 
     def for_project(self, model: Any) -> Any:
-        """Return the model that the loop has, for code of the project."""
+        """Return the loop's ``model`` in the form that the project's code gets."""
 
     def for_loop(self, model: Any) -> Any:
-        """Return a model that this code has passed on, as Flower's loop is to hold it."""
+        """Return a ``model`` from the project's code in the form that Flower's loop holds."""
 
     def aggregated(self, model: Any | None) -> Any | None:
-        """Return the loop's next model, given the strategy's; None leaves it as it is."""
+        """Return the loop's next model, given the strategy's aggregate; None keeps the old one."""
 
     def complete(self, is_done: bool = False) -> None:
         """Have the current segment logged and saved, unless that was done; perhaps end the run."""
@@ -90,7 +95,7 @@ class Rounds(Protocol):
         """End the run with this model, or with the current one."""
 
     def save_models(self) -> None:
-        """Prepare for a wait for more nodes, during which those with the models may leave."""
+        """Fetch needed models before waiting for more nodes, since their holders may leave."""
         return None
 
     def check_metrics(self, returned: object = None, *, evaluating: bool) -> None:
@@ -99,15 +104,15 @@ class Rounds(Protocol):
 
     @property
     def current_content(self) -> Any:
-        """The content with which the loop goes on, or None if a plan decides on that."""
+        """The content with which the loop continues, or None if a plan decides on it."""
         return None
 
     def rescue(self) -> None:
-        """Fetch the models that code of the project has kept, before its error ends the run."""
+        """Fetch the models that the project's code has kept, before its error ends the run."""
 
     @property
     def fetched(self) -> set[int]:
-        """The rounds after which the ServerApp has got a model."""
+        """The rounds from which the ServerApp has fetched a model."""
 
 
 class Sampling(Protocol):
@@ -117,14 +122,14 @@ class Sampling(Protocol):
         """Return the node ids that replace Flower's sample of the ``offered`` ones."""
 
     def check(self, round: int, sent: Sequence[Sent], offered: Sequence[int] | None) -> None:
-        """Stop unless the strategy has written to such a set of nodes."""
+        """Stop the run unless ``sent`` addresses a permitted set of nodes."""
 
 
 def records_of(sent: Mapping[int, Sent]) -> UserRecords:
     """Return the records of messages with the same keys, by node."""
     return UserRecords(
         ConfigRecord(),
-        by_node={node: one.records for node, one in sent.items()},
-        headers={node: one.header for node, one in sent.items()},
-        keys=next((one.keys for one in sent.values()), None),
+        by_node={node: message.records for node, message in sent.items()},
+        headers={node: message.header for node, message in sent.items()},
+        keys=next((message.keys for message in sent.values()), None),
     )

@@ -1,4 +1,8 @@
-"""The grid that a strategy of the Message API gets, whose messages drive the run."""
+"""A proxy for Flower's ``Grid`` that turns a strategy's messages into decentralized rounds.
+
+A project's strategy of the Message API gets it at the ServerApp. Its train and evaluate messages go
+to the :class:`.FlowerLoopRun`, and train replies return with placeholders for the arrays.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +48,9 @@ class StrategyGrid:
         self._poll_limit_s = poll_limit_s
         self._grid = grid
         self._expected = 0  # the round whose train messages Flower's loop is about to send
-        self.latest_round = 0  # the last one that was asked for, even if it was not due
+        self.latest_round = 0  # the last requested round, even if it was skipped
         self._has_flowers_loop = False
-        self._rounds_before = 0  # those that Flower's running loop does not count
+        self._rounds_before = 0  # rounds that Flower's current loop does not count
         self._sampling = 0  # the round for whose training the strategy is choosing nodes
         self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
 
@@ -56,24 +60,24 @@ class StrategyGrid:
     def begin_loop(self) -> None:
         """Note that Flower's own loop runs the rounds."""
         self._has_flowers_loop = True
-        driven = self._driven
-        self._rounds_before = driven.round - driven.run.spec.resumed
-        if self._rounds_before and not driven.run.spec.orders_models:
-            remedy = f"With {driven.strategy.planned_by}, a run has only one."
-            remedy += f" {driven.strategy.without_plan}"
-            driven.refusals.refuse("begins a second loop", driven.round + 1, remedy)
+        flower_run = self._driven
+        self._rounds_before = flower_run.round - flower_run.run.spec.resumed
+        if self._rounds_before and not flower_run.run.spec.orders_models:
+            remedy = f"With {flower_run.strategy.planned_by}, a run has only one."
+            remedy += f" {flower_run.strategy.without_plan}"
+            flower_run.refusals.refuse("begins a second loop", flower_run.round + 1, remedy)
 
     def round_of(self, server_round: int) -> int:
         """Return the run's round for a ``server_round``, which each loop counts from 1."""
         return self._rounds_before + server_round
 
     def expect(self, round: int) -> None:
-        """Note that the next messages are those of a round, even if there are none."""
+        """Treat the next batch of messages as the training of ``round``, even if it is empty."""
         self._expected = round
 
     @contextmanager
     def sampling(self, round: int) -> Iterator[None]:
-        """Let Flower's ``sample_nodes`` return the active nodes of a round, if a plan has them."""
+        """Patch ``sample_nodes`` to return a round's active nodes, if a plan imposes them."""
         function = find_function("sample_nodes", ["grid", "min_available_nodes", "sample_size"])
         is_imposed = self._driven.strategy.imposes_nodes
         self._sampling = round
@@ -92,22 +96,22 @@ class StrategyGrid:
     ) -> list[Message]:
         """Return the replies that have come in time."""
         messages = list(messages)
-        others = [one for one in messages if not _kind(one)]
+        forwarded = [message for message in messages if not _kind(message)]
         replies = [reply for _, reply in self._answered(messages, timeout) if reply]
-        if others:
-            replies += self._checked(self._grid.send_and_receive(others, timeout=timeout))
+        if forwarded:
+            replies += self._checked(self._grid.send_and_receive(forwarded, timeout=timeout))
         return replies
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Run a round at once. Each message gets a reply, so that no loop waits in vain."""
+        """Run a round synchronously. Each message gets a reply, so that no loop polls in vain."""
         messages = list(messages)
-        others = [one for one in messages if not _kind(one)]
-        ids = list(self._grid.push_messages(others)) if others else []
-        began = self._now()
+        forwarded = [message for message in messages if not _kind(message)]
+        ids = list(self._grid.push_messages(forwarded)) if forwarded else []
+        started_at = self._now()
         for message, reply in self._answered(messages, None):
             ids.append(message.metadata.message_id)
             self._pulled[ids[-1]] = reply or unavailable(message)
-        if (waited_s := self._now() - began) > self._poll_limit_s:
+        if (waited_s := self._now() - started_at) > self._poll_limit_s:
             warn_once(self._driven.arguments.warned, "polling", OWN_POLLING, round(waited_s, 1))
         return ids
 
@@ -123,16 +127,16 @@ class StrategyGrid:
         message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
         """Return the replies to these messages, by default to all; each only once."""
-        wanted = message_ids if reply_to_message_ids is None else reply_to_message_ids
-        ids = list(self._pulled if wanted is None else wanted)
-        others = [one for one in ids if one not in self._pulled]
-        replies = [self._pulled.pop(one) for one in ids if one in self._pulled]
-        if wanted is None and not replies:
+        requested = message_ids if reply_to_message_ids is None else reply_to_message_ids
+        ids = list(self._pulled if requested is None else requested)
+        forwarded = [id for id in ids if id not in self._pulled]
+        replies = [self._pulled.pop(id) for id in ids if id in self._pulled]
+        if requested is None and not replies:
             return self._checked(self._grid.pull_messages())  # type: ignore[call-arg]
-        return replies + self._checked(self._grid.pull_messages(others) if others else ())
+        return replies + self._checked(self._grid.pull_messages(forwarded) if forwarded else ())
 
     def _checked(self, replies: Iterable[Message]) -> list[Message]:
-        """Return the replies to messages that were passed on, unless these were a training."""
+        """Return the replies to forwarded messages, but refuse train replies with arrays."""
         replies = list(replies)
         for reply in replies:
             is_train = reply.metadata.message_type.partition(".")[0] == MessageType.TRAIN
@@ -147,28 +151,30 @@ class StrategyGrid:
     def _answered(
         self, messages: list[Message], timeout: float | None
     ) -> list[tuple[Message, Message | None]]:
-        """Return each message for a training or an evaluation with its reply, if it has one."""
-        driven = self._driven
-        train = [one for one in messages if _kind(one) == MessageType.TRAIN]
-        evaluate = [one for one in messages if _kind(one) == MessageType.EVALUATE]
+        """Run the evaluate messages, then the train messages; pair each with its reply or None."""
+        flower_run = self._driven
+        train = [message for message in messages if _kind(message) == MessageType.TRAIN]
+        evaluate = [message for message in messages if _kind(message) == MessageType.EVALUATE]
         replies: list[Reply | None] = []
         # Flower's loop sends only evaluations that are due, so any other is the strategy's own.
-        is_own = self._has_flowers_loop and driven.is_open and driven.run.spec.orders_models
-        if evaluate and (driven.is_due(driven.round, evaluating=True) or is_own):
-            replies += driven.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
+        runs_extra = (
+            self._has_flowers_loop and flower_run.is_open and flower_run.run.spec.orders_models
+        )
+        if evaluate and (flower_run.is_due(flower_run.round, evaluating=True) or runs_extra):
+            replies += flower_run.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)
-        round = self._expected or driven.round + 1
+        round = self._expected or flower_run.round + 1
         is_round = bool(train or self._expected)
         if train and self._has_flowers_loop and not self._expected:
-            driven.insert_round()
+            flower_run.insert_round()
             self._rounds_before += 1
         self._expected = 0
         if is_round:
-            driven.reach(round)
+            flower_run.reach(round)
             self.latest_round = round
-        if is_round and driven.is_due(round):
-            replies += driven.train(round, self._sent(train), _deadline(train, timeout))
+        if is_round and flower_run.is_due(round):
+            replies += flower_run.train(round, self._sent(train), _deadline(train, timeout))
         else:
             replies += [None] * len(train)
         for message in (*evaluate, *train):
@@ -183,10 +189,10 @@ class StrategyGrid:
             key = model_key(content, settings.arrayrecord_key)
             if key is None:
                 self._refuse_without_model()
-            records = RecordDict({name: one for name, one in content.items() if name != key})
-            configs = [name for name, one in records.items() if isinstance(one, ConfigRecord)]
-            is_usual = settings.configrecord_key in configs or not configs
-            keys = key, settings.configrecord_key if is_usual else configs[0]
+            records = RecordDict({name: record for name, record in content.items() if name != key})
+            configs = [name for name, record in records.items() if isinstance(record, ConfigRecord)]
+            uses_default = settings.configrecord_key in configs or not configs
+            keys = key, settings.configrecord_key if uses_default else configs[0]
             header = Header(metadata.message_type, metadata.group_id)
             model = content_of(content[key])  # type: ignore[arg-type]
             sent.append(Sent(metadata.dst_node_id, model, records, header, keys))
@@ -202,11 +208,11 @@ def _sample_nodes(
     return sampled, offered
 
 
-def model_key(content: RecordDict, usual: str) -> str | None:
+def model_key(content: RecordDict, default_key: str) -> str | None:
     """Return the key of the model among the records of a message; None if it has no arrays."""
-    records = {key: one for key, one in content.items() if isinstance(one, ArrayRecord)}
-    means = [key for key, one in records.items() if isinstance(content_of(one), Deferred)]
-    return usual if usual in records else next(iter(means or records), None)
+    records = {key: record for key, record in content.items() if isinstance(record, ArrayRecord)}
+    means = [key for key, record in records.items() if isinstance(content_of(record), Deferred)]
+    return default_key if default_key in records else next(iter(means or records), None)
 
 
 def _kind(message: Message) -> str:
@@ -214,14 +220,14 @@ def _kind(message: Message) -> str:
     kind, _, action = message.metadata.message_type.partition(".")
     if kind == MessageType.TRAIN and not action:
         return kind
-    # Projects also name actions such as "train.statistics" that only ask the nodes something.
+    # Projects also use actions such as "train.statistics" that only query the nodes.
     has_model = model_key(message.content, "") is not None
     return kind if has_model and kind in (MessageType.TRAIN, MessageType.EVALUATE) else ""
 
 
 def _deadline(messages: list[Message], timeout: float | None) -> float:
     """Return the seconds to wait. Flower drops a reply once its message has expired."""
-    longest = max((one.metadata.ttl for one in messages), default=1.0)
+    longest = max((message.metadata.ttl for message in messages), default=1.0)
     return min(inf if timeout is None else timeout, longest)
 
 

@@ -1,4 +1,8 @@
-"""The facts about a strategy object that hold by construction: its class and its callbacks."""
+"""Inspects a project's Flower strategy: its base class, overridden methods and callbacks.
+
+From these facts the ServerApp infers, before any training, where the project's code can influence a
+round, and so whether rounds can be planned in advance.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.options.needs_server import FIXED_CLIPPING, base_advice
 
 _HARMLESS = {"summary", "initialize_parameters"}
-"""Methods of Flower's strategies that a class may override without a say in any round."""
+"""Methods of Flower's strategies that a class may override without influencing any round."""
 
 _AVERAGING = {"FedAvg", "FedProx", "FaultTolerantFedAvg"}
 _OPTIMIZERS = {"FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"}
@@ -29,10 +33,10 @@ _EVALUATE_CALLBACKS = (*_EVALUATE_METRICS, "on_evaluate_config_fn", "evaluate_fn
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """The surroundings in which a strategy is started."""
+    """The context in which a strategy is started."""
 
     has_callbacks: bool = False
-    """True if ``start`` has got ``evaluate_fn`` or ``should_stop``."""
+    """True if ``start`` was passed ``evaluate_fn`` or ``should_stop``."""
     has_own_server: bool = False
     """True if the ``Server`` or the ``ClientManager`` is a class of the project."""
     has_own_manager: bool = False
@@ -42,7 +46,7 @@ class Setting:
 
 @dataclass(frozen=True, slots=True)
 class StrategyInfo:
-    """Reads a strategy object of either API.
+    """Facts about a strategy object of either of Flower's APIs.
 
     Attributes
     ----------
@@ -59,11 +63,11 @@ class StrategyInfo:
 
     @staticmethod
     def of(strategy: Any, setting: Setting) -> StrategyInfo:
-        """Return the traits; raise ``PlanError`` for Flower's classes that need a server."""
+        """Inspect ``strategy``; raise ``PlanError`` for Flower's classes that need a server."""
         kind = type(strategy)
-        for one in filter(_is_flowers, kind.__mro__):
-            if advice := base_advice(one.__name__, is_extended=kind is not one):
-                prefix = "" if kind is one else f"{kind.__name__} extends {one.__name__}. "
+        for parent in filter(_is_flowers, kind.__mro__):
+            if advice := base_advice(parent.__name__, is_extended=kind is not parent):
+                prefix = "" if kind is parent else f"{kind.__name__} extends {parent.__name__}. "
                 raise PlanError(prefix + advice)
         base = next(filter(_is_flowers, kind.__mro__), None) or old.Strategy
         methods = {n for n in dir(base) if not n.startswith("__") and callable(getattr(base, n))}
@@ -95,24 +99,24 @@ class StrategyInfo:
 
     @property
     def optimizers(self) -> list[StrategyInfo]:
-        """The strategies with one of Flower's optimizers: this one, and those that it wraps."""
+        """This strategy and the strategies it wraps, if they have one of Flower's optimizers."""
         strategies = [self.strategy]
-        for strategy in strategies:  # grows meanwhile
+        for strategy in strategies:  # grows during the loop
             for value in getattr(strategy, "__dict__", {}).values():
-                # An attribute may be any object, so only its class is asked.
+                # An attribute may be any object, so inspect only its class.
                 has_step = any(hasattr(type(value), name) for name in _AGGREGATING)
-                if has_step and all(value is not known for known in strategies):
+                if has_step and all(value is not seen for seen in strategies):
                     strategies.append(value)
         extended = (
             StrategyInfo(strategy, base, frozenset(), self.setting)
             for strategy in strategies
             for base in [*filter(_is_flowers, type(strategy).__mro__)][:1]
         )
-        return [traits for traits in extended if traits.has_optimizer]
+        return [info for info in extended if info.has_optimizer]
 
     @property
     def averaging(self) -> Any:
-        """The class of Flower whose methods do such a strategy's work, without its optimizer."""
+        """The Flower class that does this strategy's work, minus the server optimizer."""
         kinds: list[Any] = [FedProx, FedAvg]
         if self.is_old:
             kinds = [old.FedProx, old.FaultTolerantFedAvg, old.FedAvg]
@@ -128,8 +132,8 @@ class StrategyInfo:
     @property
     def selects(self) -> bool:
         """True if code of the project has a say in which nodes train."""
-        has_own = bool(self.overridden & _SAMPLING) or self.setting.has_own_manager
-        return has_own or not self.extends_fedavg
+        is_custom = bool(self.overridden & _SAMPLING) or self.setting.has_own_manager
+        return is_custom or not self.extends_fedavg
 
     @property
     def samples(self) -> bool:
@@ -154,7 +158,7 @@ class StrategyInfo:
 
     @property
     def steers_evaluation(self) -> bool:
-        """True if code of the project runs in each evaluation, or if that samples nodes."""
+        """True if code of the project runs in each evaluation, or the evaluators are sampled."""
         if self.setting.has_callbacks or self._has_any(_EVALUATE_CALLBACKS):
             return True
         return self.samples_evaluators
@@ -173,12 +177,12 @@ class StrategyInfo:
         if self.evaluates:
             names += ["configure_evaluate", "aggregate_evaluate", "on_evaluate_config_fn"]
             names += _EVALUATE_METRICS
-        callbacks = (one for one in names if one in _EVALUATE_CALLBACKS and self._has_any((one,)))
-        return [*(f"{self.name}.{one}" for one in names if one in self.overridden), *callbacks]
+        callbacks = (n for n in names if n in _EVALUATE_CALLBACKS and self._has_any((n,)))
+        return [*(f"{self.name}.{n}" for n in names if n in self.overridden), *callbacks]
 
     @property
     def may_average(self) -> bool:
-        """True if code of the project may give the replies their weights."""
+        """True if code of the project may choose the replies' weights."""
         # A subclass without a method of its own may still have a property.
         is_flowers = type(self.strategy) is self.base and self.extends_fedavg
         return bool(self.overridden) or self.setting.has_own_server or not is_flowers
@@ -195,9 +199,9 @@ class StrategyInfo:
 
     @property
     def may_change_mean(self) -> bool:
-        """True if the strategy's next model may be another one than the mean of the replies."""
-        has_own = self.overridden & _AGGREGATING
-        return bool(has_own) or self.base.__name__ not in _AVERAGING
+        """True if the strategy's next model may differ from the mean of the replies."""
+        overrides = self.overridden & _AGGREGATING
+        return bool(overrides) or self.base.__name__ not in _AVERAGING
 
     @property
     def may_discard(self) -> bool:
@@ -212,7 +216,7 @@ class StrategyInfo:
 
     @property
     def min_train_nodes(self) -> int:
-        """The same for a training alone."""
+        """The number of nodes that Flower's code waits for before a training; 0 if unknown."""
         return max(self._minimum("available"), self._minimum("fit" if self.is_old else "train"))
 
     def num_trained(self, num_nodes: int) -> int:
@@ -236,20 +240,20 @@ class StrategyInfo:
         return int(getattr(self.strategy, f"min_{kind}_{unit}", 0)) if self.extends_fedavg else 0
 
     def _has_any(self, callbacks: tuple[str, ...]) -> bool:
-        found = (getattr(self.strategy, name, None) for name in callbacks)
-        return any(one is not None and not _is_flowers(one) for one in found)
+        functions = (getattr(self.strategy, name, None) for name in callbacks)
+        return any(function is not None and not _is_flowers(function) for function in functions)
 
 
-def _is_flowers(thing: Any) -> bool:
-    return str(getattr(thing, "__module__", "")).startswith("flwr.")
+def _is_flowers(definition: Any) -> bool:
+    return str(getattr(definition, "__module__", "")).startswith("flwr.")
 
 
 def is_central_dp(strategy: Any) -> bool:
-    """Return True for an object of one of Flower's four classes, and not of a subclass."""
+    """Return True for Flower's four fixed-clipping DP wrappers, but not for their subclasses."""
     kind = type(strategy)
     return kind.__module__.startswith("flwr.") and bool(re.fullmatch(FIXED_CLIPPING, kind.__name__))
 
 
 def unwrapped(strategy: Any) -> Any:
-    """Return the strategy whose methods run."""
+    """Return the strategy inside a central DP wrapper, else ``strategy`` itself."""
     return strategy.strategy if is_central_dp(strategy) else strategy

@@ -1,7 +1,7 @@
-"""Gossip and Teleportation around a project's own strategy, or under Flower's old server.
+"""Runs ``Gossip(strategy=...)`` and ``Teleportation(strategy=...)``, also on Flower's old server.
 
-The project's strategy writes the configs, aggregates the metrics and may read the mean. It does not
-choose the nodes or the weights.
+The Gossip or Teleportation object, the *planner*, chooses the nodes and the mixing weights. The
+project's strategy writes the configs, aggregates the metrics and may read the mean.
 
 In a round without an evaluation, code that reads the model still gets the mean. A loop of the
 project gets ``None`` from ``evaluate_fn`` there, and ``should_stop`` finds no new evaluation.
@@ -57,15 +57,15 @@ class WrappedStrategy(ProjectStrategy):
     def __init__(
         self, project: Any, setting: Setting, planner: Decentralized, options: Options
     ) -> None:
-        traits = StrategyInfo.of(unwrapped(project), setting)
-        _check(project, traits, planner)
-        self._planner = copy(planner)  # a resume or a search settles what the user has left open
-        if traits.selects and isinstance(self._planner, Gossip):
+        info = StrategyInfo.of(unwrapped(project), setting)
+        _check(project, info, planner)
+        self._planner = copy(planner)  # a resume or a search fills in the unset options
+        if info.selects and isinstance(self._planner, Gossip):
             self._planner._gossip_expect_resting()
-        self._written = planner  # the object whose attributes its configure_round may change
+        self._written = planner  # the user's object, which configure_round may modify
         self._found: SearchResult | None = None
-        given: Options = {"weighting": EQUAL, **options}
-        super().__init__(traits, self._completed(traits, given))
+        with_defaults: Options = {"weighting": EQUAL, **options}
+        super().__init__(info, self._completed(info, with_defaults))
         self.planned_by = self.label
         self.topology: str | Topology = vars(planner).get("topology", "auto")
         self.searches = planner._own_search() is not None
@@ -103,7 +103,7 @@ class WrappedStrategy(ProjectStrategy):
         return f"{self._planner.describe()}, with {name}"
 
     def log_plan(self, plan: Plan) -> None:
-        """Say what the planner makes of the nodes."""
+        """Log how the planner uses the nodes."""
         self._inner(plan.num_nodes)._log_plan(plan)
         if not self._gossip_is_sampled:
             return
@@ -119,7 +119,7 @@ class WrappedStrategy(ProjectStrategy):
             log(WARNING, text, self.strategy_info.name)
 
     def log_evaluations(self, plan: Plan, arguments: StartArguments) -> None:
-        """Say what the evaluations cost, or which of the project's are skipped."""
+        """Log what the evaluations cost, or which of the project's evaluations are skipped."""
         every = self._evaluate_every(plan.num_rounds)
         when = _NOT_NOW if arguments.resuming.state else ""
         if is_between_averages(plan, arguments.evaluate_every):
@@ -140,7 +140,7 @@ class WrappedStrategy(ProjectStrategy):
         super()._gossip_begin(resumed)
         if not self._planner._gossip_draws_seed:
             return
-        # From the generator with which Flower samples, so that random.seed repeats a run.
+        # Draw from the generator with which Flower samples, so that random.seed reproduces a run.
         seed = getattr(resumed.schedule, "seed", 0) if resumed else random.getrandbits(31)
         self.settings = replace(self.settings, seed=seed)
         self._planner.settings = replace(self._planner.settings, seed=seed)
@@ -148,14 +148,14 @@ class WrappedStrategy(ProjectStrategy):
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or self._gossip_average_every(num_rounds) or 1
 
-    def _follow(self, earlier: Plan) -> None:
-        self._planner._follow(earlier)
+    def _follow(self, previous_plan: Plan) -> None:
+        self._planner._follow(previous_plan)
 
     def _why_not_resumable(self) -> str:
         return self._planner._why_not_resumable() or super()._why_not_resumable()
 
     def search_first(self, roster: Roster, arguments: StartArguments) -> None:
-        """Run the planner's search, if it has one, and plan with the number that it finds."""
+        """Run the planner's search for ``num_active``, if any, and plan with its result."""
         search = self._planner._own_search()
         if search is None:
             return
@@ -173,38 +173,38 @@ class WrappedStrategy(ProjectStrategy):
         search = copy(search)
         search.settings = replace(self.settings, fraction_evaluate=float(asks_nodes))
         search._reports_as_sent, search._drops_by_default = True, self._drops_by_default
-        given = replace(
+        search_arguments = replace(
             arguments,
             evaluate_every=arguments.num_rounds,
-            # It may keep a history or the best model, so it sees candidates only if it must.
+            # It may keep a history or the best model, so call it only if no nodes evaluate.
             evaluate_fn=None if asks_nodes else arguments.evaluate_fn,
             should_stop=None,
             on_round=None,
         )
-        self._found = search._execute(roster, given)
+        self._found = search._execute(roster, search_arguments)
         self._planner = Teleportation(self._found.num_active, search.topology, **self._options)
 
     def with_search(self, result: GossipResult) -> GossipResult:
         """Return the result with the trials of the search, and with its traffic and time."""
-        found = self._found
-        if found is None:
+        search = self._found
+        if search is None:
             return result
         seconds = result.simulated_seconds
-        values = {one.name: getattr(result, one.name) for one in fields(result)}
-        values["traffic"] += found.traffic
-        values["simulated_seconds"] = seconds and seconds + (found.simulated_seconds or 0.0)
-        both = replace(found, slots=range(found.num_active), **values)
-        both._gossip_recorded = result._gossip_recorded
-        return both
+        values = {field.name: getattr(result, field.name) for field in fields(result)}
+        values["traffic"] += search.traffic
+        values["simulated_seconds"] = seconds and seconds + (search.simulated_seconds or 0.0)
+        merged = replace(search, slots=range(search.num_active), **values)
+        merged._gossip_recorded = result._gossip_recorded
+        return merged
 
 
-def _check(project: Any, traits: StrategyInfo, planner: Decentralized) -> None:
-    """Raise ``PlanError`` for what the two cannot do together."""
+def _check(project: Any, info: StrategyInfo, planner: Decentralized) -> None:
+    """Raise ``PlanError`` if the project's strategy and the planner are incompatible."""
     name = type(planner).__name__
     planner._refuse_conflicts()
-    if traits.has_optimizer:
+    if info.has_optimizer:
         raise PlanError(
-            f"{traits.name} has a server optimizer, which needs one exact average, so {name} "
+            f"{info.name} has a server optimizer, which needs one exact average, so {name} "
             f"cannot keep it. {_INSTEAD} Or give {name} a FedAvg, and momentum=0.7."
         )
     if is_central_dp(project):
@@ -218,10 +218,10 @@ def _check(project: Any, traits: StrategyInfo, planner: Decentralized) -> None:
         )
     if getattr(planner, "learning_rates", ()):
         raise PlanError(
-            f"learning_rates is given, but {traits.name} writes the configs: leave it out."
+            f"learning_rates is given, but {info.name} writes the configs: leave it out."
         )
-    for method in (one for one in (*HOOKS, "start") if is_replaced(type(planner), one)):
+    for method in (name for name in (*HOOKS, "start") if is_replaced(type(planner), name)):
         raise PlanError(
-            f"{name} overrides {method}, but Flower calls that of {traits.name}: move the code to "
+            f"{name} overrides {method}, but Flower calls that of {info.name}: move the code to "
             f"a subclass of FedAvg, and pass it as {name}(strategy=...)."
         )

@@ -1,1 +1,1 @@
-"""The arrays that a strategy gets: means on demand, and sealed ones in the replies."""
+"""The arrays that a project's strategy gets: lazy means, and sealed placeholders in replies."""

@@ -1,6 +1,7 @@
-"""The models that a project's strategy gets. They are fetched from the nodes when code reads them.
+"""Lazy models for a project's strategy, which the ServerApp fetches only if code reads them.
 
-``Content`` is what an ``ArrayRecord`` or the old API's ``Parameters`` keep their arrays in.
+A *content* is the dict or list in which an ``ArrayRecord`` or the old API's ``Parameters`` keeps
+its arrays. A lazy content lets a strategy pass the global model on without downloading it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _NUMPY = "numpy.ndarray"
 
 
 class Deferred:
-    """A content that is loaded when it is first used; ``model`` tells the run which one it is."""
+    """A content that is loaded on first use; ``model`` identifies it to the run."""
 
     def __init__(self, model: Any, load: Callable[[], Any]) -> None:
         self.model = model
@@ -68,12 +69,12 @@ class DeferredTensors(Deferred, UserList[bytes]):  # type: ignore[override]
 
 
 def deferred(model: Any, load: Callable[[], Any], is_old: bool) -> Any:
-    """Return a content for one of Flower's APIs."""
+    """Return a lazy content for the old API or the Message API."""
     return (DeferredTensors if is_old else DeferredArrays)(model, load)
 
 
 def is_unread(content: object) -> bool:
-    """Return whether ``content`` is a model of the nodes that no code can have changed."""
+    """Return whether ``content`` is lazy and not loaded, so no code can have changed it."""
     return isinstance(content, Deferred) and not content.is_loaded
 
 
@@ -85,28 +86,28 @@ def content_in(record: ArrayRecord, is_old: bool) -> Any:
 
 
 def record_of(content: Content) -> ArrayRecord:
-    """Return a record that keeps the arrays which ``content`` has now."""
+    """Return a snapshot of the arrays in ``content``, as a record."""
     if isinstance(content, Mapping):
         return record_with(content_in(record_with(content), is_old=False))
-    bare = {str(place): Array("", (), _NUMPY, one) for place, one in enumerate(content)}
+    bare = {str(index): Array("", (), _NUMPY, data) for index, data in enumerate(content)}
     arrays = from_record(record_with(bare)).items()
     return record_with({n: Array(a.dtype.name, a.shape, _NUMPY, bare[n].data) for n, a in arrays})
 
 
 def has_numbers_of(record: ArrayRecord, other: ArrayRecord) -> bool:
-    """Return whether a record is the ``other`` one, up to the rounding of a conversion."""
+    """Return whether two records are equal, up to the rounding of a dtype conversion."""
     if list(record) != list(other):
         return False
     if all(record[name].data == array.data for name, array in other.items()):
         return True
-    found, wanted = from_record(record), from_record(other)
-    return all(_is_close(found[name], array) for name, array in wanted.items())
+    actual, expected = from_record(record), from_record(other)
+    return all(_is_close(actual[name], array) for name, array in expected.items())
 
 
-def _is_close(found: np.ndarray, wanted: np.ndarray) -> bool:
-    if found.shape != wanted.shape:
+def _is_close(actual: np.ndarray, expected: np.ndarray) -> bool:
+    if actual.shape != expected.shape:
         return False
-    floats = [one.dtype for one in (found, wanted) if one.dtype.kind in "fc"]
-    # Half precision is no mere conversion: it changes the model.
-    rounding = min(max((float(np.finfo(one).eps) for one in floats), default=0.0), 2.0**-23)
-    return np.allclose(found, wanted, rtol=4 * rounding, atol=0, equal_nan=True)
+    floats = [array.dtype for array in (actual, expected) if array.dtype.kind in "fc"]
+    # Tolerate float32 rounding at most: half precision changes the model.
+    rounding = min(max((float(np.finfo(dtype).eps) for dtype in floats), default=0.0), 2.0**-23)
+    return np.allclose(actual, expected, rtol=4 * rounding, atol=0, equal_nan=True)

@@ -1,4 +1,8 @@
-"""Makes sure that no code goes on with a real array to which ``+=`` has added that of a node."""
+"""Guards ``total += array`` in a project's strategy, where ``array`` is a node's placeholder.
+
+Its values stay at the node, so the real array ``total`` cannot be updated, and ``+=`` rebinds the
+name to a symbolic sum. That is only correct if nothing else references the old array.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +21,10 @@ IN_PLACE = (
 
 
 def expect_release(array: np.ndarray, models: TrainedModels, caller: FrameType) -> None:
-    """Let the run stop unless the running line of ``caller`` frees the memory of ``array``.
+    """Make the run fail unless the current line of ``caller`` frees the memory of ``array``.
 
-    That line goes on with a sum instead of the array, so any other holder misses the term. Filling
-    the array in later would not do: nothing tells us whether code has read it in the meantime.
+    Any other reference would miss the added term. Filling the array in later would not do: nothing
+    tells us whether code has read it in the meantime.
     """
     owner = array if array.base is None else array.base
     if type(owner) is not np.ndarray or owner.base is not None:  # such as a tensor's memory
@@ -29,7 +33,7 @@ def expect_release(array: np.ndarray, models: TrainedModels, caller: FrameType) 
     line = caller.f_code, caller.f_lineno
 
     def on_release() -> None:
-        frame = sys._getframe(1).f_back  # the one below that of weakref.finalize
+        frame = sys._getframe(1).f_back  # the frame below weakref.finalize
         if frame and (frame.f_code, frame.f_lineno) == line:
             withdraw_doubt()
 

@@ -1,6 +1,9 @@
-"""The functions of Flower and numpy that work differently while ``serverless`` runs a strategy.
+"""Temporary monkey patches of Flower and numpy, active while a project's strategy runs.
 
-They differ only for sealed arrays, or for that strategy object. So the object keeps its class, and
+Replies contain *sealed* arrays, placeholders whose values stay at the nodes. The patched averaging
+functions only record each reply's weight, and return a lazy mean.
+
+The patches affect only sealed arrays, or that strategy object. So the object keeps its class, and
 it does not matter whether it calls them through ``super()``, a wrapped strategy or an import.
 """
 
@@ -27,7 +30,7 @@ Method = Callable[..., Any]
 """Is called as ``method(original, strategy, *args, **kwargs)``."""
 
 _WRAPPER_FRAMES = 3
-"""Those of ``_mean_arrays``, of our wrapper, and of the wrapped function."""
+"""The frames of ``_mean_arrays``, our wrapper and the wrapped function."""
 
 _methods: list[tuple[object, type, str, Method]] = []
 
@@ -36,7 +39,7 @@ _methods: list[tuple[object, type, str, Method]] = []
 def sealed_arrays_in_flower(is_old: bool) -> Iterator[None]:
     """Let Flower's functions take sealed arrays during the block.
 
-    The averaging functions could do without: their sums would be fetched at once.
+    Patching the averaging functions is optional: unpatched, their sums would be fetched at once.
     """
     averaging: dict[str, tuple[list[str], Method]] = {
         "aggregate_arrayrecords": (["records", "weighting_metric_name"], _aggregate_records)
@@ -61,7 +64,7 @@ def sealed_arrays_in_flower(is_old: bool) -> Iterator[None]:
 def sealed_lists_in_numpy() -> Iterator[None]:
     """Let numpy's sums and means take a list of sealed arrays during the block.
 
-    numpy asks an array how to compute these, but not the elements of a list.
+    numpy dispatches these functions on an array's type, but not on the elements of a list.
     """
     with ExitStack() as stack:
         for function, wrapper in _FOR_LISTS.items():
@@ -78,8 +81,8 @@ def _reduce_list(function: Any, original: Method, /, a: Any, *args: Any, **kwarg
         return function(stack, *args, **kwargs)
     if a and all(type(model) in (list, tuple) and len(model) == len(a[0]) for model in a):
         stacks = [sealed_stack(layer) for layer in zip(*a, strict=True)]
-        if stacks and all(one is not None for one in stacks):
-            return np.array([function(one, *args, **kwargs) for one in stacks])
+        if stacks and all(stack is not None for stack in stacks):
+            return np.array([function(stack, *args, **kwargs) for stack in stacks])
     return original(a, *args, **kwargs)
 
 
@@ -100,8 +103,8 @@ def _patch_method(kind: type, name: str) -> Undo:
     original = getattr(kind, name)
 
     def dispatch(self: object, *args: Any, **kwargs: Any) -> Any:
-        for strategy, owner, its_name, method in list(_methods):
-            if strategy is self and (owner, its_name) == (kind, name):
+        for strategy, owner, method_name, method in list(_methods):
+            if strategy is self and (owner, method_name) == (kind, name):
                 return method(original, self, *args, **kwargs)
         return original(self, *args, **kwargs)
 
@@ -123,47 +126,49 @@ def _to_ndarray(original: Method, tensor: Any) -> Any:
 def _aggregate_records(
     original: Method, records: list[RecordDict], weighting_metric_name: str
 ) -> Any:
-    """Return Flower's mean of the replies, which nobody computes unless it is needed."""
+    """Return Flower's weighted mean of the replies, lazily if they are sealed."""
     weighted = []
     for record in records:
-        arrays = [item for one in record.array_records.values() for item in one.items()]
+        arrays = [item for r in record.array_records.values() for item in r.items()]
         reply = whole_reply(array.data for _, array in arrays)
         if reply is None or any(name != array.data.spec.name for name, array in arrays):  # type: ignore[attr-defined]
             return original(records, weighting_metric_name)
         metrics = next(iter(record.metric_records.values()))
         weighted.append((reply, metrics[weighting_metric_name]))
-    found = _weights(weighted)
-    if found is None:
+    collected = _collect_weights(weighted)
+    if collected is None:
         return original(records, weighting_metric_name)
-    return record_with(found[0].mean(found[1]))
+    return record_with(collected[0].mean(collected[1]))
 
 
 def _aggregate_inplace(original: Method, results: Sequence[Any]) -> Any:
-    found = _weights([(whole_reply(r.parameters.tensors), r.num_examples) for _, r in results])
-    return original(results) if found is None else _mean_arrays(*found)
+    collected = _collect_weights(
+        [(whole_reply(r.parameters.tensors), r.num_examples) for _, r in results]
+    )
+    return original(results) if collected is None else _mean_arrays(*collected)
 
 
 def _aggregate(original: Method, results: Sequence[Any]) -> Any:
-    found = _weights([(_reply_in(arrays), count) for arrays, count in results])
-    return original(results) if found is None else _mean_arrays(*found)
+    collected = _collect_weights([(_reply_in(arrays), count) for arrays, count in results])
+    return original(results) if collected is None else _mean_arrays(*collected)
 
 
 def _to_parameters(original: Method, ndarrays: Any) -> Any:
-    """Return a mean of Flower's that nobody has touched without computing it."""
+    """Convert arrays to ``Parameters``, which stay lazy if they are Flower's unmodified mean."""
     first = ndarrays[0] if type(ndarrays) is list and ndarrays else None
     if type(first) is not SumOfReplies or not first.is_mean or not _is_model(ndarrays):
         return original(ndarrays)
-    if not all(one.weights is first.weights for one in ndarrays):
+    if not all(array.weights is first.weights for array in ndarrays):
         return original(ndarrays)
     if not np.isclose(sum(first.weights.values()), 1.0, rtol=1e-12, atol=0):
         return original(ndarrays)
     return old.Parameters(first.models.mean(first.weights), "numpy.ndarray")
 
 
-def _weights(
+def _collect_weights(
     weighted: Sequence[tuple[tuple[TrainedModels, int] | None, Any]],
 ) -> tuple[TrainedModels, dict[int, float]] | None:
-    """Return the round and the weights of whole replies; None if there is anything else."""
+    """Return the round's models and the weights by index; None unless all replies are whole."""
     weights: dict[int, float] = {}
     rounds = set()
     for reply, weight in weighted:
@@ -172,14 +177,16 @@ def _weights(
         rounds.add(reply[0])
         weights[reply[1]] = weights.get(reply[1], 0.0) + float(weight)
     if len(rounds) > 1:
-        max(rounds, key=lambda one: one.round).stop("averages replies of different training steps")
+        max(rounds, key=lambda models: models.round).stop(
+            "averages replies of different training steps"
+        )
     return (rounds.pop(), weights) if rounds else None
 
 
 def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[Any]:
-    """Return the arrays of a mean; real ones, unless Flower's own code passes them on."""
+    """Return the arrays of a mean: symbolic if the caller is Flower's code, else computed."""
     total = sum(weights.values())
-    shares = {place: weight / total for place, weight in weights.items()}
+    shares = {index: weight / total for index, weight in weights.items()}
     specs = (tensor.spec for tensor in models.tensors(max(shares, key=shares.__getitem__)))
     sums = [
         SumOfReplies(models, spec, shares, np.result_type(spec.dtype, 1.0), is_mean=True)
@@ -187,24 +194,24 @@ def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[Any]:
     ]
     caller = sys._getframe(_WRAPPER_FRAMES).f_globals
     is_flowers = str(caller.get("__name__")).startswith("flwr.")
-    return sums if is_flowers else [one.numbers() for one in sums]
+    return sums if is_flowers else [array.numbers() for array in sums]
 
 
 def _reply_in(arrays: Sequence[Any]) -> tuple[TrainedModels, int] | None:
-    """Return the round and the place of a reply, if these are all its arrays, unchanged."""
+    """Return a reply's round of models and its index, if these are all its arrays, unchanged."""
     if type(arrays) is not list or not _is_model(arrays):
         return None
-    place = next(iter(arrays[0].weights))
-    return (arrays[0].models, place) if all(a.weights == {place: 1.0} for a in arrays) else None
+    index = next(iter(arrays[0].weights))
+    return (arrays[0].models, index) if all(a.weights == {index: 1.0} for a in arrays) else None
 
 
 def _is_model(arrays: list[Any]) -> bool:
-    """Return whether these are sums of one round, one for each array of its model."""
-    if not arrays or not all(type(one) is SumOfReplies for one in arrays):
+    """Return whether ``arrays`` are symbolic sums of one round, one per array of its model."""
+    if not arrays or not all(type(array) is SumOfReplies for array in arrays):
         return False
     models, weights = arrays[0].models, arrays[0].weights
-    if not weights or not all(one.models is models and one.offset is None for one in arrays):
+    if not weights or not all(a.models is models and a.offset is None for a in arrays):
         return False
-    place = max(weights, key=weights.__getitem__)
-    wanted = [(name, np.result_type(dtype, 1.0)) for name, dtype, _, _ in models.forms[place][1]]
-    return [(one.spec.name, np.result_type(one.dtype, 1.0)) for one in arrays] == wanted
+    index = max(weights, key=weights.__getitem__)
+    expected = [(name, np.result_type(dtype, 1.0)) for name, dtype, _, _ in models.forms[index][1]]
+    return [(a.spec.name, np.result_type(a.dtype, 1.0)) for a in arrays] == expected

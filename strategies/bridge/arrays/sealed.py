@@ -1,7 +1,8 @@
-"""The arrays in the nodes' replies, of which a strategy knows all but the numbers.
+"""Sealed arrays: the placeholders that a project's strategy gets for the arrays in train replies.
 
-It can add them up with weights (:mod:`.sums`). Anything else that needs their numbers stops the
-run, so its code never sees a made-up model.
+They have a name, dtype, shape and size, but their values stay at the nodes. The strategy can form
+weighted sums of them (:mod:`.sums`). Anything else that needs the values stops the run, so its code
+never sees a made-up model.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from flwr_gossip.strategies.bridge.refusals import READS, Refusals
 from .deferred import record_of
 
 Weights = Mapping[int, float]
-"""The place of a reply in its round -> its weight."""
+"""The index of a reply in its round -> its weight."""
 
 
 _HEADER_BYTES = sys.getsizeof([]) - [].__sizeof__()
@@ -31,7 +32,7 @@ _HEADER_BYTES = sys.getsizeof([]) - [].__sizeof__()
 
 
 class Spec(NamedTuple):
-    """One array of a reply."""
+    """The metadata of one array in a reply."""
 
     name: str
     dtype: str
@@ -45,28 +46,28 @@ class TrainedModels:
 
     round: int
     forms: Mapping[int, ReplyForm]
-    """The place of each valid reply -> the form of its model."""
+    """The index of each valid reply -> its model's record key and array metadata."""
     order_mean: Callable[[Weights], Any]
     """Returns the content of the mean with these weights."""
     refusals: Refusals
     sums: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
-    """The sums that code of the project may still read, by their ids."""
+    """The symbolic sums that the project's code may still read, by ``id()``."""
     _numbers: dict[object, dict[str, np.ndarray]] = field(default_factory=dict)
     _is_over: bool = False
 
-    def tensors(self, place: int) -> list[SealedTensor]:
-        """Return the content of ``Parameters`` for a reply."""
-        return [SealedTensor(self, place, Spec(*one)) for one in self.forms[place][1]]
+    def tensors(self, index: int) -> list[SealedTensor]:
+        """Return the placeholders for the arrays of reply ``index``."""
+        return [SealedTensor(self, index, Spec(*spec)) for spec in self.forms[index][1]]
 
     def mean(self, weights: Weights) -> Any:
-        """Return the content of a weighted mean, which nobody computes unless it is needed."""
+        """Return a weighted mean as a lazy collection of arrays."""
         if self._is_over:
             self.stop(f"averages replies of round {self.round} after later ones were sent")
-        if not all(0 <= one < math.inf for one in weights.values()):
+        if not all(0 <= weight < math.inf for weight in weights.values()):
             self.stop("gives a reply a weight that is negative or not finite")
         if not any(weights.values()):
             raise ZeroDivisionError("the weights of the replies add up to zero")
-        return self.order_mean({place: one for place, one in weights.items() if one})
+        return self.order_mean({index: weight for index, weight in weights.items() if weight})
 
     def array(self, weights: Weights, spec: Spec) -> np.ndarray:
         """Return one array of the mean with these weights."""
@@ -74,7 +75,7 @@ class TrainedModels:
         if key not in self._numbers:
             self._numbers[key] = from_record(record_of(self.mean(weights)))
         mean = self._numbers[key]
-        if any(len(self.forms[place][1]) != len(mean) for place in weights):
+        if any(len(self.forms[index][1]) != len(mean) for index in weights):
             self.stop("averages replies by hand that have other arrays than the model")
         if spec.name not in mean or mean[spec.name].shape != spec.shape:
             self.stop("averages replies by hand whose arrays differ in names or order")
@@ -82,29 +83,29 @@ class TrainedModels:
 
     def close(self) -> None:
         """Compute the means that code has kept, since the nodes are about to drop the models."""
-        for one in list(self.sums.values()):
-            one.settle()
+        for symbolic_sum in list(self.sums.values()):
+            symbolic_sum.settle()
         self._numbers, self._is_over = {}, True
 
-    def stop(self, deed: str = READS) -> NoReturn:
-        """End the run."""
-        self.refusals.needs_server(deed, self.round)
+    def stop(self, action: str = READS) -> NoReturn:
+        """End the run, because the strategy's ``action`` needs a server."""
+        self.refusals.needs_server(action, self.round)
 
 
 def shares_of(weights: Weights) -> tuple[tuple[int, str], ...]:
-    """Return a value that is the same for weights which give the same mean."""
+    """Return the normalized weights as a key, which is equal for weights with the same mean."""
     total = sum(weights.values())
-    return tuple((place, f"{one / total:.11e}") for place, one in sorted(weights.items()) if one)
+    return tuple((index, f"{w / total:.11e}") for index, w in sorted(weights.items()) if w)
 
 
 class SealedTensor:
-    """Stands for the bytes of one array in a reply, and knows only how many they are."""
+    """A placeholder for one array's bytes in the reply with index ``place``. Reading it raises."""
 
     __slots__ = ("models", "place", "spec")
 
-    def __init__(self, models: TrainedModels, place: int, spec: Spec) -> None:
+    def __init__(self, models: TrainedModels, index: int, spec: Spec) -> None:
         self.models = models
-        self.place = place
+        self.place = index
         self.spec = spec
 
     @property  # type: ignore[misc]
@@ -140,7 +141,7 @@ class SealedTensor:
 
 
 def is_sealed(data: object) -> bool:
-    """Return whether these are the bytes of an array that stays at its node."""
+    """Return whether ``data`` is a placeholder for an array that stays at its node."""
     return type(data) is SealedTensor
 
 
@@ -167,11 +168,11 @@ class SealedRecord(ArrayRecord):
 
 
 def whole_reply(tensors: Iterable[Any]) -> tuple[TrainedModels, int] | None:
-    """Return the round and the place of a reply, if these are all its tensors and nothing else."""
+    """Return a reply's round of models and its index, if ``tensors`` are exactly its tensors."""
     tensors = list(tensors)
     if not tensors or not all(map(is_sealed, tensors)):
         return None
-    models, place = tensors[0].models, tensors[0].place
-    is_one = all(one.models is models and one.place == place for one in tensors)
-    is_whole = tuple(one.spec for one in tensors) == models.forms[place][1]
-    return (models, place) if is_one and is_whole else None
+    models, index = tensors[0].models, tensors[0].place
+    is_same_reply = all(t.models is models and t.place == index for t in tensors)
+    is_whole = tuple(tensor.spec for tensor in tensors) == models.forms[index][1]
+    return (models, index) if is_same_reply and is_whole else None

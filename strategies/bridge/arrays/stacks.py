@@ -1,4 +1,8 @@
-"""The result of ``np.stack`` for the arrays of single nodes, which code may add up again."""
+"""A symbolic ``np.stack`` of the arrays in train replies, whose values stay at the nodes.
+
+It lets a project's strategy average replies with code such as ``np.stack(arrays).mean(axis=0)``,
+which becomes a weighted sum of the rows.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ REDUCTIONS = tuple(_POSITIONAL)
 class StackOfReplies(NDArrayOperatorsMixin):
     """Rows of the same shape, which can be scaled and then summed or averaged along axis 0.
 
-    Any other use calls ``stop``.
+    Any other use calls ``stop``, which ends the run with an error.
     """
 
     def __init__(self, rows: Sequence[Any], stop: Callable[[], NoReturn]) -> None:
@@ -107,10 +111,12 @@ class StackOfReplies(NDArrayOperatorsMixin):
         return [row.astype(dtype) * factor for row, factor in pairs]
 
 
-def _reduced_dtype(function: Any, rows: np.dtype[Any], weights: Any, asked: Any) -> np.dtype[Any]:
+def _reduced_dtype(
+    function: Any, row_dtype: np.dtype[Any], weights: Any, requested: Any
+) -> np.dtype[Any]:
     """Return the dtype that numpy gives a sum or a mean of rows."""
-    options = {} if asked is None else {"dtype": asked}
+    options = {} if requested is None else {"dtype": requested}
     if weights is not None:
         options["weights"] = np.ones(1, np.asarray(weights).dtype)
-    dtype: np.dtype[Any] = function(np.ones(1, rows), axis=0, **options).dtype
+    dtype: np.dtype[Any] = function(np.ones(1, row_dtype), axis=0, **options).dtype
     return dtype

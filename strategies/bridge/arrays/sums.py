@@ -1,8 +1,9 @@
-"""Weighted sums of the nodes' arrays, as code of the project writes them with numpy.
+"""Symbolic weighted sums, which let a project's strategy average replies with numpy code.
 
-A sum notes the weight of each reply while it is scaled, reshaped and added to others. Any other
-operation needs its numbers. The nodes then compute the mean with these weights, unless that would
-be the model of a single node.
+The replies' arrays are *sealed*: their values stay at the nodes. A sum only tracks each reply's
+weight while it is scaled, reshaped and added to others. Any other operation needs its values. The
+nodes then compute the mean with these weights; the run stops if that could reveal a single node's
+model.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ _RESHAPING = (np.reshape, np.ravel, np.squeeze, np.expand_dims)
 
 
 def _on_numbers(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a method that passes the numbers of a sum to a function."""
+    """Return a method that computes a sum and passes the array to ``function``."""
     return lambda self, *args: function(self.numbers(), *args)
 
 
 class SumOfReplies(NDArrayOperatorsMixin):
-    """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy.
+    """The symbolic array ``offset + sum(weight * array of the reply)``, which mimics an ndarray.
 
-    While it has weights, its offset is never changed in place. Without weights it stands for the
-    offset, which code may also hold, or have a view of. The sum has the shape of its offset.
+    While it has weights, its offset is never changed in place. Without weights it represents just
+    the offset, which code may also hold, or have a view of. The sum has the shape of its offset.
     """
 
     # With slots, an assignment to ``shape`` or ``flat`` fails instead of having no effect.
@@ -84,7 +85,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return np.ndarray  # Flower's records take nothing else
 
     def numbers(self) -> Any:
-        """Return the array, which this object stands for from now on."""
+        """Compute and return the real array, which this object represents from now on."""
         self.models.refusals.check()
         if not _is_mean(self):
             self.models.stop()
@@ -94,12 +95,12 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return self.offset[()] if self.is_scalar else self.offset
 
     def settle(self) -> None:
-        """Compute the numbers if that is possible."""
+        """Compute the real array if the sum is a mean."""
         if _is_mean(self):
             self.numbers()
 
     def astype(self, dtype: Any, *args: Any, **kwargs: Any) -> Any:
-        """Return the sum in another dtype, or its numbers if that dtype would round them."""
+        """Return the sum in another dtype, or a real array if that dtype would round it."""
         dtype = np.dtype(dtype)
         is_wide = dtype.kind in "fc" and dtype.itemsize >= 4
         keeps_numbers = np.can_cast(self.dtype, dtype, "same_kind" if is_wide else "safe")
@@ -110,7 +111,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return _like(self, self.weights, dtype, self.offset)
 
     def copy(self, *_: Any) -> SumOfReplies:
-        """Return a sum that does not change with this one."""
+        """Return an independent copy of the sum."""
         offset = None if self.offset is None else self.offset.copy()
         return _like(self, self.weights, self.dtype, offset)
 
@@ -121,19 +122,19 @@ class SumOfReplies(NDArrayOperatorsMixin):
             raise AttributeError(name)
         if name in ("reshape", "ravel", "squeeze", "flatten") and not _is_mean(self):
             return partial(self._reshaped, getattr(np.ndarray, name))
-        is_known = name in ("shape", "ndim", "size", "nbytes", "itemsize")
-        return getattr(_stand_in(self) if is_known else self.numbers(), name)
+        is_metadata = name in ("shape", "ndim", "size", "nbytes", "itemsize")
+        return getattr(_stand_in(self) if is_metadata else self.numbers(), name)
 
     def _reshaped(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> SumOfReplies:
-        """Return a sealed sum in another shape; stop if its numbers would change their order."""
-        if any(isinstance(one, str) and one != "C" for one in (*args, *kwargs.values())):
+        """Return the sum in another shape, still symbolic; stop unless the order is "C"."""
+        if any(isinstance(arg, str) and arg != "C" for arg in (*args, *kwargs.values())):
             self.models.stop()
         offset = function(_stand_in(self) if self.offset is None else self.offset, *args, **kwargs)
-        found = _like(self, self.weights, self.dtype, offset)
-        found.is_scalar = self.is_scalar and not offset.shape
+        reshaped = _like(self, self.weights, self.dtype, offset)
+        reshaped.is_scalar = self.is_scalar and not offset.shape
         if function is not np.ndarray.flatten:
-            self.is_shared = found.is_shared = True
-        return found
+            self.is_shared = reshaped.is_shared = True
+        return reshaped
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         array = np.asarray(self.numbers(), dtype)
@@ -145,15 +146,15 @@ class SumOfReplies(NDArrayOperatorsMixin):
         if type(out) is SumOfReplies and out.is_scalar:
             del kwargs["out"]
             out = None
-        is_plain = method == "__call__" and kwargs.keys() <= {"out"}
-        found = _linear(ufunc, inputs) if is_plain else None
-        if found is None or not (out is None or _fits(found, out)):
+        is_simple_call = method == "__call__" and kwargs.keys() <= {"out"}
+        new_sum = _linear(ufunc, inputs) if is_simple_call else None
+        if new_sum is None or not (out is None or _fits(new_sum, out)):
             return getattr(ufunc, method)(*_with_numbers(inputs), **_with_numbers(kwargs))
         if out is not None:
-            found = _stored(found, out, sys._getframe(1))
-        if ufunc is np.true_divide and type(found) is SumOfReplies and _is_complete(found):
-            return found.numbers()  # the mean is finished, and not all code takes a stand-in
-        return found
+            new_sum = _store(new_sum, out, sys._getframe(1))
+        if ufunc is np.true_divide and type(new_sum) is SumOfReplies and _is_complete(new_sum):
+            return new_sum.numbers()  # the mean is finished, and some code needs a real array
+        return new_sum
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
@@ -170,7 +171,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return function(*_with_numbers(args), **_with_numbers(kwargs))
 
     def take_over(self, other: SumOfReplies) -> bool:
-        """Become another sum and return True, unless code holds the numbers of this one."""
+        """Become ``other`` in place and return True, unless code shares this sum's memory."""
         if self.is_shared:
             return False
         if self.offset is not None and not self.weights:
@@ -203,7 +204,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
 
 def sealed_stack(rows: Any) -> StackOfReplies | None:
-    """Return the stack of a list of arrays, if one of them has to stay sealed; else None."""
+    """Return a symbolic stack of a list of arrays if any must stay sealed, else None."""
     if type(rows) not in (list, tuple) or SumOfReplies not in map(type, rows):
         return None
     sealed = [row for row in rows if type(row) is SumOfReplies and not _is_mean(row)]
@@ -213,81 +214,83 @@ def sealed_stack(rows: Any) -> StackOfReplies | None:
     return StackOfReplies(arrays, sealed[0].models.stop)
 
 
-def _is_mean(one: SumOfReplies) -> bool:
-    """Return whether the nodes can compute the sum as a mean, which shows no single model."""
-    weights = [weight for weight in one.weights.values() if weight]
+def _is_mean(array: SumOfReplies) -> bool:
+    """Return whether the nodes can compute the sum as a mean, which reveals no single model."""
+    weights = [weight for weight in array.weights.values() if weight]
     if len(weights) == 1:
-        return one.is_mean or len(one.weights) == len(one.models.forms)
+        return array.is_mean or len(array.weights) == len(array.models.forms)
     return all(weight > 0 for weight in weights) or all(weight < 0 for weight in weights)
 
 
-def _is_complete(one: SumOfReplies) -> bool:
+def _is_complete(array: SumOfReplies) -> bool:
     """Return whether the sum is a mean of all replies."""
-    return len(one.weights) == len(one.models.forms) and _is_mean(one)
+    return len(array.weights) == len(array.models.forms) and _is_mean(array)
 
 
 def _like(
-    one: SumOfReplies, weights: dict[int, float], dtype: np.dtype[Any], offset: np.ndarray | None
+    base: SumOfReplies, weights: dict[int, float], dtype: np.dtype[Any], offset: np.ndarray | None
 ) -> SumOfReplies:
-    return SumOfReplies(one.models, one.spec, weights, dtype, offset, one.is_mean, one.is_scalar)
+    return SumOfReplies(
+        base.models, base.spec, weights, dtype, offset, base.is_mean, base.is_scalar
+    )
 
 
-def _stand_in(one: SumOfReplies) -> np.ndarray:
+def _stand_in(array: SumOfReplies) -> np.ndarray:
     """Return an array of the same shape and dtype that takes no memory."""
-    shape = one.spec.shape if one.offset is None else one.offset.shape
-    return np.broadcast_to(np.zeros((), one.dtype), shape)
+    shape = array.spec.shape if array.offset is None else array.offset.shape
+    return np.broadcast_to(np.zeros((), array.dtype), shape)
 
 
-def _computed(one: SumOfReplies) -> np.ndarray:
+def _computed(array: SumOfReplies) -> np.ndarray:
     """Return a new array with the numbers of a sum whose weights have the same sign."""
-    value = np.zeros(one.spec.shape) if one.offset is None else one.offset
-    weights = {place: abs(weight) for place, weight in one.weights.items() if weight}
+    value = np.zeros(array.spec.shape) if array.offset is None else array.offset
+    weights = {index: abs(weight) for index, weight in array.weights.items() if weight}
     if weights:
-        total = np.float64(sum(one.weights.values()))
-        value = value + total * one.models.array(weights, one.spec).reshape(value.shape)
-    if one.dtype.kind in "iu":
+        total = np.float64(sum(array.weights.values()))
+        value = value + total * array.models.array(weights, array.spec).reshape(value.shape)
+    if array.dtype.kind in "iu":
         value = np.rint(value)  # 3 * (1 / 3) may be a little less than 1
-    return np.array(value, one.dtype)
+    return np.array(value, array.dtype)
 
 
-def _fits(found: SumOfReplies, out: Any) -> bool:
-    """Return whether ``out`` would hold the result of an operation as it is."""
+def _fits(new_sum: SumOfReplies, out: Any) -> bool:
+    """Return whether ``out`` can hold ``new_sum`` without changing its value."""
     is_writable = type(out) is SumOfReplies or (type(out) is np.ndarray and out.flags.writeable)
-    if not is_writable or out.shape != found.shape or not _is_linear_in(out.dtype):
+    if not is_writable or out.shape != new_sum.shape or not _is_linear_in(out.dtype):
         return False
-    is_coarser = out.dtype.itemsize < min(4, found.dtype.itemsize)
-    return np.can_cast(found.dtype, out.dtype, "same_kind") and not is_coarser
+    is_coarser = out.dtype.itemsize < min(4, new_sum.dtype.itemsize)
+    return np.can_cast(new_sum.dtype, out.dtype, "same_kind") and not is_coarser
 
 
-def _stored(found: SumOfReplies, out: Any, caller: FrameType) -> Any:
-    """Write a sum to ``out``, and return what the caller goes on with."""
-    if type(out) is SumOfReplies and out.take_over(found):
+def _store(new_sum: SumOfReplies, out: Any, caller: FrameType) -> Any:
+    """Write a sum to ``out``, and return the operation's result, which may be a new object."""
+    if type(out) is SumOfReplies and out.take_over(new_sum):
         return out
-    if _is_mean(found):
-        out[...] = found.numbers()
+    if _is_mean(new_sum):
+        out[...] = new_sum.numbers()
         return out
     if type(out) is SumOfReplies:
-        found.models.stop(IN_PLACE)
-    expect_release(out, found.models, caller)
-    return SumOfReplies(found.models, found.spec, found.weights, out.dtype, found.offset)
+        new_sum.models.stop(IN_PLACE)
+    expect_release(out, new_sum.models, caller)
+    return SumOfReplies(new_sum.models, new_sum.spec, new_sum.weights, out.dtype, new_sum.offset)
 
 
 def _is_linear_in(dtype: np.dtype[Any]) -> bool:
-    """Return whether numpy adds in this dtype as on paper: not with "or", and not modulo 256."""
+    """Return whether addition in this dtype is linear: no logical "or", and no modulo 256."""
     return dtype.kind in "fc" or (dtype.kind == "i" and dtype.itemsize >= 4)
 
 
 def _linear(ufunc: np.ufunc, inputs: tuple[Any, ...]) -> SumOfReplies | None:
     """Return the result of an operation if it is a weighted sum again, else None."""
-    operands = [_operand(one) for one in inputs]
-    sums = [one for one in operands if type(one) is SumOfReplies]
+    operands = [_to_operand(operand) for operand in inputs]
+    sums = [operand for operand in operands if type(operand) is SumOfReplies]
     if ufunc not in _LINEAR or not sums or not all(map(_is_numeric, operands)):
         return None
-    own = sums[0]
-    if any((one.models, one.spec.name) != (own.models, own.spec.name) for one in sums):
+    first = sums[0]
+    if any((s.models, s.spec.name) != (first.models, first.spec.name) for s in sums):
         return None
     terms = _terms(ufunc, operands)
-    if not terms or any(np.shape(term) not in (own.shape, ()) for _, term in terms):
+    if not terms or any(np.shape(term) not in (first.shape, ()) for _, term in terms):
         return None
     dtype = ufunc(*map(_without_numbers, operands)).dtype
     if not _is_linear_in(dtype):
@@ -295,33 +298,33 @@ def _linear(ufunc: np.ufunc, inputs: tuple[Any, ...]) -> SumOfReplies | None:
     weights: dict[int, float] = {}
     offset: np.ndarray | None = None
     for factor, term in terms:
-        known = term
+        constant = term
         if type(term) is SumOfReplies:
             weights |= {p: weights.get(p, 0.0) + factor * w for p, w in term.weights.items()}
-            known = term.offset
-        if known is not None:
-            known = factor * np.asarray(known, np.result_type(dtype, 1.0))
-            known = np.broadcast_to(known, own.shape)
-            offset = np.array(known if offset is None else offset + known)
-    return SumOfReplies(own.models, own.spec, weights, dtype, offset, is_scalar=not own.shape)
+            constant = term.offset
+        if constant is not None:
+            constant = factor * np.asarray(constant, np.result_type(dtype, 1.0))
+            constant = np.broadcast_to(constant, first.shape)
+            offset = np.array(constant if offset is None else offset + constant)
+    return SumOfReplies(first.models, first.spec, weights, dtype, offset, is_scalar=not first.shape)
 
 
-def _operand(one: Any) -> Any:
-    """Return the numbers of a sum that has them, or that Flower has averaged; else the same."""
-    if type(one) is SumOfReplies and (one.is_mean or not one.weights):
-        return one.numbers()
-    return np.asarray(one) if type(one) in (list, tuple) else one
+def _to_operand(operand: Any) -> Any:
+    """Convert a sequence, a sum without weights or Flower's mean to an array; keep the rest."""
+    if type(operand) is SumOfReplies and (operand.is_mean or not operand.weights):
+        return operand.numbers()
+    return np.asarray(operand) if type(operand) in (list, tuple) else operand
 
 
-def _is_numeric(one: Any) -> bool:
+def _is_numeric(operand: Any) -> bool:
     """Return whether numpy has no special rules for an operand, as it has for a masked array."""
-    if type(one) in (SumOfReplies, np.ndarray) or isinstance(one, np.generic):
-        return one.dtype.kind in "biufc"
-    return isinstance(one, int | float | complex)
+    if type(operand) in (SumOfReplies, np.ndarray) or isinstance(operand, np.generic):
+        return operand.dtype.kind in "biufc"
+    return isinstance(operand, int | float | complex)
 
 
 def _terms(ufunc: np.ufunc, operands: list[Any]) -> list[tuple[float, Any]]:
-    """Return the result of an operation as factors and arrays; none if it is not linear."""
+    """Return an operation's result as (factor, array) pairs; [] if it is not linear."""
     first, last = operands[0], operands[-1]
     if ufunc is np.negative:
         return [(-1.0, first)]
@@ -336,15 +339,15 @@ def _terms(ufunc: np.ufunc, operands: list[Any]) -> list[tuple[float, Any]]:
     return []
 
 
-def _is_factor(one: Any) -> bool:
-    return type(one) is not SumOfReplies and np.ndim(one) == 0 and np.isrealobj(one)
+def _is_factor(operand: Any) -> bool:
+    return type(operand) is not SumOfReplies and np.ndim(operand) == 0 and np.isrealobj(operand)
 
 
-def _without_numbers(one: Any) -> Any:
-    """Return an operand that gives the result of an operation the same dtype, at no cost."""
-    if type(one) is SumOfReplies:
-        return np.ones((1,) * one.ndim, one.dtype)
-    return np.ones(1, one.dtype) if np.ndim(one) else one
+def _without_numbers(operand: Any) -> Any:
+    """Return a tiny substitute for an operand, which leads to the same result dtype."""
+    if type(operand) is SumOfReplies:
+        return np.ones((1,) * operand.ndim, operand.dtype)
+    return np.ones(1, operand.dtype) if np.ndim(operand) else operand
 
 
 def _with_numbers(value: Any) -> Any:
@@ -356,7 +359,7 @@ def _replaced(value: Any, replace: Callable[[SumOfReplies], np.ndarray]) -> Any:
     if type(value) is SumOfReplies:
         return replace(value)
     if type(value) is dict:
-        return {key: _replaced(one, replace) for key, one in value.items()}
+        return {key: _replaced(element, replace) for key, element in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(_replaced(one, replace) for one in value)
+        return type(value)(_replaced(element, replace) for element in value)
     return value
