@@ -1,7 +1,8 @@
-"""Turns Flower's error replies into one line that says what went wrong, and what to do.
+"""Condenses a failed ClientApp's error reply into one line, with the cause and a remedy.
 
-Flower sends the text of the client's exception. In a simulation it is surrounded by the tracebacks
-of two processes, and only one line of it names the cause.
+The ServerApp uses this while nodes join and train. Flower sends the text of the client's exception.
+In a simulation, that text is surrounded by the tracebacks of two processes, and only one line names
+the cause.
 """
 
 from __future__ import annotations
@@ -49,8 +50,9 @@ def reason_of(error: Error) -> str:
 def at_first_contact(node: str, error: Error, is_loaded: bool = False) -> ModError:
     """Return the error for a node that failed on its first message.
 
-    It has advice only if the cause is evident. The mod answers that message itself, so an app that
-    ``is_loaded``, or that has looked for a model in the message, lacks the mod.
+    The error gives specific advice only if the cause is evident. ``gossip_mod`` answers the first
+    message itself, so the mod is missing if the app fails although it is known to have been
+    imported (``is_loaded``), or has looked for a model in the message.
     """
     if error.code == ErrorCode.INVALID_FAB:
         return ModError(f"{node} {REFUSES}.")

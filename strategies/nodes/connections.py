@@ -1,4 +1,9 @@
-"""The pairs of nodes whose peers can and cannot connect, as their probes have shown."""
+"""The ServerApp's connectivity map: which nodes can reach which peers, according to probes.
+
+Nodes probe the peers of others and report the results. A pair is directed, from a reader to the
+holder of a model. If a pair cannot connect, the run logs it ("report"), ends with an error
+("refuse"), or routes it through a third node, here called its *relay* ("forward").
+"""
 
 from __future__ import annotations
 
@@ -44,16 +49,16 @@ class Connections:
         for holder in probed.reached:
             self._ever.add((node, holder))
             self._unreachable.pop((node, holder), None)
-        for one in probed.unreachable:
-            self._unreachable[node, one.holder] = one
-        return [one for one in probed.unreachable if (node, one.holder) in self._ever]
+        for failure in probed.unreachable:
+            self._unreachable[node, failure.holder] = failure
+        return [f for f in probed.unreachable if (node, f.holder) in self._ever]
 
     def forget(self, node: int) -> None:
         """Forget the probes of a node whose peer may have a new address."""
         self._reached.pop(node, None)
         for holders in self._reached.values():
             holders.discard(node)
-        self._unreachable = {k: one for k, one in self._unreachable.items() if node not in k}
+        self._unreachable = {k: v for k, v in self._unreachable.items() if node not in k}
 
     def never_connected(self, reader: int, holder: int) -> bool:
         """Return whether all probes of this pair have failed."""
@@ -73,21 +78,21 @@ class Connections:
         """Return the pairs that cannot connect, sorted, each with its relay."""
         relays = self.relays(live)
         pairs = self._unreachable.items()
-        return sorted(replace(one, relay=relays.get(pair, -1)) for pair, one in pairs)
+        return sorted(replace(failure, relay=relays.get(pair, -1)) for pair, failure in pairs)
 
     def not_reached_by(self, node: int, relays: Mapping[Pair, int]) -> dict[int, str]:
-        """Return holder -> reason for the peers that ``node`` reaches in no way."""
+        """Return holder -> reason for the peers that ``node`` cannot reach, even by forwarding."""
         return {
-            holder: f"not reached from node {node}, {one.why}"
-            for (reader, holder), one in self._unreachable.items()
+            holder: f"not reached from node {node}, {failure.why}"
+            for (reader, holder), failure in self._unreachable.items()
             if reader == node and (reader, holder) not in relays
         }
 
     def request_fields(self, node: int, relays: Mapping[Pair, int]) -> dict[str, Any]:
         """Return the fields of a request that say how ``node`` reaches the peers of others.
 
-        ``cut`` names the nodes that it does not read, ``unread_by`` those that do not read it, and
-        ``relayed`` lists its relayed pairs.
+        ``cut`` names the nodes that ``node`` does not read, ``unread_by`` the nodes that do not
+        read it, and ``relayed`` the forwarded pairs in which it takes part.
         """
         cut = self.not_reached_by(node, relays)
         pairs = (pair for pair in self._unreachable if pair not in relays)
@@ -100,8 +105,10 @@ class Connections:
                 reader: f"node {reader} does not reach node {node}, so neither reads the other"
                 for reader in unread_by
             } | cut
-        own = [Relayed(*pair, relay) for pair, relay in relays.items() if node in (*pair, relay)]
-        return {"cut": cut, "unread_by": sorted({*unread_by, *cut}), "relayed": tuple(own)}
+        relayed = [
+            Relayed(*pair, relay) for pair, relay in relays.items() if node in (*pair, relay)
+        ]
+        return {"cut": cut, "unread_by": sorted({*unread_by, *cut}), "relayed": tuple(relayed)}
 
     def check(self, live: Set[int]) -> None:
         """Raise ``PeerUnreachable`` if the mode is "refuse" and a pair cannot connect."""
@@ -113,7 +120,7 @@ class Connections:
             )
 
     def log_changes(self, live: Set[int]) -> None:
-        """Log the table of the pairs, unless the log has the same one already."""
+        """Log the table of unreachable pairs, unless they are unchanged since the last table."""
         if self._num_probed and self._logged != self._unreachable.keys():
             self._logged = set(self._unreachable)
             for line in self._table(live):
@@ -128,6 +135,6 @@ class Connections:
         lines = pairs_table(unreachable, self._num_probed)
         if any(len(reached) + 1 >= MAX_TARGETS for reached in self._reached.values()):
             lines.append(f"Each node probes at most {MAX_TARGETS} others, drawn at random.")
-        if any(one.relay < 0 and one.kind in NO_WAY for one in unreachable):
+        if any(pair.relay < 0 and pair.kind in NO_WAY for pair in unreachable):
             lines.append(USE_A_RELAY)
         return lines

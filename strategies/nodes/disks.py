@@ -1,4 +1,8 @@
-"""Tells the ServerApp's log and ``flwr-gossip sites`` of the sites whose disks are full."""
+"""Warns of sites with full disks, in the ServerApp's log and in ``flwr-gossip sites``.
+
+The roster passes in the nodes' reports, which show failed writes to the peer's model store and
+problems with saving the final model.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +26,16 @@ _STORE = (
 class DiskLog:
     """Warns once for each site and kind of file."""
 
-    _before: dict[int, int] = field(default_factory=dict)  # node -> its peer's failed writes
+    _before: dict[int, int] = field(default_factory=dict)  # node -> its peer's latest count
     _logged: set[str] = field(default_factory=set)
 
     def read(self, node: int, member: Member, report: Report) -> None:
-        """Pass on what an interim report or a reply says about its node's disk."""
-        # A peer counts from its own start, so its first failures may be those of another run.
-        at_first, latest = report.disk.failed_writes
-        before = self._before.get(node, at_first)
-        if latest != before and latest > min(at_first, before):
+        """Warn if a node's interim or final report shows new disk failures."""
+        # The report has the peer's count before and after the order. A peer counts from its own
+        # start, so its first failures may belong to another run.
+        at_start, latest = report.disk.failed_writes
+        previous = self._before.get(node, at_start)
+        if latest != previous and latest > min(at_start, previous):
             self._warn(node, member, "store", _STORE)
         self._before[node] = latest
         if report.disk.about_saving:

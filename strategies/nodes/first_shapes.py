@@ -1,9 +1,10 @@
-"""Takes the shapes of a run's model from its first training, if they are not the initial ones.
+"""Adopts the array shapes that the first local updates return, if the initial model's differ.
 
 FedAvg accepts any arrays on which the replies agree. Here, peers and clients need the shapes before
-a model travels. So nodes whose first training returns other ones keep that reply and report its
-shapes. The first segment then begins again as a new training, without a second call of their train
-functions; see :mod:`flwr_gossip.clients.user.first_reply`.
+a model is sent. So a node whose first local update returns other shapes caches that reply and
+reports the shapes, and the ServerApp checks here that the nodes agree. The run then restarts its
+first segment, without a second call of these nodes' train functions; see
+:mod:`flwr_gossip.clients.user.first_reply`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from flwr_gossip.server_free.messages.requests import SegmentRequest, WorkReques
 from flwr_gossip.server_free.support.logs import format_list, node_list, sanitize
 from flwr_gossip.server_free.support.names import node_name
 
-_MOST_GROUPS = 4
+_MAX_GROUPS = 4
 
 
 def may_change_shapes(request: WorkRequest | None) -> bool:
@@ -30,7 +31,7 @@ def may_change_shapes(request: WorkRequest | None) -> bool:
 def agreed_shapes(reports: Mapping[int, Report]) -> Signature:
     """Return the shapes that the nodes report, or none; raise ``ModelError`` if they differ.
 
-    As with FedAvg, the order of the arrays may differ. That of the first node counts.
+    As with FedAvg, the order of the arrays may differ. The first node's order is used.
     """
     shapes = {
         node: reports[node].model.shapes for node in sorted(reports) if reports[node].model.shapes
@@ -45,17 +46,19 @@ def agreed_shapes(reports: Mapping[int, Report]) -> Signature:
             )
         groups.setdefault(frozenset(specs), []).append(node)
     if len(groups) > 1:
-        raise ModelError(_disagreement(groups))
+        raise ModelError(_describe_mismatch(groups))
     return next(iter(shapes.values()), ())
 
 
-def _disagreement(groups: Mapping[frozenset[TensorSpec], list[int]]) -> str:
+def _describe_mismatch(groups: Mapping[frozenset[TensorSpec], list[int]]) -> str:
     common = frozenset.intersection(*groups)
     parts = []
-    for specs, nodes in list(groups.items())[:_MOST_GROUPS]:
-        own = sorted(f"{sanitize(s.name)!r} {s.shape} {s.dtype}" for s in specs - common)
-        parts.append(f"{node_list(nodes)}: {format_list(own, 3) if own else 'no further arrays'}")
-    if len(groups) > _MOST_GROUPS:
+    for specs, nodes in list(groups.items())[:_MAX_GROUPS]:
+        differing = sorted(f"{sanitize(s.name)!r} {s.shape} {s.dtype}" for s in specs - common)
+        parts.append(
+            f"{node_list(nodes)}: {format_list(differing, 3) if differing else 'no further arrays'}"
+        )
+    if len(groups) > _MAX_GROUPS:
         parts.append("...")
     return (
         f"the nodes' first local updates return different arrays, which cannot be averaged. "

@@ -1,7 +1,11 @@
-"""Follows a running segment by the reports that its nodes send ahead of their replies.
+"""Tracks the progress of a running segment at the ServerApp, from the nodes' interim reports.
+
+A node with a lease sends these reports while it trains, ahead of its final reply. They provide live
+metrics and extend the reply deadline. A node also reports when it *pauses* to wait for lost
+connections.
 
 A round has ended when each of its nodes has reported it, or will report nothing more. Its metrics
-are then those that the replies will have, and also those of nodes that die before they reply.
+then match the final replies, but also include nodes that die before they reply.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class EndedRounds:
-    """Rounds that have ended, with what the nodes measured on the models that they began with."""
+    """Finished rounds, with their metrics. Evaluations and sketches are of the starting models."""
 
     rounds: range
     trained: ByRound
@@ -42,9 +46,9 @@ class EndedRounds:
     replies: Mapping[int, Message]
     """Node -> its latest interim reply."""
     bytes_fetched: dict[int, int]
-    """Round -> those of all nodes in this segment up to that round. Some nodes may be further."""
+    """Round -> all nodes' bytes in this segment up to that round. Some nodes may be further on."""
     model_bytes: int = 0
-    """The size of the largest model that a node has published in it."""
+    """The size of the largest model that a node has published in this segment."""
     sums: Mapping[int, Mapping[int, SumReport]] = field(default_factory=dict)
     """Round -> node -> its report on the secure sum."""
     missed: frozenset[int] = frozenset()
@@ -54,8 +58,8 @@ class EndedRounds:
 class Interims:
     """The interim reports on one order, and the deadline that follows from them.
 
-    ``rounds`` are those of the order, ``requests`` is node -> its request, and ``has_lease`` tells
-    whether a node can send such reports.
+    ``rounds`` are the order's rounds, ``requests`` is node -> its request, and ``has_lease``
+    returns whether a node can send interim reports.
     """
 
     def __init__(
@@ -74,16 +78,16 @@ class Interims:
         self._began_at = time.monotonic()
         self._news_at = self._began_at
         self._pauses: dict[int, PauseState] = {}
-        self._paused_at = math.inf  # of the first pause since the latest round
-        self._late_from = math.inf  # the time from which a report of a late node is believed
+        self._paused_at = math.inf  # start of the first pause since the latest round
+        self._late_from = math.inf  # the time from which a report of a straggler is trusted
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._ended)
         self._heard_at: dict[int, float] = {}
         self._asked: dict[int, Asked] = {}
         self._distrusted: set[int] = set()
         self._replies: dict[int, Message] = {}
-        self._bytes: dict[int, int] = {}  # node -> those in its latest report
-        self._round_bytes: Counter[int] = Counter()  # of the rounds that have not been taken
+        self._bytes: dict[int, int] = {}  # node -> bytes fetched, as of its latest report
+        self._round_bytes: Counter[int] = Counter()  # for rounds that `take` has yet to return
         self._taken_bytes = 0
         self._model_bytes = 0
         self._missed: set[int] = set()
@@ -99,10 +103,10 @@ class Interims:
 
     @property
     def has_late_node(self) -> bool:
-        """True if a node has gone on without another one that was still training.
+        """True if a node has given up on a straggler that was still training.
 
-        That counts only once the order has lasted as long as a node waits. So a member that makes
-        it up can end no more than one segment in that time, a quarter of the timeout.
+        This counts only once the order has lasted as long as a node waits for a model: a quarter of
+        the timeout. So a member that lies can end at most one segment in that time.
         """
         return time.monotonic() >= self._late_from
 
@@ -112,13 +116,14 @@ class Interims:
         return dict(self._pauses)
 
     def add(self, node: int, reply: Message) -> Report | None:
-        """Take an interim reply, and return its report unless it is ignored.
+        """Validate and record an interim reply; return its report, unless it is ignored.
 
-        Raises ``GossipError`` if it is invalid. Only the node's reply counts from then on.
+        Raises ``GossipError`` if it is invalid. Only the node's final reply counts from then on.
         """
         if node not in self._reached or node in self._distrusted:
             return None
         self._heard_at[node] = time.monotonic()
+        # The node stays distrusted if the validation below raises.
         self._distrusted.add(node)
         self._end_pause(node)
         record = reply.content.config_records.get(RECORD)
@@ -138,33 +143,33 @@ class Interims:
         for round, sketch in reported.sketches.items():
             self._sketches.setdefault(round, {})[node] = sketch
         report = reported.report
-        for round, summed in report.secure_sums.items():
-            self._sums.setdefault(round, {})[node] = summed
+        for round, sum_report in report.secure_sums.items():
+            self._sums.setdefault(round, {})[node] = sum_report
         self._reached[node] = report.reached
         self._replies[node] = reply
         self._add_bytes(node, report)
         self._model_bytes = max(self._model_bytes, report.model.published[0])
-        missing = [one for one in reported.missing if one.round >= self._rounds.start]
-        self._missed.update(one.holder for one in missing)
-        if any(one.kind == "late" for one in missing):
+        missing = [m for m in reported.missing if m.round >= self._rounds.start]
+        self._missed.update(m.holder for m in missing)
+        if any(m.kind == "late" for m in missing):
             self._late_from = self._began_at + reported.request.run.options.ceiling_s
         self._note_progress(report.reached)
         return report
 
     def add_reply(self, node: int, report: Report | None) -> None:
-        """Take note of a node's reply; ``report`` is None if that is an error."""
+        """Record a node's final reply; ``report`` is None if the reply is an error."""
         self._end_pause(node)
-        told = []
+        rounds = []
         if report:
-            told = [
+            rounds = [
                 *report.rounds,
                 *report.secure_sums,
                 *(t + 1 for t in report.evaluations.evaluated),
             ]
-        if max(told, default=0) <= self._reached.get(node, 0):
-            self._reached.pop(node, None)  # else later rounds lack its part until the end
-        if told and len(self._rounds) > 1:
-            self._note_progress(max(told))
+        if max(rounds, default=0) <= self._reached.get(node, 0):
+            self._reached.pop(node, None)  # otherwise later rounds need its reply's metrics
+        if rounds and len(self._rounds) > 1:
+            self._note_progress(max(rounds))
 
     def take(self, last: int) -> EndedRounds | None:
         """Return the rounds that have ended since the last call, but never round ``last``."""
@@ -173,22 +178,22 @@ class Interims:
             self._ended += 1
         if self._ended < first:
             return None
-        if self._plan.has_idle_nodes:  # their silence meant nothing so far
+        if self._plan.has_idle_nodes:  # idle nodes owed no reports so far
             self._heard_at |= dict.fromkeys(self._reached, time.monotonic())
-        rounds, before = range(first, self._ended + 1), range(first - 1, self._ended)
+        rounds, model_rounds = range(first, self._ended + 1), range(first - 1, self._ended)
         bytes_fetched = {}
         for round in rounds:
             self._taken_bytes += self._round_bytes.pop(round, 0)
             bytes_fetched[round] = self._taken_bytes
         return EndedRounds(
             rounds=rounds,
-            trained=_popped(self._trained, rounds),
-            evaluated=_popped(self._evaluated, before),
-            sketches=_popped(self._sketches, before),
+            trained=_pop_rounds(self._trained, rounds),
+            evaluated=_pop_rounds(self._evaluated, model_rounds),
+            sketches=_pop_rounds(self._sketches, model_rounds),
             replies=dict(self._replies),
             bytes_fetched=bytes_fetched,
             model_bytes=self._model_bytes,
-            sums=_popped(self._sums, rounds),
+            sums=_pop_rounds(self._sums, rounds),
             missed=frozenset(self._missed),
         )
 
@@ -199,7 +204,7 @@ class Interims:
         return {node: self._heard_at.get(node, self._began_at) for node in nodes}
 
     def behind(self, silent: Collection[int]) -> Collection[int]:
-        """Return those of the ``silent`` nodes that the current round waits for, or else all."""
+        """Return the ``silent`` nodes that block the current round, or all of them if none does."""
         active = self._plan.active(self._ended + 1) if self.has_begun else ()
         due = [n for n in active if n in silent and self._reached.get(n, 0) <= self._ended]
         return due or silent
@@ -207,29 +212,32 @@ class Interims:
     def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:
         """Return the time until which to wait for the ``silent`` nodes, on the monotonic clock.
 
-        Each round may take ``timeout_s``. Without a lease, nothing is heard of a node until it has
-        trained all its rounds. A pause does not count, as long as a client would keep it up.
+        Each round may take ``timeout_s``. Without a lease, a node sends nothing until it has
+        trained all its rounds. A pause does not count, up to the time for which a client waits out
+        an outage.
         """
         num_rounds = max(1, last - self._newest)
         if num_rounds > 1 and all(map(self._has_lease, silent)):
             num_rounds = 1
         is_paused = not self._pauses.keys().isdisjoint(silent)
-        began_at = self._paused_at + outages.OUTAGE_S if is_paused else self._news_at
-        return began_at + num_rounds * timeout_s
+        counted_from = self._paused_at + outages.OUTAGE_S if is_paused else self._news_at
+        return counted_from + num_rounds * timeout_s
 
     def _add_bytes(self, node: int, report: Report) -> None:
         """Count the node's new bytes; quick rounds that it reports together get equal shares."""
         turns = {*report.rounds, report.reached}
-        share, rest = divmod(report.traffic.bytes_fetched - self._bytes.get(node, 0), len(turns))
+        share, remainder = divmod(
+            report.traffic.bytes_fetched - self._bytes.get(node, 0), len(turns)
+        )
         self._round_bytes.update(dict.fromkeys(turns, share))
-        self._round_bytes[report.reached] += rest
+        self._round_bytes[report.reached] += remainder
         self._bytes[node] = report.traffic.bytes_fetched
 
     def _add_pause(self, node: int, pause: PauseState | None) -> None:
         if pause is None:
             return
         named = pause.awaited | pause.heard | pause.down
-        is_known = all(0 <= one < self._plan.num_nodes for one in named)
+        is_known = all(0 <= n < self._plan.num_nodes for n in named)
         if not (is_known and pause.awaited and node in pause.heard and pause.round >= 0):
             raise PlanError(f"{node_name(node)} reports an impossible pause: {pause!r:.100}")
         self._pauses[node] = pause
@@ -240,23 +248,23 @@ class Interims:
             self._news_at = min(time.monotonic(), self._paused_at + outages.OUTAGE_S)
 
     def _read(self, node: int, reply: Message) -> Reported:
-        request, before = self._requests[node], self._reached[node]
+        request, previous_round = self._requests[node], self._reached[node]
         if node not in self._asked:
             self._asked[node] = asked_in(request)
         reported = read_reply(request, reply.content, self._asked[node])
         report = reported.report
-        turns = range(before + 1, min(report.reached + 1, request.last))
+        turns = range(previous_round + 1, min(report.reached + 1, request.last))
         rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
         if report.reached not in turns or not all(round in turns for round in rounds):
             raise PlanError(
                 f"{node_name(node)} reports rounds {rounds!r:.100} up to {report.reached}, but "
-                f"they must be after {before} and before {request.last}"
+                f"they must be after {previous_round} and before {request.last}"
             )
         return reported
 
     def _has_ended(self, round: int) -> bool:
         reached = (self._reached.get(node, math.inf) for node in self._plan.active(round))
-        return round <= self._newest and all(one >= round for one in reached)
+        return round <= self._newest and all(latest >= round for latest in reached)
 
     def _note_progress(self, round: int) -> None:
         self._newest = max(self._newest, round)
@@ -264,6 +272,6 @@ class Interims:
         self._paused_at = self._news_at if self._pauses else math.inf
 
 
-def _popped(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:
-    """Remove and return these rounds, in the order of the nodes: no mean depends on their speed."""
+def _pop_rounds(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:
+    """Remove and return these rounds, sorted by node so that no mean depends on arrival order."""
     return {t: dict(sorted(by_round.pop(t).items())) for t in rounds if t in by_round}

@@ -1,11 +1,11 @@
-"""The peers that earlier runs on this machine have reached, by Flower node id.
+"""The ServerApp's on-disk cache of the peers that earlier runs have reached, by Flower node id.
 
-A running ClientApp cannot tell the ServerApp anything, so the address of a peer comes only with a
-reply, which ends that process. If the address is known, the lease can begin first and carry the
-join request, which saves a Flower message.
+A running ClientApp cannot send the ServerApp anything, so a peer's address comes only with a reply,
+which ends that process. With a cached address, the lease can begin first and carry the join
+request, which saves a Flower message.
 
-The file is a cache, and may be deleted. A client refuses a lease for another peer than its own, and
-the roster is made from the join replies alone.
+The file may be outdated or deleted. A client refuses a lease that names another peer than its own,
+and the roster is built from fresh join replies alone.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from flwr_gossip.server_free.files import flower_home, to_json, write_atomic
 from flwr_gossip.server_free.messages import JoinReply
 
 MAX_PEERS = 2000
-"""The file keeps the latest ones: without a key, a SuperNode has a new id after each start."""
+"""Only the latest peers are kept: without a key, a SuperNode has a new id after each start."""
 
 
 def known_peers() -> dict[int, JoinReply]:
@@ -31,10 +31,12 @@ def known_peers() -> dict[int, JoinReply]:
         return {}
 
 
-def remember_peers(asked: Collection[int], reached: Mapping[int, JoinReply]) -> None:
-    """Note which of the nodes that were ``asked`` for a lease have begun it."""
-    others = {node_id: one for node_id, one in known_peers().items() if node_id not in asked}
-    latest = dict([*others.items(), *reached.items()][-MAX_PEERS:])
+def remember_peers(requested: Collection[int], reached: Mapping[int, JoinReply]) -> None:
+    """Cache the ``reached`` nodes, and evict the others whose leases were ``requested``."""
+    retained = {
+        node_id: reply for node_id, reply in known_peers().items() if node_id not in requested
+    }
+    latest = dict([*retained.items(), *reached.items()][-MAX_PEERS:])
     with suppress(OSError, RuntimeError):  # the latter for a user without a home
         _path().parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(_path(), [to_json(latest)])

@@ -1,4 +1,8 @@
-"""Warns of replies whose records are large enough to hide a model from the exchange."""
+"""Warns if the nodes' replies carry records so large that they may contain a model.
+
+Only a reply's arrays are exchanged between peers. Metrics and other records go to the server, so a
+model in them would defeat decentralized training. The ServerApp checks the answers to its orders.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from flwr_gossip.server_free.support.names import node_name
 from .messenger import Answers
 from .replies import Reported, records_by_round
 
-_LEAST_BYTES = 20_000
+_MIN_BYTES = 20_000
 """Ordinary metrics may be larger than a very small model, but not larger than this."""
 
 _WARNING = (
@@ -23,19 +27,19 @@ _WARNING = (
 
 
 def warn_of_large_records(answers: Answers, model_bytes: int, warned: set[str]) -> None:
-    """Warn once if the records of the trainings have half the size of the model or more."""
-    limit = max(model_bytes // 2, _LEAST_BYTES)
+    """Warn once if a local update's records have half the size of the model or more."""
+    limit = max(model_bytes // 2, _MIN_BYTES)
     if answers.bytes_through_server < limit * len(answers.reports):
         return  # a run with thousands of nodes must not read each reply twice
     for node, reported in answers.reports.items():
-        num_bytes = _largest_records(reported, answers.replies[node].content)
+        num_bytes = _max_record_bytes(reported, answers.replies[node].content)
         if num_bytes >= limit:
             sizes = size_text(num_bytes), size_text(model_bytes)
             warn_once(warned, "large records", _WARNING, node_name(node), *sizes)
             return
 
 
-def _largest_records(reported: Reported, content: RecordDict) -> int:
+def _max_record_bytes(reported: Reported, content: RecordDict) -> int:
     try:
         by_round = records_by_round(reported, content, evaluating=False)
     except PlanError:  # it becomes a failure when the metrics are aggregated

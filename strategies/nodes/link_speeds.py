@@ -1,4 +1,8 @@
-"""The speeds of the nodes' lines, as their transfers have shown them."""
+"""Tracks each node's bandwidth at the ServerApp, from the transfers that readers have timed.
+
+A deployment uses the estimates to decide into how many parts an all-reduce splits a model, and to
+let faster nodes reduce more parts.
+"""
 
 from __future__ import annotations
 
@@ -9,26 +13,30 @@ from flwr_gossip.server_free.arrays import speeds
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.reachability import hard_to_reach
 
-_RELAYED = 0.6
-"""The speed of a node whose models pass a relay, unless it is slower: they share one line."""
+_RELAYED_SPEED = 0.6
+"""The cap on the relative speed of a node whose models pass a relay, since they share one link."""
 
 
 @dataclass(slots=True)
 class LinkSpeeds:
-    """Keeps the rate of each node's line from the initial model and the averages so far."""
+    """Estimates each node's bandwidth from the initial broadcast and the averages so far."""
 
     _rates: dict[int, float] = field(default_factory=dict)
     _peak_rates: dict[int, float] = field(default_factory=dict)  # of all orders, by holder
-    _relayed_peak_rates: dict[int, float] = field(default_factory=dict)  # those through a relay
+    _relayed_peak_rates: dict[int, float] = field(default_factory=dict)  # the same, through a relay
     _relayed: dict[int, frozenset[int]] = field(default_factory=dict)  # reader -> holders
 
     def add(self, reports: Mapping[int, Report]) -> None:
-        """Take note of the nodes' reports."""
+        """Record the transfer rates and the relayed pairs in the nodes' reports."""
         for reader, report in reports.items():
             if report.measured.fetches:
                 # A pair keeps its route while it is unused, as when neither of the two owns a part.
-                used = report.traffic.is_relayed
-                unused = self._relayed.get(reader, frozenset()).difference(used) if used else ()
+                latest_routes = report.traffic.is_relayed
+                unused = (
+                    self._relayed.get(reader, frozenset()).difference(latest_routes)
+                    if latest_routes
+                    else ()
+                )
                 self._relayed[reader] = frozenset(report.traffic.relayed).union(unused)
             for holder, rate in report.measured.peak_rates.items():
                 peaks = (
@@ -40,7 +48,7 @@ class LinkSpeeds:
         self.add_rates({reader: report.measured.rates for reader, report in reports.items()})
 
     def add_rates(self, rates: Mapping[int, Mapping[int, float]]) -> None:
-        """Take note of reader -> holder -> the bytes per second of its parts."""
+        """Update the estimates from reader -> holder -> bytes per second of the holder's parts."""
         self._rates = speeds.updated(self._rates, rates)
 
     def peak(self, node: int) -> float:
@@ -48,11 +56,12 @@ class LinkSpeeds:
         return max(self._peak_rates.get(node, 0.0), self._relayed_peak_rates.get(node, 0.0))
 
     def slowest(self, nodes: Iterable[int], on_loopback: Collection[int]) -> float | None:
-        """Return ``Cutting.line_rate`` for these nodes; None if none of them was timed.
+        """Return the lowest bandwidth among these nodes, in bytes/s; None if none was timed.
 
-        Each counts with its quickest transfer, so that a busy moment does not make a line slow.
-        A direct transfer from a peer ``on_loopback`` shows only the processor. But a closed site
-        has such an address too, and its line shows in the transfers through a relay.
+        This becomes ``Cutting.line_rate``. Each node counts with its quickest transfer, so that a
+        load spike does not make its link look slow. A direct transfer from a peer in
+        ``on_loopback`` measures only the CPU. But a site without a public port has a loopback
+        address too, and its transfers through a relay do measure its link.
         """
         rates = []
         for node in nodes:
@@ -61,7 +70,11 @@ class LinkSpeeds:
         return min(filter(None, rates), default=None)
 
     def speeds(self) -> dict[int, float]:
-        """Return ``Sharing.speeds``."""
-        found = speeds.unusual(self._rates)
-        pairs = {(reader, holder): 1 for reader, own in self._relayed.items() for holder in own}
-        return found | {node: min(found.get(node, 1.0), _RELAYED) for node in hard_to_reach(pairs)}
+        """Return node -> bandwidth relative to the median, for outliers and heavy relay users."""
+        outliers = speeds.unusual(self._rates)
+        pairs = {
+            (reader, holder): 1 for reader, holders in self._relayed.items() for holder in holders
+        }
+        return outliers | {
+            node: min(outliers.get(node, 1.0), _RELAYED_SPEED) for node in hard_to_reach(pairs)
+        }

@@ -1,4 +1,9 @@
-"""Connects the pauses in an order with :class:`.Control`, the roster and the run's records."""
+"""Handles network partitions during one order, in a run with leases.
+
+A node that has lost connections *pauses* and reports that to the ServerApp. This module passes the
+pauses to the :class:`.Control` state machine, which decides which side of the partition continues.
+It marks the other side as absent in the roster, and returns events for the run's records.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +29,19 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class PauseWatch:
-    """Shows the machine the pauses in one order, and records them and its decisions."""
+    """Passes one order's pauses to the state machine, and records them and its decisions."""
 
     roster: Roster
     leases: Leases
     has_turns: bool
+    """True if the plan has idle nodes, so that the nodes take turns."""
     _events: dict[int, Event] = field(default_factory=dict)  # of the nodes that pause now
     _paused_at: float = 0.0
     _key: object = field(default_factory=object)
 
     @property
     def is_calm(self) -> bool:
-        """True if no node pauses, and all live ones would take an order now."""
+        """True if no node is paused, and the ServerApp is in contact with all live nodes."""
         with self.leases.step() as control:
             unheard = map(self.roster.node_of, control.detector.unheard())
         return not self._events and self.roster.live.isdisjoint(unheard)
@@ -48,7 +54,7 @@ class PauseWatch:
             nodes=roster.numbers,
             live=frozenset(roster.live),
             voters=frozenset(request.run.nodes.voters),
-            recipients=frozenset(one.node for one in underway.requests),
+            recipients=frozenset(r.node for r in underway.requests),
             awaited=underway.awaited,
             pauses=underway.pauses,
             silence_s=request.run.options.silence_s,
@@ -63,13 +69,13 @@ class PauseWatch:
         return events
 
     def close(self) -> list[Event]:
-        """Return the end of the pauses that have lasted to the end of the order."""
+        """End the order, and return closing events for the pauses that are still open."""
         with self.leases.step() as control:
             control.end_order(self._key)
         return [event.over() for event in self._events.values()]
 
     def _follow(self, pauses: Mapping[int, PauseState], request: WorkRequest) -> list[Event]:
-        """Log when the first pause begins and the last one ends, and return the events of all."""
+        """Log the first pause's start and the last one's end; return each node's new events."""
         now = time.monotonic()
         if pauses and not self._events:
             self._paused_at = now

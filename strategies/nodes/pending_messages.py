@@ -1,4 +1,7 @@
-"""Sends Flower messages to the nodes, and polls for their replies."""
+"""Sends the ServerApp's Flower messages to the nodes, and polls for their replies.
+
+Messages travel over a node's lease if it has one, and otherwise through Flower's SuperLink.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class PendingMessages:
 
     @property
     def channel(self) -> Channel:
-        """The way that the messages take now; leases may begin at any time."""
+        """The channel that currently carries the messages; leases may begin at any time."""
         return channel_of(self.grid)
 
     @property
@@ -50,13 +53,13 @@ class PendingMessages:
         return {message.metadata.dst_node_id for message in self.messages.values()}
 
     def willing_nodes(self) -> list[int]:
-        """Return the nodes that are online and not refusing; a restart may change their minds."""
+        """Return the online nodes that do not refuse the app; going offline clears a refusal."""
         online = self.channel.get_node_ids()
         self.refusing.intersection_update(online)
         return [node_id for node_id in online if node_id not in self.refusing]
 
     def push(self, messages: Sequence[Message]) -> list[Message]:
-        """Send the messages and return those that Flower refused."""
+        """Send the messages, and return the messages that Flower has rejected."""
         accepted = set(self.channel.push_messages(messages)) if messages else set()
         refused = []
         for message in messages:
@@ -73,10 +76,10 @@ class PendingMessages:
     def forget(self, node_id: int) -> None:
         """Stop waiting for the replies of a node."""
         pending = self.messages.items()
-        self._drop([id for id, one in pending if one.metadata.dst_node_id == node_id])
+        self._drop([id for id, m in pending if m.metadata.dst_node_id == node_id])
 
     def take_interim(self) -> list[Message]:
-        """Return what the nodes have sent ahead of their replies, up to the last :meth:`pull`."""
+        """Return and clear the interim reports received up to the last :meth:`pull`."""
         interim, self._interim = self._interim, []
         return interim
 
@@ -95,7 +98,7 @@ class PendingMessages:
         return replies
 
     def poll(self, timeout_s: float) -> Iterator[list[Message]]:
-        """Yield the replies that arrived since the last poll, again and again until the deadline.
+        """Poll until the timeout, and yield each poll's new replies, which may be none.
 
         The caller leaves the loop earlier if it expects no more replies, and may push messages in
         it. The time of an outage does not count.
@@ -105,7 +108,7 @@ class PendingMessages:
 
     def poll_until(self, deadline: Callable[[], float]) -> Iterator[list[Message]]:
         """Like :meth:`poll`, until a time on the monotonic clock that the caller may move."""
-        stopwatch, pause = Stopwatch(self.grid), _FAST_S
+        stopwatch, interval_s = Stopwatch(self.grid), _FAST_S
         while True:
             # Read the clock before the replies. If this process was suspended past the deadline,
             # the replies that arrived meanwhile still count.
@@ -114,8 +117,8 @@ class PendingMessages:
             yield replies
             if now >= deadline():
                 return
-            pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
-            self.channel.wait(self.messages.keys(), pause)
+            interval_s = _FAST_S if replies else min(_SLOW_S, interval_s * 1.3)
+            self.channel.wait(self.messages.keys(), interval_s)
 
     def _drop(self, message_ids: list[str]) -> None:
         for message_id in message_ids:
@@ -123,13 +126,15 @@ class PendingMessages:
         self.channel.forget(message_ids)
 
     def _take(self, message_ids: Iterable[str]) -> list[Message]:
-        wanted = list(message_ids)
-        if not wanted:
+        pending_ids = list(message_ids)
+        if not pending_ids:
             return []
         channel = self.channel
         with announced_replies(channel.grid) as announced:
-            pulled = channel.pull_messages(wanted)
-        self._interim += channel.take_interim(wanted)  # afterwards, so that none is left behind
+            pulled = channel.pull_messages(pending_ids)
+        self._interim += channel.take_interim(
+            pending_ids
+        )  # afterwards, so that none is left behind
         replies = []
         for reply in pulled:
             message = self.messages.pop(reply.metadata.reply_to_message_id, None)

@@ -1,4 +1,8 @@
-"""The ServerApp's part of the option ``relay``: tickets, and a memory of the indirect pairs.
+"""The ServerApp's side of the option ``relay``, which connects sites without a public port.
+
+A relay is a server that tunnels traffic between peers. From the relay's secret *token*, the
+ServerApp derives a *ticket* that admits one node of one run. It also remembers which pairs cannot
+connect directly.
 
 Before round 1, the sites try the relays. If half of them or more reach none, the run ends: within
 half a minute if the port is closed or the token is wrong, and 20 s later if nothing answers.
@@ -65,7 +69,7 @@ class Relays:
     def access(
         self, training: str, node: int, starting: Collection[int], start_s: float
     ) -> RelayAccess:
-        """Return the part of a request with which ``node``, and no other, uses the relays."""
+        """Return the tickets and routing hints for a request to ``node``, valid only for it."""
         return RelayAccess(
             tickets=self._tickets(training, node),
             closed=tuple(n for n in range(len(self.roster.members)) if self._is_closed(n, node)),
@@ -75,9 +79,9 @@ class Relays:
         )
 
     def worth_probing(self, node: int, holders: Collection[int]) -> list[int]:
-        """Return the ``holders`` with a port, and the next few after ``node`` that have none.
+        """Return the ``holders`` with a public port, and the next few after ``node`` without one.
 
-        Any two sites at a relay can connect, so it is enough that each is in some probe.
+        Any two sites at a relay can connect, so it is enough that each site is in some probe.
         """
         members = self.roster.members
         closed = [holder for holder in holders if self._is_closed(holder, node)]
@@ -87,12 +91,11 @@ class Relays:
     def check(self, may_wait: Callable[[], bool]) -> None:
         """Let the sites try the relays; raise ``PeerUnreachable`` if half of them reach none.
 
-        The ServerApp cannot try that itself: the address is the one that the sites see.
-
-        While ``may_wait`` is true, the relays are waited for as in any outage.
+        The ServerApp cannot test this itself, since the address is the one that the sites see.
+        While ``may_wait`` returns True, the test is retried for as long as in any outage.
         """
         deadline = time.monotonic() + outages.OUTAGE_S
-        waiting = WaitLog()
+        wait_log = WaitLog()
         has_waited = False
         while failed := self._try_at_sites():
             text = (
@@ -103,13 +106,13 @@ class Relays:
             if 2 * len(failed) < len(self.roster.live):
                 log(WARNING, "%s", text)
                 return
-            # A stop ends the wait with the error too, which keeps the checkpoint.
+            # A stop request also ends the wait with this error, which keeps the checkpoint.
             if not may_wait() or time.monotonic() >= deadline:
                 raise PeerUnreachable(text)
             if not has_waited:
                 log(WARNING, "%s The resumed run waits for it.", text)
                 has_waited = True
-            waiting.update(f"{node_list(failed)} cannot use a relay: still waiting")
+            wait_log.update(f"{node_list(failed)} cannot use a relay: still waiting")
             time.sleep(_RETRY_S)
 
     def _try_at_sites(self) -> dict[int, str]:
@@ -120,7 +123,7 @@ class Relays:
         pending.push([join_request(id, self._tickets(run, node)) for node, id in ids.items()])
         failed: dict[int, str] = {}
         only_relayed: dict[str, list[int]] = {}  # by reason
-        waiting = WaitLog()
+        wait_log = WaitLog()
         for replies in pending.poll(CHECK_S):
             for reply in replies:
                 # Other errors of a node show with its first segment.
@@ -135,20 +138,20 @@ class Relays:
             if not pending.messages:
                 break
             silent = node_list(map(roster.node_of, pending.node_ids))
-            waiting.update(f"still waiting for {silent} to test the connection to the relay")
-        for why, nodes in only_relayed.items():
-            log(WARNING, "At %s, --direct has no effect with %s.", node_list(nodes), why)
+            wait_log.update(f"still waiting for {silent} to test the connection to the relay")
+        for cause, nodes in only_relayed.items():
+            log(WARNING, "At %s, --direct has no effect with %s.", node_list(nodes), cause)
         return failed
 
     def add_reports(self, reports: Mapping[int, Report]) -> None:
-        """Note how the nodes reach each other, and log the relayed pairs that are new."""
+        """Record how the nodes reach each other, and log newly relayed pairs."""
         self.indirect |= {node: report.traffic.indirect for node, report in reports.items()}
         pairs = {
             (node, holder) for node, report in reports.items() for holder in report.traffic.relayed
         }
-        if new := pairs - self._logged:
-            self._logged |= new
-            log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new))
+        if new_pairs := pairs - self._logged:
+            self._logged |= new_pairs
+            log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new_pairs))
 
     def _is_closed(self, holder: int, reader: int) -> bool:
         """Return whether a reader must not dial a holder; warn if its address is the reason."""
@@ -180,7 +183,7 @@ def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
 
 def tokens_of(addresses: Sequence[str]) -> dict[str, Token]:
     """Return address -> the token of that relay; raises ``PlanError`` if one is not found."""
-    return {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
+    return {relay: find_token(relay, n, len(addresses)) for n, relay in enumerate(addresses)}
 
 
 def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None:
@@ -197,8 +200,8 @@ def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None
             f"other machines cannot read the models of {node_list(closed)}, since there is no "
             f"public port. {USE_A_RELAY}"
         )
-    if relays and (plain := [node for node, reply in replies.items() if not reply.tls]):
+    if relays and (insecure := [node for node, reply in replies.items() if not reply.tls]):
         raise RosterError(
-            f"relay is {', '.join(relays)!r}, which would see the models of {node_list(plain)} "
+            f"relay is {', '.join(relays)!r}, which would see the models of {node_list(insecure)} "
             "in plain text. Start the peers without --insecure; they then make their own keys."
         )

@@ -1,4 +1,6 @@
-"""Decides when nodes whose training has failed try again, and when failures end a run.
+"""The ServerApp's retry policy: exponential backoff for failing nodes, and when to end the run.
+
+A *pause* here is a node's backoff: the rounds in which it does not call its train function.
 
 A model is missing if its train function fails, or if it has NaN, infinite values or a wrong shape.
 The node then tries again. A client whose process has died is started anew. A node whose reply is
@@ -19,18 +21,18 @@ exact diffusion, the node passes its model on untrained instead of having none.
 - If all fail later, none pauses: the run goes on, and warns that the models stay as they are. Only
   five invalid models in a row from all nodes end it, since the training has diverged.
 
-Outside an exact average, a failed attempt shifts the weights of the others by a few per cent, which
-later rounds make up for. During a pause they count alike: the node keeps its place, also its turns
-in Teleportation, and passes their models on untrained. It tries earlier if none of these was
-trained. So failed trainings give the same models for any length of the segments, in a simulation
-and in a deployment. With weights by examples, an untrained model has no weight, so nothing crosses
-such a node.
+Outside an exact average, a failed attempt shifts the weights of the other nodes by a few per cent,
+which later rounds make up for. During a pause, their weights stay equal: the paused node keeps its
+slot, or its turns in Teleportation, and passes their models on untrained. It retries earlier if
+none of these models was trained. So failed trainings give the same models for any segment length,
+in a simulation and in a deployment. With weights by examples, an untrained model has no weight, so
+nothing crosses a paused node.
 
-A node that crashes misses the rest of its segment, and its pauses are planned without it. Over some
-directed graphs, nodes with many readers then count a little more.
+A node that crashes misses the rest of its segment, and the plan excludes it during its pauses. Over
+some directed graphs, nodes with many readers then count a little more.
 
-A node that pauses still evaluates and saves the final model. A checkpoint has the pauses, and the
-nodes that were lost in its last segment, so these return no earlier in a resumed run.
+A paused node still evaluates and saves the final model. A checkpoint stores the pauses and the
+nodes that were lost in its last segment, so that these nodes return no earlier in a resumed run.
 """
 
 from __future__ import annotations
@@ -49,31 +51,33 @@ from .messenger import Answers
 from .roster import Roster
 
 _ENOUGH_NODES = 8
-"""If so many nodes fail before any has trained, the idle ones are not asked as well."""
+"""If this many nodes fail before any has trained, the run ends without trying the idle nodes."""
 
 
 Failing = Mapping[int, Backoff]
-"""Node -> its failures in a row, for the nodes whose last training has failed."""
+"""Node -> its backoff state, for the nodes whose last training has failed."""
 
 
 @dataclass(slots=True)
 class Retries:
-    """Follows the failed trainings of one run."""
+    """Tracks the failed trainings of one run."""
 
     roster: Roster
     has_trained: bool = False
     """True if any node has completed a round in this run."""
     wants_short_segment: bool = False
-    """True if the next segment should be short. A node that became absent in the latest one is
-    asked to join during it, and can train only afterwards. Two short ones never follow each other,
-    or a run with unreliable nodes would consist of pauses."""
+    """True if the next segment should be short, since a node became absent in the latest one.
+
+    That node is asked to rejoin during the next segment, and can train only afterwards. Two short
+    segments never follow each other, or a run with unreliable nodes would mostly wait for orders.
+    """
     _is_stalled: bool = False  # no node has completed the latest round
-    _invalid: set[int] = field(default_factory=set)  # nodes whose last failure was their model
+    _invalid: set[int] = field(default_factory=set)  # nodes whose last failure: invalid model
     _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
-    _logged: dict[int, int] = field(default_factory=dict)  # node -> end of its pause in the log
+    _logged: dict[int, int] = field(default_factory=dict)  # node -> logged end of its pause
 
     def add_segment(self, plan: Plan, failing: Failing, answers: Answers) -> Failing:
-        """Return ``failing`` after the segment that has these ``answers``."""
+        """Return ``failing``, updated with the successes and failures in a segment's answers."""
         failing = dict(failing)
         trained: set[int] = set()
         failed: set[int] = set()
@@ -99,8 +103,8 @@ class Retries:
                     log(INFO, "%s trains again.", node_name(node))
             for round in failures:
                 if not rounds or round > rounds[-1]:
-                    before = failing.get(node, Backoff())
-                    failing[node] = before.after_failure(plan, round, has_crashed)
+                    backoff = failing.get(node, Backoff())
+                    failing[node] = backoff.after_failure(plan, round, has_crashed)
                     self._failed.add(node)
         self.has_trained |= bool(trained)
         if self.has_trained:
@@ -123,41 +127,42 @@ class Retries:
     def without_crashing(
         self, failing: Failing, nodes: set[int], first: int, num_rounds: int
     ) -> set[int]:
-        """Log new pauses, and return those of ``nodes`` that take part from round ``first`` on.
+        """Log new pauses, and return the ``nodes`` that stay in the plan from round ``first`` on.
 
         Only a crash takes a node out of the plan. Any other pause can begin within a segment, whose
         plan is fixed, so it must not change the plan between two segments either.
 
-        If all of them keep failing, none pauses: there is nobody whom they could harm.
+        If all ``nodes`` keep failing, none pauses: there is no healthy node that they could harm.
         """
         persistent = _persistent(failing)
         if not persistent or nodes <= persistent:
             return nodes
         paused = {node for node in nodes & persistent if failing[node].paused_until >= first}
-        new = dict({(n, failing[n].paused_until) for n in paused} - self._logged.items())
-        for end in sorted(set(new.values())):
-            group = {node for node in new if new[node] == end}
+        new_pauses = dict({(n, failing[n].paused_until) for n in paused} - self._logged.items())
+        for end in sorted(set(new_pauses.values())):
+            group = {node for node in new_pauses if new_pauses[node] == end}
             attempt = f"before round {end + 1}" if end < num_rounds else "in the rest of the run"
             text = "%s: %d or more failures in a row, so no further attempt %s."
             level = INFO if group <= self._logged.keys() else WARNING
             log(level, text, node_list(group), PATIENCE, attempt)
-        self._logged |= new
+        self._logged |= new_pauses
         return nodes - {node for node in paused if failing[node].has_crashed}
 
     def last_round(self, plan: Plan, failing: Failing, first: int, last: int) -> int:
-        """Return the end of a segment: the first round of a node that has crashed repeatedly.
+        """Cap a segment's ``last`` round at the next attempt of a node that has crashed repeatedly.
 
-        If it crashes again, the others are then not left with a gap in their topology for long.
-        A segment also ends with its pause, since only the next one can take the node back.
+        If the node crashes again, the others are then not left with a gap in their topology for
+        long. A segment also ends when such a node's pause ends, since only the next segment can
+        take it back.
         """
-        doubtful = {node for node, one in failing.items() if one.count > 1 and one.has_crashed}
-        ends = (self._logged.get(node, 0) for node in doubtful)
+        crashing = {node for node, b in failing.items() if b.count > 1 and b.has_crashed}
+        ends = (self._logged.get(node, 0) for node in crashing)
         last = min([last, *(end for end in ends if end >= first)])
         nodes = plan.live_in(first) or range(plan.num_nodes)
-        if not doubtful or doubtful.isdisjoint(nodes) or doubtful.issuperset(nodes):
+        if not crashing or crashing.isdisjoint(nodes) or crashing.issuperset(nodes):
             return last
-        return next((t for t in range(first, last) if doubtful.intersection(plan.active(t))), last)
+        return next((t for t in range(first, last) if crashing.intersection(plan.active(t))), last)
 
 
 def _persistent(failing: Failing) -> set[int]:
-    return {node for node, one in failing.items() if one.count >= PATIENCE}
+    return {node for node, backoff in failing.items() if backoff.count >= PATIENCE}

@@ -1,1 +1,1 @@
-"""Decides on the next order: its rounds, its nodes, their tasks, and the codec."""
+"""The ServerApp's planning of the next order: its rounds, nodes, tasks and codec."""

@@ -1,4 +1,4 @@
-"""The choice of a codec during a run, by the times that the nodes measure.
+"""Adaptive compression: chooses the codec between segments, from the nodes' measured times.
 
 With ``codec="auto"``, the first models are not compressed. If a transfer takes longer than the
 training between two exchanges, the ServerApp changes the codec for the next segment, and logs why.
@@ -7,9 +7,9 @@ training between two exchanges, the ServerApp changes the codec for the next seg
   transfer.
 - The ServerApp chooses ``"bf16"``, or ``"block-int8:lossy"`` if a transfer would still take longer
   than the training. For ``Gossip`` over ``"complete"`` without ``robust`` and ``max_staleness``,
-  ``"update:int8"`` and then ``"update:int4"`` take the place of that one. With momentum, exact
-  diffusion or gradient tracking it stops at ``"bf16"``. It does not compress for your own algorithm
-  if that has state and no ``after_rounding``.
+  ``"update:int8"`` and then ``"update:int4"`` replace ``"block-int8:lossy"``. With momentum, exact
+  diffusion or gradient tracking it stops at ``"bf16"``. It does not compress for a custom algorithm
+  that has state and no ``after_rounding``.
 - With a server optimizer in the ServerApp, it chooses only between the two update codecs.
 - It goes back to a larger codec when a transfer with that one would take less than half as long as
   the training.
@@ -55,8 +55,8 @@ _FOR_OPTIMIZERS = (NONE, *UPDATES)
 class CodecChoice:
     """The codec of a run, which changes only with "auto". With "none", it may recommend "auto".
 
-    ``chosen`` is first round -> codec, with the choices of the run that this one resumes. Without
-    real or simulated transfers, there is nothing to choose by.
+    ``history`` is first round -> codec, with the choices of the run that this one resumes. Without
+    real or simulated transfers (``has_transfers``), there is nothing to choose by.
 
     Attributes
     ----------
@@ -67,11 +67,11 @@ class CodecChoice:
     omitted : set of str
         The names of those arrays.
     safe : tuple of str
-        The codecs that suit the run, from the most exact one on; "auto" chooses among them.
+        The codecs that suit the run, most exact first; "auto" chooses among them.
     """
 
     def __init__(
-        self, spec: RunSpec, plan: Plan, chosen: Mapping[int, str], has_transfers: bool
+        self, spec: RunSpec, plan: Plan, history: Mapping[int, str], has_transfers: bool
     ) -> None:
         settings = spec.settings
         self._is_auto = settings.codec == AUTO
@@ -81,22 +81,23 @@ class CodecChoice:
         # The windows of a contact trace set the pace, so a codec is not worth suggesting.
         is_wanted = self._is_auto or not plan.topology._gossip_window_s
         self._is_open = may_choose and is_wanted and self.current == NONE
-        # A secure sum has other formats, in which small arrays shrink most.
+        # The codec that has yet to be checked for savings. Secure sums are exempt: they have other
+        # formats, in which small arrays shrink most.
         self._unchecked = NONE if settings.secure else settings.codec
         self.safe = _FOR_OPTIMIZERS if spec.has_optimizer else _safe_codecs(settings, plan)
-        if chosen:
-            latest = chosen[max(chosen)]
+        if history:
+            latest = history[max(history)]
             if latest in UPDATES and latest not in self.safe and spec.orders_models:
-                self.safe = _FOR_OPTIMIZERS  # the earlier run has observed one
-            place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
-            nearest = self.safe[min(place, len(self.safe) - 1)]
+                self.safe = _FOR_OPTIMIZERS  # the earlier run has detected a server optimizer
+            index = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
+            nearest = self.safe[min(index, len(self.safe) - 1)]
             self.current = latest if latest in self.safe else nearest
         self._initial = spec.initial
         self.omitted: set[str] = set()
         self.sizes = _sizes(spec.initial, ())
 
     def suit_optimizer(self, first: int) -> dict[int, str]:
-        """Choose only update codecs from round ``first`` on; the result is as in :meth:`update`."""
+        """Allow only codecs that suit a server optimizer; return a change like :meth:`update`."""
         self.safe = _FOR_OPTIMIZERS
         if not self._is_auto or self.current in self.safe:
             return {}
@@ -106,28 +107,28 @@ class CodecChoice:
         return {first: self.current}
 
     def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
-        """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round.
+        """Exclude from ``sizes`` the arrays that no node has sent in a segment's last round.
 
         The first such round also shows whether the user's codec saves anything.
         """
-        sent = [one.model for one in reports if round in one.rounds]
+        sent = [report.model for report in reports if round in report.rounds]
         if not sent:
             return
-        omitted = set.intersection(*(set(one.omitted) for one in sent))
+        omitted = set.intersection(*(set(model.omitted) for model in sent))
         if omitted != self.omitted:
             self.omitted, self.sizes = omitted, _sizes(self._initial, omitted)
         # Messages can be smaller than usual, for example if most numbers are zero.
-        coded = min(self.sizes[self._unchecked], max(one.published[0] for one in sent))
-        warn_if_useless(self._unchecked, coded, self.sizes[NONE])
+        coded_bytes = min(self.sizes[self._unchecked], max(m.published[0] for m in sent))
+        warn_if_useless(self._unchecked, coded_bytes, self.sizes[NONE])
         self._unchecked = NONE
 
     def update(self, first: int, reported: Iterable[Measured]) -> dict[int, str]:
         """Choose the codec of the rounds from ``first`` on, by the times of the segment before.
 
         The slowest node decides, since the others wait for it. Its times include no such waiting.
-        Returns ``first`` -> the codec if that has changed.
+        Returns ``{first: codec}`` if the codec has changed, else ``{}``.
         """
-        times = [_usual_times(one) for one in reported if one.rounds_s and one.links]
+        times = [_typical_times(m) for m in reported if m.rounds_s and m.links]
         if not self._is_open or not times:
             return {}
         training_s, transfer_s = max(times, key=sum)
@@ -147,7 +148,7 @@ class CodecChoice:
 
 
 def warn_of_whole_copies(codec: str, plan: Plan, policy: Policy) -> None:
-    """Warn if CHOCO never sends a difference, since each segment ends with whole copies."""
+    """Warn if CHOCO never sends a difference, since each segment ends by sending full models."""
     pauses_always = policy.pauses and policy.evaluate_every == 1
     has_single_rounds = policy.by_round or policy.length == 1 or pauses_always
     if Codec(codec).feeds_back and has_single_rounds and plan.num_rounds > 1:
@@ -161,18 +162,18 @@ def warn_of_whole_copies(codec: str, plan: Plan, policy: Policy) -> None:
 
 def _sizes(initial: InitialModel, omitted: Collection[str]) -> dict[str, int]:
     """Return codec -> bytes of a model that leaves out these arrays."""
-    sent = {name: one for name, one in from_record(initial.shared).items() if name not in omitted}
+    sent = {name: a for name, a in from_record(initial.shared).items() if name not in omitted}
     return coded_sizes(sent, initial.roles, CODECS)
 
 
 def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
-    """Return the codecs that suit a run, from the most exact one on."""
+    """Return the codecs that suit a run, most exact first."""
     algorithm = settings.method
     if algorithm.steps_after_mixing:
         return _FOR_OPTIMIZERS
     if keeps_noise(algorithm):
         return CHOICE[:1]
-    # Momentum amplifies the noise of 8 bits, and corrections exist to remove smaller errors.
+    # Momentum amplifies 8-bit noise, and correction terms exist to remove even smaller errors.
     if algorithm.keeps_errors or algorithm.mixed:
         return CHOICE[:2]
     # A node that was idle lacks the last average, and would have to fetch it.
@@ -180,8 +181,8 @@ def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
     return EXACT_CHOICE if plan.is_complete and not (may_differ or plan.average_every) else CHOICE
 
 
-def _usual_times(measured: Measured) -> tuple[float, float]:
-    """Return a node's usual seconds for the training of a round, and for a transfer."""
+def _typical_times(measured: Measured) -> tuple[float, float]:
+    """Return a node's median seconds of training per round, and its mean seconds per transfer."""
     later_s = measured.rounds_s[1:] or measured.rounds_s  # the first round is slower: it loads data
     counts, seconds = zip(*measured.links.values(), strict=True)
     return median(later_s), sum(seconds) / sum(counts)

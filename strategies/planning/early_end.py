@@ -1,4 +1,8 @@
-"""Spends the one order with which the peers end a segment early; see ``peers/server/stops.py``."""
+"""Asks the nodes' peers to end a running segment early, with retries and exponential backoff.
+
+The ServerApp does this when the run is stopped or its order is outdated. A segment can be shortened
+only once; ``peers/server/stops.py`` has the peers' side.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from flwr_gossip.server_free.messages.requests import WorkRequest
 from flwr_gossip.server_free.support.logs import log
 
 AGAIN_S = 5.0
-"""Seconds before a second attempt. They double, since each attempt holds up the ServerApp."""
+"""Seconds before the first retry. The delay doubles, since each attempt blocks the ServerApp."""
 
 
 @dataclass(slots=True)
@@ -21,17 +25,19 @@ class EarlyEnd:
     """The attempts to end one segment."""
 
     shorten: Callable[[Sequence[WorkRequest]], int | None]
+    """Has the peers end the segment of these requests, and returns the new last round, if any."""
     is_calm: Callable[[], bool] | None
-    """Returns whether all live nodes are heard. Without leases nothing tells that."""
+    """Returns whether all live nodes are in contact and unpaused. None without leases."""
     _next_at: float = -math.inf
     _failures: int = 0
 
     def ask(self, requests: Sequence[WorkRequest]) -> int | None:
-        """Return the new last round, if this call has changed it."""
+        """Try to end the segment, if an attempt is due; return the new last round if it changed."""
         if time.monotonic() < self._next_at:
             return None
         if self._failures and self.is_calm and not self.is_calm():
             return None
+        # No further attempt, unless a retry is scheduled below.
         self._next_at = math.inf
         try:
             return self.shorten(requests)

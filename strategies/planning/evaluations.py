@@ -1,9 +1,9 @@
-"""Decides which nodes evaluate which models, and keeps the evaluations of idle nodes.
+"""Plans federated evaluation at the ServerApp: which nodes evaluate which models, and when.
 
-In its last active round before an evaluation, a node of Teleportation evaluates the mixed model
-from which it started. It does so after its training, so that nobody waits; with ``private`` layers,
-it does so before. The ``server-round`` in the config is the round of that model, and 0 for the
-initial one.
+In Teleportation, most nodes are idle at an evaluation, so their metrics are cached. In its last
+active round before an evaluation, a node evaluates the mixed model from which it started. It does
+so after its training, so that nobody waits; with ``private`` layers, it does so before. The
+``server-round`` in the config is the round of that model, and 0 for the initial one.
 
 These metrics count until the node trains again. With ``fraction_evaluate``, only that fraction of
 the nodes with a new model evaluate. An ``evaluate_metrics_aggr_fn`` gets the metrics of active and
@@ -15,7 +15,7 @@ fails, returns or uses up its privacy budget. Some idle nodes may then be left o
 again.
 
 A secure sum of metrics has to be about one model. So in a run with such sums, idle nodes fetch and
-evaluate the latest mean too, and nothing is kept. A sample of the nodes is then a fixed batch.
+evaluate the latest mean too, and nothing is cached. A sample of the nodes is then a fixed batch.
 
 In Gossip, the nodes evaluate the global model if the project's code reads the evaluations. With
 ``overlap`` or ``max_staleness``, an ``on_round`` callback alone does not count as reading them.
@@ -47,18 +47,18 @@ Newest = Mapping[int, NodeEvaluation]
 """Node -> the evaluation of the model that it has now."""
 
 Changes = dict[int, NodeEvaluation | None]
-"""Changes of these; None deletes an entry."""
+"""Node -> its new evaluation, or None to delete its entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Evaluators:
-    """Chooses the nodes that evaluate, among those that are live now."""
+    """Samples the nodes that evaluate from the currently live nodes."""
 
     roster: Roster
     settings: Settings
 
     def sample(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
-        """Return the sample of :meth:`candidates` that evaluates after ``round``."""
+        """Return node -> slot for the sampled :meth:`candidates` that evaluate after ``round``."""
         settings = self.settings
         if (settings.pools_metrics or plan.average_every) and plan.has_idle_nodes:
             slots = slots or range(plan.num_slots)
@@ -74,32 +74,33 @@ class Evaluators:
 
         During a run, these are the nodes that train next, with the models that they start from.
         After the last round, or to evaluate certain ``slots``, all live nodes can be sampled, and
-        node i evaluates the model of slot i mod k, counted within the k slots. If nobody holds that
-        slot, it is one of the others. A device of a contact trace evaluates only its own model.
+        node i evaluates the model of slot i mod k, counted within the k slots. If that slot is
+        vacant, the node gets an occupied one. A device of a contact trace evaluates only its own
+        model.
         """
         if round < plan.num_rounds and not slots:
             return {node: slot for slot, node in enumerate(plan.active(round + 1))}
         slots = slots or range(plan.num_slots)
         active = plan.active(round)
         if plan.is_known_ahead and not plan._averages(round):
-            active = plan._scheduled(round)  # a resting node has the mean of its neighbours
+            active = plan._scheduled(round)  # a skipped node has the mean of its neighbours
         if plan.topology._gossip_window_s:
             return {slot: slot for slot in slots if active[slot] in self.roster.live}
-        held = [slot for slot in slots if active[slot] != VACANT] or slots
-        wanted = {node: slots[node % len(slots)] for node in self.roster.live}
+        occupied = [slot for slot in slots if active[slot] != VACANT] or slots
+        assigned = {node: slots[node % len(slots)] for node in self.roster.live}
         if self.settings.secure:  # all slots have the same model, so a holder need not fetch one
-            wanted |= {active[slot]: slot for slot in slots if active[slot] in wanted}
+            assigned |= {active[slot]: slot for slot in slots if active[slot] in assigned}
         return {
-            node: held[node % len(held)] if active[slot] == VACANT else slot
-            for node, slot in wanted.items()
+            node: occupied[node % len(occupied)] if active[slot] == VACANT else slot
+            for node, slot in assigned.items()
         }
 
     def sample_of(self, candidates: Iterable[int], round: int) -> list[int]:
         """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""
         nodes = self._able(candidates)
         count = self._num_sampled(len(nodes)) if nodes else 0
-        chosen = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
-        return [nodes[place] for place in sorted(chosen)]
+        indices = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
+        return [nodes[index] for index in sorted(indices)]
 
     def _batch_of(self, plan: Plan, candidates: Iterable[int], round: int) -> list[int]:
         """Return the candidates in the batch whose turn it is to evaluate."""
@@ -116,15 +117,7 @@ class Evaluators:
 
 
 class Evaluations:
-    """Decides what each node measures within a segment.
-
-    Attributes
-    ----------
-    enabled : bool
-        False if the nodes do not evaluate, because of the settings or of the ClientApp.
-    idle : IdleNodes, optional
-        The evaluations of idle nodes, if the metrics include them.
-    """
+    """Schedules the evaluations within a segment, and the sketches for the consensus distance."""
 
     def __init__(
         self, evaluators: Evaluators, idle: IdleNodes | None, asks_for_sketches: bool
@@ -173,7 +166,10 @@ class Evaluations:
         }
 
     def last_complete(self, state: RunState, policy: Policy, last: int) -> int:
-        """Return the last round up to ``last`` with all metrics; the next has its evaluation."""
+        """Return the last round up to ``last`` whose metrics are complete.
+
+        A round's evaluation may still be pending, since it arrives with the next round.
+        """
         if state.is_over or policy.waits_for_metrics or not self.enabled:
             return last
         is_evaluated = last in state.result.evaluate_metrics_clientapp  # by an earlier run
@@ -190,12 +186,12 @@ class Evaluations:
         """Return the replies of the idle nodes; a checkpoint has only their metrics."""
         sent = self.idle.records if self.idle else {}
         return [
-            sent.get((node, one.round)) or RecordDict({"metrics": MetricRecord(one.metrics)})
-            for node, one in self.idle_after(plan, round).items()
+            sent.get((node, e.round)) or RecordDict({"metrics": MetricRecord(e.metrics)})
+            for node, e in self.idle_after(plan, round).items()
         ]
 
     def add_failure(self, round: int, reasons: Sequence[str]) -> None:
-        """Warn that no node evaluated after ``round``, and ask no more if none of them can."""
+        """Warn that no node evaluated after ``round``; disable evaluation if none of them can."""
         self.enabled = bool(self.evaluators.roster.evaluating)
         why = "no reply has metrics. Put a MetricRecord({...}) into what evaluate returns."
         if reasons:
@@ -217,11 +213,11 @@ class IdleNodes:
     every: int
     """The number of rounds between two evaluations."""
     keeps_records: bool
-    """True if code of the user reads the replies, and not only their metrics."""
+    """True if the user's code reads whole replies, and not only their metrics."""
     snapshots: dict[int, Newest] = field(default_factory=dict)
     """Round -> the evaluations of the idle nodes, for the latest segment's evaluation rounds."""
     records: dict[tuple[int, int], RecordDict] = field(default_factory=dict)
-    """Node and round -> the reply of such an evaluation."""
+    """(Node, round) -> the reply of that evaluation, if ``keeps_records`` is set."""
     # Many short segments ask about the same evaluation, so the latest answer is cached.
     _cached: tuple[object, Mapping[int, int]] = (None, {})
 
@@ -244,12 +240,14 @@ class IdleNodes:
                 tasks.setdefault(node, []).append(turns[-1] - 1)
         return tasks
 
-    def add_segment(self, plan: Plan, rounds: range, before: Newest, found: ByRound) -> Changes:
-        """Return what the evaluations ``found`` in these ``rounds`` change in those ``before``."""
-        newest = dict(before)
+    def add_segment(
+        self, plan: Plan, rounds: range, previous: Newest, evaluated: ByRound
+    ) -> Changes:
+        """Return how a segment's ``evaluated`` replies change the ``previous`` evaluations."""
+        newest = dict(previous)
         changes: Changes = {}
         self.snapshots = {}
-        current = ((node, one.round) for node, one in newest.items()) if self.records else ()
+        current = ((node, e.round) for node, e in newest.items()) if self.records else ()
         self.records = {key: self.records[key] for key in current if key in self.records}
         # The active nodes report the evaluation of the previous round with this segment.
         self._take_snapshot(plan, rounds.start - 1, newest)
@@ -259,7 +257,7 @@ class IdleNodes:
                 if node in newest and newest[node].round < turn - 1:
                     del newest[node]
                     changes[node] = None
-            added = self.add(turn - 1, found.get(turn - 1, {}))
+            added = self.add(turn - 1, evaluated.get(turn - 1, {}))
             newest.update(added)
             changes.update(added)
             self._take_snapshot(plan, turn, newest)

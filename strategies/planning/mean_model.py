@@ -1,8 +1,12 @@
-"""Decides who computes and passes on the mean model; ``clients/exchange/mean.py`` does it.
+"""The ServerApp's rules for the mean (global) model: who computes it, and who receives it.
 
-For an evaluation between two averages, each of up to 16 nodes adds up one part, and sends it to all
-who evaluate. A single node sends the whole mean only if the model is too small to split, if it
-consists largely of integers, if fewer than three nodes train, or if a part is lost.
+The mean of the slots' models is needed after the last round, and in *pauses*, where training stops
+for an evaluation. The planner and the main loop use these rules; ``clients/exchange/mean.py``
+computes the mean.
+
+For an evaluation between two global averages, each of up to 16 nodes adds up one part, and sends it
+to all who evaluate. A single node sends the whole mean only if the model is too small to split, if
+it consists largely of integers, if fewer than three nodes train, or if a part is lost.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ from flwr_gossip.strategies.values.order import Task
 from flwr_gossip.strategies.values.spec import RunSpec
 
 _MAX_COLLECTED = 16
-"""Default of ``fetch_models`` with ``robust``, where the single models go to the server."""
+"""Default of ``fetch_models`` with ``robust``, where the server gets the individual models."""
 
 
 def is_shared(spec: RunSpec, plan: Plan) -> bool:
@@ -38,12 +42,12 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
 
 
 def may_evaluate_mean(settings: Settings, plan: Plan) -> bool:
-    """Return whether nodes may be sent the mean to evaluate; those of a secure run all have it."""
+    """Return whether nodes may be sent the mean to evaluate; in a secure run, all have it."""
     return not (plan.robust or settings.secure) and _may_share(settings, plan)
 
 
 def is_between_averages(plan: Plan, evaluate_every: int | None) -> bool:
-    """Return whether a plan with periodic averages has evaluations after sparse rounds too."""
+    """Return whether a plan with ``average_every`` also evaluates between its global averages."""
     if not (plan.average_every and evaluate_every) or plan.is_complete:
         return False
     return evaluate_every < plan.num_rounds and evaluate_every % plan.average_every != 0
@@ -60,7 +64,8 @@ def _may_share(settings: Settings, plan: Plan) -> bool:
 def is_reusable(spec: RunSpec, plan: Plan, round: int) -> bool:
     """Return whether the next round can start from the average that a pause has computed.
 
-    It must have the bits that the next holders would compute, and be all that they mix.
+    That average must be bit-identical to what the next holders would compute, and they must mix
+    nothing else.
     """
     if plan._averages(round):
         return True
@@ -75,17 +80,20 @@ def is_reusable(spec: RunSpec, plan: Plan, round: int) -> bool:
 
 
 def stored_averages(spec: RunSpec, plan: Plan, round: int) -> StoredAverages:
-    """Return the rules for the averages of a complete round."""
+    """Return the rules for the averages that peers store after a complete-graph round."""
     return StoredAverages(plan, round, spec.settings.weighting == EXAMPLES)
 
 
 def is_sent_by_fastest(spec: RunSpec, plan: Plan, round: int) -> bool:
-    """Return whether the holder with the fastest line sends the mean of a round to the server."""
+    """Return whether the holder with the most bandwidth sends a round's mean to the server."""
     return is_reusable(spec, plan, round) and any_holder_serves(plan, round)
 
 
 def is_common(plan: Plan, round: int, in_parts: bool) -> bool:
-    """Return whether a holder that mixes all models of a round has their mean, and knows it."""
+    """Return whether a holder's mixed model of ``round`` is known to be the global mean.
+
+    This assumes that the holder has received all models. ``in_parts`` means by an all-reduce.
+    """
     if plan._leaves_mean(round):
         return True
     algorithm = plan.algorithm
@@ -99,16 +107,18 @@ def occupied_slots(plan: Plan, round: int) -> list[int]:
 
 
 def spread(slots: Iterable[int], settings: Settings, is_online: Callable[[int], bool]) -> list[int]:
-    """Return at most ``fetch_models`` of ``slots``, evenly spaced; if possible, online ones."""
-    held = list(slots)
-    held = list(filter(is_online, held)) or held
-    default = _MAX_COLLECTED if settings.robust else len(held)
-    wanted = min(len(held), settings.fetch_models or default)
-    return [held[place * len(held) // wanted] for place in range(wanted)]
+    """Return at most ``fetch_models`` of ``slots``, evenly spaced, and online if any are."""
+    candidates = list(slots)
+    candidates = list(filter(is_online, candidates)) or candidates
+    default = _MAX_COLLECTED if settings.robust else len(candidates)
+    count = min(len(candidates), settings.fetch_models or default)
+    return [candidates[i * len(candidates) // count] for i in range(count)]
 
 
-def with_mean(tasks: Mapping[int, Task], team: MeanTeam, holder: int) -> dict[int, Task]:
-    """Return the tasks after which the team adds up its mean, and ``holder`` returns it."""
-    shared = {node: replace(tasks.get(node, Task()), team=team) for node in team.adders}
-    own = replace(tasks.get(holder, Task()), average=team.slots, team=team if shared else None)
-    return {**tasks, **shared, holder: own}
+def with_mean(tasks: Mapping[int, Task], group: MeanTeam, holder: int) -> dict[int, Task]:
+    """Extend ``tasks`` so that the reduce group adds up the mean, and ``holder`` returns it."""
+    adder_tasks = {node: replace(tasks.get(node, Task()), team=group) for node in group.adders}
+    holder_task = replace(
+        tasks.get(holder, Task()), average=group.slots, team=group if adder_tasks else None
+    )
+    return {**tasks, **adder_tasks, holder: holder_task}

@@ -1,7 +1,10 @@
-"""Decides by the nodes' reports how the models of later rounds are cut; see :mod:`.parts`.
+"""Adapts how models are split into parts for an all-reduce; see :mod:`.parts`.
 
-The decisions are part of the run's state, since any later order, also one of a resumed run, may
-read the models of an earlier round.
+The split follows from a *cutting*: the arrays that no node sends, such as frozen ones, and the
+slowest node's bandwidth. After a segment, the ServerApp updates it from the nodes' reports.
+
+All cuttings are part of the run's state, since any later order, even in a resumed run, may read the
+models of an earlier round.
 """
 
 from __future__ import annotations
@@ -21,58 +24,62 @@ from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState
 
-_FEW = 8
-"""Each order carries all cuttings, so beyond this many a faster line adds no new one."""
+_MAX_CUTTINGS_FOR_SPEEDUP = 8
+"""Each order carries all cuttings, so beyond this many, a higher bandwidth adds no new one."""
 
 
 def next_cutting(
-    spec: RunSpec, cuttings: Cuttings, last: int, reports: Iterable[Report], line_rate: float | None
+    spec: RunSpec, cuttings: Cuttings, last: int, reports: Iterable[Report], bandwidth: float | None
 ) -> dict[int, Cutting]:
-    """Return the round after ``last`` -> its cutting, if the reports on ``last`` change that."""
+    """Return ``{last + 1: cutting}`` if the reports on round ``last`` change it, else ``{}``."""
     if spec.one_part_each or spec.whole_models:
         return {}
     latest = cutting = cutting_in(cuttings, last + 1)
-    # A round that was adopted after a resume is not published again, so its report cannot tell.
-    if lists := [
-        set(one.model.omitted) for one in reports if last in one.rounds and one.model.published[0]
+    # A saved round that a resumed run adopts is not published again, so its report does not show
+    # which arrays are omitted.
+    if omitted_sets := [
+        set(r.model.omitted) for r in reports if last in r.rounds and r.model.published[0]
     ]:
-        cutting = _without(cutting, spec, set.intersection(*lists))
-        # An array that has travelled counts for good, so that there are only few changes.
-        has_omitted = any(one.omitted for one in cuttings.values())
+        cutting = _without(cutting, spec, set.intersection(*omitted_sets))
+        # Once an array has been sent, it never counts as omitted again, which keeps changes rare.
+        has_omitted = any(c.omitted for c in cuttings.values())
         if has_omitted and not cutting.omitted <= latest.omitted:
-            before = {spec.signature[place].name for place in latest.omitted}
-            cutting = _without(cutting, spec, before.intersection(*lists))
-    timed = replace(cutting, line_rate=line_rate or cutting.line_rate)
+            omitted_before = {spec.signature[index].name for index in latest.omitted}
+            cutting = _without(cutting, spec, omitted_before.intersection(*omitted_sets))
+    timed = replace(cutting, line_rate=bandwidth or cutting.line_rate)
     is_slower = (timed.line_rate or inf) < (cutting.line_rate or inf)
-    if (is_slower or len(cuttings) < _FEW) and _counts(spec, timed) != _counts(spec, cutting):
+    if (is_slower or len(cuttings) < _MAX_CUTTINGS_FOR_SPEEDUP) and _part_counts(
+        spec, timed
+    ) != _part_counts(spec, cutting):
         cutting = timed
     return {} if cutting == latest else {last + 1: cutting}
 
 
 def _without(cutting: Cutting, spec: RunSpec, names: set[str]) -> Cutting:
     """Return the cutting of a model whose arrays with these names do not travel."""
-    omitted = frozenset(place for place, one in enumerate(spec.signature) if one.name in names)
-    sent = tuple(one for one in spec.signature if one.name not in names)
+    omitted = frozenset(i for i, array in enumerate(spec.signature) if array.name in names)
+    sent = tuple(array for array in spec.signature if array.name not in names)
     return replace(cutting, omitted=omitted, sent_bytes=signature_bytes(sent) if omitted else None)
 
 
-def _counts(spec: RunSpec, cutting: Cutting) -> list[int]:
-    """Return the number of parts for each size of a group for which the lines matter."""
+def _part_counts(spec: RunSpec, cutting: Cutting) -> list[int]:
+    """Return the number of parts for each group size at which the bandwidth matters."""
     return [parts.count(size, spec.model_bytes, cutting) for size in range(MAX_SUBGROUP_SIZE + 1)]
 
 
 @dataclass(slots=True)
 class GrowthWatch:
-    """Notices in a running segment that far more travels than its cutting is made for.
+    """Detects in a running segment that models are far larger than their cutting assumes.
 
-    A backbone that thaws would otherwise go whole to all nodes until the segment ends.
+    The ServerApp then ends the segment early. A backbone that is unfrozen would otherwise be sent
+    whole to all nodes until the segment ends.
     """
 
     _noticed: Cutting | None = None
     _after: int = 0  # the round after which that segment began
 
     def has_grown(self, state: RunState, ended: EndedRounds | None) -> bool:
-        """Return True in one segment for each cutting, so that a false report ends only that."""
+        """Return True in only one segment per cutting, which limits the harm of a false report."""
         cutting = cutting_in(state.cuttings, state.last + 1)
         if cutting == self._noticed:
             return state.last == self._after

@@ -1,4 +1,9 @@
-"""Gives the next order of a run, from its state and a policy."""
+"""Plans the ServerApp's next order: which rounds to train, on which nodes, with which tasks.
+
+The main loop calls :class:`OrderPlanner` before each segment. A *task* is a node's work besides
+training: evaluating, reporting a sketch of its model for the consensus distance, or helping to
+compute the mean model when the run pauses for an evaluation or ends.
+"""
 
 from __future__ import annotations
 
@@ -51,24 +56,26 @@ class OrderPlanner:
     def next_plan(self, spec: RunSpec, state: RunState) -> Plan:
         """Return the plan with the nodes that can train from the next round on.
 
-        These are the live ones, unless they keep crashing, lack a privacy budget or are offline.
+        These are the live nodes, unless they keep crashing, lack a privacy budget or are offline.
         """
         plan, first = state.plan, state.last + 1
-        able = self.roster.live
+        eligible = self.roster.live
         if spec.has_common_model and state.result.without_budget:
-            able = able - state.result.without_budget
+            eligible = eligible - state.result.without_budget
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
         if plan.topology.spec != "alone" and not spec.orders_models:
-            able = self.retries.without_crashing(state.failing, able, first, plan.num_rounds)
-        online = self.runtime.time.online(plan, first, able)
-        new = plan.with_live(first, online)
+            eligible = self.retries.without_crashing(
+                state.failing, eligible, first, plan.num_rounds
+            )
+        online = self.runtime.time.online(plan, first, eligible)
+        new_plan = plan.with_live(first, online)
         # Simulated absences come and go, and need no warning.
-        if new is not plan and len(online) == len(able) and new.live != plan.live:
-            _warn_of_topology(new, first, able)
-            if isinstance(batches := new.schedule, Batches):
-                before = batches.waiting(state.last, plan.live_in(state.last) or ())
-                warn_of_waiting(batches, first, batches.waiting(first, online) - before)
-        return new
+        if new_plan is not plan and len(online) == len(eligible) and new_plan.live != plan.live:
+            _warn_of_topology(new_plan, first, eligible)
+            if isinstance(batches := new_plan.schedule, Batches):
+                was_waiting = batches.waiting(state.last, plan.live_in(state.last) or ())
+                warn_of_waiting(batches, first, batches.waiting(first, online) - was_waiting)
+        return new_plan
 
     def next_order(self, spec: RunSpec, state: RunState, policy: Policy) -> SegmentOrder:
         """Return the order for the segment after the last round.
@@ -101,7 +108,10 @@ class OrderPlanner:
         )
 
     def first_averagers(self, spec: RunSpec, plan: Plan, policy: Policy) -> set[int]:
-        """Return the first segment's nodes, if they pass the initial model on and then average."""
+        """Return the first segment's nodes, if they broadcast the initial model and all-reduce.
+
+        The broadcast is then run first, since it measures the bandwidths that divide the work.
+        """
         may_change = policy.by_round and plan.has_idle_nodes  # the user's code has yet to choose
         if (
             may_change
@@ -117,20 +127,21 @@ class OrderPlanner:
     ) -> dict[int, Task]:
         """Return holder -> task: all mix the models of ``round`` again, and report a sketch.
 
-        For a mean, some offer their mixed models. If models may be false, the server gets them
-        instead, since a single node could lie about their mean.
+        With ``with_mean``, some holders offer their mixed models at their peers for the mean. With
+        robust mixing, the server collects these models instead, since a single node could lie about
+        their mean.
         """
         plan, cutting = state.plan, cutting_in(state.cuttings, round)
         serving = self.serving(spec, mean_model.occupied_slots(plan, round)) if with_mean else []
-        is_robust, wanted = plan.robust > 0, set(serving)
+        is_robust, in_mean = plan.robust > 0, set(serving)
         tasks = {
             node: Task(
                 slot=slot,
                 closes=True,
                 sketch=True,
-                collect=is_robust and slot in wanted,
+                collect=is_robust and slot in in_mean,
                 # In a deployment, whatever follows reads these models instead of mixing them again.
-                offer=not is_robust and (self.runtime.deployed or slot in wanted),
+                offer=not is_robust and (self.runtime.deployed or slot in in_mean),
             )
             for node, slot in holders(plan, round).items()
         }
@@ -140,13 +151,13 @@ class OrderPlanner:
         active = plan.active(round)
         nodes = [active[slot] for slot in serving]
         holder = self.averagers(nodes, mean_model.is_sent_by_fastest(spec, plan, round))[0]
-        team = self.mean_group(spec, plan, round, serving, cutting)
-        return mean_model.with_mean(tasks, team, holder)
+        group = self.mean_group(spec, plan, round, serving, cutting)
+        return mean_model.with_mean(tasks, group, holder)
 
     def mean_group(
         self, spec: RunSpec, plan: Plan, round: int, slots: list[int], cutting: Cutting
     ) -> MeanTeam:
-        """Return the team for the mean of ``slots``; without adders if one node reads all."""
+        """Return the reduce group for the mean of ``slots``; no adders if one node reads all."""
         is_shared = self.runtime.deployed and not spec.whole_models
         size = signature_bytes(spec.signature)
         if not (is_shared and mean_trees.num_parts(plan, round, size, cutting)):
@@ -155,18 +166,22 @@ class OrderPlanner:
         return MeanTeam(slots, [active[slot] for slot in slots if active[slot] in staying])
 
     def serving(self, spec: RunSpec, slots: Sequence[int]) -> list[int]:
-        """Return those of ``slots`` whose models go into their mean."""
+        """Return the subset of ``slots`` whose models go into the mean."""
         return mean_model.spread(slots, spec.settings, self.runtime.time.is_online)
 
     def averagers(self, nodes: Iterable[int], by_speed: bool = False) -> list[int]:
         """Return the nodes in the order in which they are asked to compute a mean.
 
-        Those come first that stay, and can connect with most others. Then come the lowest ones, or
-        ``by_speed`` those with the fastest lines, in the given order.
+        Nodes that are not being removed come first, and among them the nodes with the fewest
+        unreachable pairs. Ties go to the lowest node number or, with ``by_speed``, to the highest
+        bandwidth and then the given order.
         """
-        leaving, lacking = self.arrivals.leaving(), self.roster.connections.num_unreachable()
-        given = fastest_first(nodes, self.runtime.speeds()) if by_speed else sorted(nodes)
-        return sorted(given, key=lambda node: (node in leaving, lacking[node]))
+        leaving, num_unreachable = (
+            self.arrivals.leaving(),
+            self.roster.connections.num_unreachable(),
+        )
+        ranked = fastest_first(nodes, self.runtime.speeds()) if by_speed else sorted(nodes)
+        return sorted(ranked, key=lambda node: (node in leaving, num_unreachable[node]))
 
     def saving(self, spec: RunSpec) -> set[int]:
         """Return the live nodes that save a final model."""
@@ -184,8 +199,8 @@ class OrderPlanner:
         share = state.sent_bytes(spec) / max(1, spec.model_bytes)
         is_tree = self.runtime.deployed and (len(order) - 1) * share > 2
         return {
-            node: order[max(0, place - 1) // 2] if is_tree else holder
-            for place, node in enumerate(order)
+            node: order[max(0, index - 1) // 2] if is_tree else holder
+            for index, node in enumerate(order)
         }
 
     def _last_round(self, spec: RunSpec, state: RunState, policy: Policy) -> int:
@@ -195,7 +210,7 @@ class OrderPlanner:
             and not state.unreturned
             and omitted_arrays(state.names, spec.signature)
         ):
-            return first  # it may be repeated, and the peers keep only their newest models
+            return first  # the round may be repeated, and peers keep only their newest models
         policy = replace(policy, length=self.runtime.segment_length(policy.length))
         last = self.scheduler.last_round(first, policy, is_short=self.retries.wants_short_segment)
         last = self.retries.last_round(plan, state.failing, first, last)
@@ -225,18 +240,18 @@ def _with_measurements(task: Task, measuring: Task) -> Task:
 def _warn_of_topology(plan: Plan, first: int, live: set[int]) -> None:
     """Warn if the topology over the ``live`` nodes is unstable, or falls apart.
 
-    It can only fall apart in a graph that is not rebuilt. A contact trace need not be connected.
+    Only a graph that is not rebuilt can fall apart. A contact trace need not be connected.
     """
-    held = mean_model.occupied_slots(plan, first)
-    if not held:
+    occupied = mean_model.occupied_slots(plan, first)
+    if not occupied:
         return
-    smaller = rebuilt(plan.topology, len(held))
+    smaller = rebuilt(plan.topology, len(occupied))
     if smaller is not None:
         plan.algorithm.warn_if_unstable(smaller, first)
-    if smaller or len(held) == plan.num_slots or plan.topology._gossip_window_s:
+    if smaller or len(occupied) == plan.num_slots or plan.topology._gossip_window_s:
         return
     topology, _ = plan.topology_in(first)
-    parts = num_parts(topology, held)
+    parts = num_parts(topology, occupied)
     if parts > num_parts(plan.topology, range(plan.num_slots)):
         log(
             WARNING,

@@ -1,7 +1,11 @@
-"""Decides when the ServerApp replaces a standing order; see :mod:`.scheduler`.
+"""Decides when the ServerApp ends a running segment to replace its standing order.
 
-Teleportation samples again from the sites that are online once those that have left, or are waiting
-to join, have missed ``num_active`` local updates.
+A *standing order* has spare rounds, so that the nodes can go on training if the ServerApp fails.
+:mod:`.scheduler` creates a :class:`Renewal` for the order, and the main loop polls it as rounds
+end.
+
+Teleportation resamples from the online sites once the sites that have left, or are waiting to join,
+have missed ``num_active`` local updates.
 """
 
 from __future__ import annotations
@@ -18,15 +22,15 @@ _ROUNDS_TO_END = 2
 
 @dataclass(slots=True)
 class Renewal:
-    """Follows the rounds of one standing order, which was given to the nodes ``recipients``.
+    """Tracks the rounds of one standing order, which was sent to the nodes ``recipients``.
 
-    It is replaced after half of its rounds or ``longest_s``, and sooner if a model is missing,
-    since only the next order can plan around that. But it lasts at least ``min_s``, unless fewer
-    than ``needed`` nodes are left.
+    The order is replaced after half of its rounds or ``longest_s``, and sooner if a model is
+    missing, since only the next order can plan around that. But it lasts at least ``min_s``, unless
+    fewer than ``needed`` nodes are left.
 
-    If the active nodes are drawn among ``num_drawn``, one that leaves costs only its own turns,
-    and one that waits to enter misses only those. A new segment costs all nodes about a round. So
-    it begins once these turns add up to a round's worth.
+    If the active nodes are sampled from ``num_drawn`` nodes (0 if all train), a node that leaves or
+    waits to enter misses only its own turns. A new segment costs all nodes about a round, so it
+    begins once the missed turns add up to a round's worth.
     """
 
     order: SegmentOrder
@@ -45,11 +49,11 @@ class Renewal:
         return not self.num_drawn or self._missed_rounds >= 1
 
     def add(self, ended: EndedRounds, live: Set[int], num_waiting: int) -> None:
-        """Take note of rounds that have ended, and of the nodes that could not take part."""
+        """Record the rounds that have ended, and the nodes that could not take part."""
         if self.num_drawn:
             self._gone = self.recipients - live
-            astray = max(len(self._gone), num_waiting)  # the same node may be both
-            self._missed_rounds += len(ended.rounds) * astray / self.num_drawn
+            num_out = max(len(self._gone), num_waiting)  # the same node may be both
+            self._missed_rounds += len(ended.rounds) * num_out / self.num_drawn
         self._missed = ended.missed
 
     def is_due(self, reached: int, elapsed_s: float) -> bool:
@@ -66,8 +70,8 @@ class Renewal:
         return is_half_used or bool(self._missed - self._gone) or elapsed_s >= self.longest_s
 
     def would_reach_all(self, live: Set[int]) -> bool:
-        """Return whether all nodes that still train with the others would hear of an early end.
+        """Return whether an early end would reach all nodes that still train with the others.
 
-        A node that only the ServerApp has lost would not, and would train on by an outdated plan.
+        A node that only the ServerApp has lost would miss it, and train on by an outdated plan.
         """
         return self.recipients <= live | self._missed

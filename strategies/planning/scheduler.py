@@ -1,8 +1,8 @@
-"""Decides how many rounds one order asks for.
+"""Chooses the length of each segment, to amortize the synchronization with the ServerApp.
 
-Between two orders, all nodes wait for the slowest one and for the ServerApp: a round trip over
-leases, and seconds with Flower's messages. So one order asks for a segment of several rounds, in
-which the clients exchange their models without the server.
+Between two orders there is a *pause*, in which all nodes wait for the slowest one and for the
+ServerApp: a round trip over leases, and seconds with Flower's messages. So one order asks for a
+segment of several rounds, in which the clients exchange their models without the server.
 
 Without leases, a segment lasts a minute or 25 pauses between segments, whichever is longer, and at
 most ten minutes. Metrics, stops and changes of the members wait for its end. Segments are also that
@@ -18,11 +18,12 @@ If all nodes have leases, metrics arrive as each round ends, those of quick roun
 second. A segment then also ends early when a site joins, returns, is removed or was late, or when
 the leases are due. It is planned for at most ten minutes, and a quarter of ``timeout``.
 
-With leases, an order is a *standing order*: it has the rounds of all that time, up to 60,000. The
-ServerApp ends its segment after half of them, or half of the time, and gives the next one. So the
-nodes can do without the ServerApp for the other half. If a model is missing, the segment ends as
-soon as it has lasted a minute. It ends at once if the nodes are fewer than the strategy's minimum.
-With idle nodes, :mod:`.renewal` has a rule for those that come and go. These are the limits:
+With leases, an order is a *standing order*: it has enough rounds for all that time, up to 60,000.
+The ServerApp ends its segment after half of the rounds or half of the time, and sends the next
+order. So the nodes can do without the ServerApp for the other half. If a model is missing, the
+segment ends as soon as it has lasted a minute. It ends at once if the nodes are fewer than the
+strategy's minimum. With idle nodes, :mod:`.renewal` has a rule for nodes that come and go. These
+are the limits:
 
 - Once a segment has been ended early, the nodes have only two more rounds until the next order.
   Orders are also short while the time of a round is unknown, and around the retries of a node.
@@ -59,10 +60,12 @@ _NUM_PAUSES = 25
 4 % of the time, which leaves room for their variation."""
 
 _LONGEST_S = 600.0
-"""Limit for that, since checkpoints wait for the end of a segment. Also the duration of a standing
-order."""
+"""Cap on a segment's duration, since checkpoints wait for its end.
 
-_MOST_ROUNDS = 60_000
+It is also the duration of a standing order.
+"""
+
+_MAX_ROUNDS = 60_000
 """Limit for a standing order, since requests, replies and saved rounds grow with the rounds."""
 
 
@@ -79,7 +82,7 @@ class SegmentScheduler:
     """Deadline for a round. A segment is planned to take at most a quarter of it."""
     resumed: int = 0
     grows: bool = field(default=False, kw_only=True)
-    """True if the first segments are short, since each brings speeds that the next one uses."""
+    """True if segments start short and grow, since each measures speeds that the next one uses."""
     seconds_per_round: float | None = None
     _pauses_s: list[float] = field(default_factory=list)
     _newest: tuple[int, float] = (1, 0.0)  # rounds and wall seconds of the newest segment
@@ -92,7 +95,7 @@ class SegmentScheduler:
     def last_round(self, first: int, policy: Policy, *, is_short: bool = False) -> int:
         """Return the last round of the segment that starts with ``first``.
 
-        One that ``is_short`` has at most as many rounds as the first, unless the length is fixed.
+        With ``is_short``, the segment is no longer than a run's first, unless the length is fixed.
         """
         if policy.by_round:
             return first
@@ -116,13 +119,16 @@ class SegmentScheduler:
             if policy.pauses:
                 end = min(end, next_evaluation)
             elif policy.length is None and not is_standing and first - self.resumed <= every:
-                # Evaluate only once, in the next round, which shows how long it takes. A standing
-                # order needs no such care: it is ended by the clock.
+                # Include only one evaluation, which runs in the following round, to measure how
+                # long it takes. A standing order needs no such care: it is ended by the clock.
                 end = min(end, next_evaluation + 1)
         return end
 
     def expected_last(self, first: int, policy: Policy) -> int:
-        """Return the round with which that segment ends if nothing fails; see :class:`.Renewal`."""
+        """Return the round with which the segment from ``first`` ends if nothing fails.
+
+        A :class:`.Renewal` ends a standing order about halfway.
+        """
         last = self.last_round(first, policy)
         if not (self._stands(policy) and self.seconds_per_round):
             return last
@@ -143,43 +149,43 @@ class SegmentScheduler:
         """
         if not self._stands(policy):
             return None
-        least_s = max(self._target_s, self._paying_s)
-        asked = frozenset(order.tasks.keys() & live)
+        min_s = max(self._target_s, self._paying_s)
+        recipients = frozenset(order.tasks.keys() & live)
         if len(live) < needed:  # the run goes on below its minimum, so no segment ends for that
             needed = 0
         return Renewal(
-            order, asked, least_s, self._longest_s / 2, needed, len(live) * has_idle_nodes
+            order, recipients, min_s, self._longest_s / 2, needed, len(live) * has_idle_nodes
         )
 
     def record_duration(self, rounds: int, seconds: float, wall_s: float) -> None:
         """Record how long a segment took.
 
-        ``seconds`` is the time that the nodes report, without the start of processes. One of them
-        may lie. So at the pace of ``wall_s``, the time until all replies were here, the next
-        segment takes at most half of the timeout.
+        ``seconds`` is the time that the nodes report, without process startup, and ``wall_s`` the
+        time until all replies had arrived. A node may lie, so the estimate has a floor: at the pace
+        of ``wall_s``, the next segment takes at most half of the timeout.
         """
         if rounds > 0:
-            least_s = wall_s * self._target_s / (self.timeout_s / 2)
-            self.seconds_per_round = max(max(seconds, least_s) / rounds, _FASTEST_S)
+            min_s = wall_s * self._target_s / (self.timeout_s / 2)
+            self.seconds_per_round = max(max(seconds, min_s) / rounds, _FASTEST_S)
             self._pauses_s.append(max(0.0, wall_s - seconds))
             self._newest = rounds, wall_s
 
     def expected_s(self, rounds: int) -> float:
         """Return the wall time that a segment is expected to take, 0 before the first one."""
-        before, wall_s = self._newest
-        round_s = max(self.seconds_per_round or 0.0, (wall_s - self._pause_s) / before)
+        last_rounds, wall_s = self._newest
+        round_s = max(self.seconds_per_round or 0.0, (wall_s - self._pause_s) / last_rounds)
         return self._pause_s + rounds * round_s
 
     def _stands(self, policy: Policy) -> bool:
-        """Return whether orders have spare rounds; half of one must last as long as a segment."""
+        """Return whether orders have spare rounds; half an order must last a normal segment."""
         is_free = policy.length is None and not policy.by_round
         return policy.stands and is_free and self._longest_s >= 2 * self._target_s
 
     def _standing_length(self, round_s: float) -> int:
         """Return the rounds of a standing order; :meth:`record_duration` explains the limit."""
         rounds, wall_s = self._newest
-        least_s = wall_s / rounds * self._longest_s / (self.timeout_s / 2)
-        return min(int(self._longest_s / max(round_s, least_s)), _MOST_ROUNDS)
+        min_round_s = wall_s / rounds * self._longest_s / (self.timeout_s / 2)
+        return min(int(self._longest_s / max(round_s, min_round_s)), _MAX_ROUNDS)
 
     @property
     def _pause_s(self) -> float:
@@ -193,7 +199,7 @@ class SegmentScheduler:
 
     @property
     def _paying_length(self) -> int:
-        """The rounds that make up for a pause, at the pace of the wall time: no node can lie."""
+        """The rounds that amortize a pause, by the wall time, which no node can falsify."""
         rounds, wall_s = self._newest
         return int(self._paying_s / max(wall_s / rounds, _FASTEST_S))
 

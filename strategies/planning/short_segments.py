@@ -1,7 +1,8 @@
-"""Warns if the segments are too short for ``max_staleness`` to save time.
+"""Warns if the segments are too short for bounded staleness (``max_staleness``) to save time.
 
-All nodes train the last round of a segment, so the others wait for a straggler there. Segments are
-planned by time: with local updates of minutes, they have only one or two rounds.
+With that option, a straggler may skip rounds. But all nodes train the last round of a segment, so
+the others wait for it there. The ServerApp plans segments by time: with local updates of minutes,
+they have only one or two rounds.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from flwr_gossip.server_free.support.logs import warn_once
 from flwr_gossip.strategies.settings import Settings
 
 _SEGMENTS = 3
-"""The first segment of a run is always short, and the second one can be."""
+"""The number of segments to judge by: a run's first is always short, and its second can be."""
 
 _SHORT_ROUNDS = 2
-"""A straggler trains a segment's first and last round, so it can skip none of so few."""
+"""A straggler trains a segment's first and last round, so it cannot skip any in one this short."""
 
 _GAINS_LITTLE = (
     "max_staleness gains little: all nodes have waited for the slowest one %d times in %d rounds. "
@@ -28,7 +29,7 @@ _PAUSE_LESS = (
 
 
 class StalenessWatch:
-    """Follows the segments of a deployment, or those that a simulated network imitates."""
+    """Tracks the lengths of recent segments, in a deployment or on a simulated network."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -36,7 +37,7 @@ class StalenessWatch:
         self._warned: set[str] = set()
 
     def begin_segment(self, first: int) -> None:
-        """Note the first round of a segment, and warn once if those before it were short."""
+        """Record a segment's first round, and warn once if the preceding segments were short."""
         if not self._settings.max_staleness or first in self._firsts:
             return
         self._firsts.append(first)

@@ -1,7 +1,7 @@
-"""Joins the nodes of a user's graph to the sites that have their names.
+"""Matches the named nodes of a user's topology to the sites with the same peer-names.
 
-The roster numbers the sites by itself, so the graph is renumbered. The graph of Teleportation is
-over slots, which belong to no site.
+The ServerApp numbers the sites when they join, so the graph is renumbered before training. This
+does not apply to Teleportation, whose graph is over slots, which belong to no site.
 
 If the sites have other names than the nodes, the run warns. For a graph of plain numbers, it warns
 only if the sorting puts a name like ``site-10`` before ``site-2``. A matrix and a topology's
@@ -23,7 +23,7 @@ from flwr_gossip.server_free.topologies.graph_files import in_order
 
 
 def by_name(plan: Plan, sites: Sequence[str]) -> Plan:
-    """Return the plan in which each of the peer-names ``sites`` has the node of that name.
+    """Return the plan with its graph renumbered, so that node i has the name ``sites[i]``.
 
     Unless all names match, the plan stays as it is.
     """
@@ -32,9 +32,11 @@ def by_name(plan: Plan, sites: Sequence[str]) -> Plan:
         return plan
     if topology._gossip_window_s:
         return replace(plan, topology=contacts.renumbered(topology, sites))
-    place = {site: node for node, site in enumerate(sites)}
+    number = {site: node for node, site in enumerate(sites)}
     rows = {
-        name: {place[names[sender]]: weight for sender, weight in topology.weights(node, 1).items()}
+        name: {
+            number[names[sender]]: weight for sender, weight in topology.weights(node, 1).items()
+        }
         for node, name in enumerate(names)
     }
     renumbered = from_rows(topology.spec, [[rows[site] for site in sites]], sites)
@@ -42,7 +44,7 @@ def by_name(plan: Plan, sites: Sequence[str]) -> Plan:
 
 
 def warn_of_names(plan: Plan, sites: Sequence[str]) -> None:
-    """Warn if named sites meet a graph by position, and the user may expect something else."""
+    """Warn if named sites take the graph's nodes by position, which the user may not expect."""
     names = plan.topology._names
     unknown = sorted(set(sites).difference(names))
     if not (names and unknown and all(sites) and isinstance(plan.schedule, AllActive)):
