@@ -1,7 +1,8 @@
-"""The channel to the nodes, and the ServerApp's side of leases.
+"""The ServerApp's channel to the nodes, and its side of leases.
 
-Code that sends messages does not know which way they take. See :mod:`.machine` for the decisions,
-and :mod:`...server_free.messages.leases` for the messages of a lease.
+A *lease* keeps a ClientApp running, so that messages reach it through the node's peer instead of
+through Flower. Senders do not know which route a message takes. :mod:`.machine` makes the
+decisions, and :mod:`...server_free.messages.leases` defines the messages of a lease.
 
 Before its first lease, a node gets one more Flower message, to which it replies with its peer's
 address; :mod:`..nodes.known_peers` saves later runs that message. While ``start`` runs, whatever
@@ -27,8 +28,8 @@ Flower. Leases end by the clock, so such a run cannot be repeated either. Seed i
 function, and keep state in ``Context.state``.
 
 If the ServerApp does not reach a node's peer within 10 s, directly or through a relay, the log
-names the site once. Flower's messages then carry its orders, with the same result, and the others
-wait for it. The ServerApp tries again after ten minutes. A node that it has reached before gets
-a second attempt first, and during an outage further ones for ten minutes. A ``peer_timeout`` above
-10 s raises this limit and that of 20 s in proportion.
+names the site once. Flower's messages then carry that node's orders, with the same result, and the
+other nodes wait for it. The ServerApp tries again after ten minutes. A node that was reached before
+first gets a second attempt, and during an outage further attempts for ten minutes. A
+``peer_timeout`` above 10 s raises the limits of 10 s and 20 s in proportion.
 """

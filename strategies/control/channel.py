@@ -1,4 +1,8 @@
-"""The channel to the nodes: Flower's way, or a layer on top of it such as the leases."""
+"""The interface through which the ServerApp sends messages and pulls replies.
+
+Channels are stacked on Flower's ``Grid``; subclasses add features such as leases. An *outage* is a
+period in which the ServerApp reaches fewer than half of its nodes.
+"""
 
 from __future__ import annotations
 
@@ -11,23 +15,23 @@ from flwr.serverapp import Grid
 
 
 def is_own_grid(grid: Grid) -> bool:
-    """Return whether a grid is one of this package's, which run a fixed number of nodes here."""
+    """Return whether ``grid`` is this package's own, with a fixed number of local nodes."""
     return hasattr(grid, "num_nodes")
 
 
 class ContactTimes(NamedTuple):
-    """The times from which a deadline that stands still in outages follows."""
+    """The times needed to suspend a deadline during outages."""
 
     until: float
-    """The time up to which it is known that there was no new one; minus infinity during one."""
+    """The time up to which a new outage is ruled out; minus infinity during an outage."""
     stood_s: float = 0.0
-    """The seconds of all outages so far."""
+    """The total duration of all outages so far."""
 
 
 class Channel:
-    """Flower's way, through the methods of what lies ``below``: the grid, or a lower layer.
+    """The base channel, which delegates to ``below``: the grid, or a lower layer.
 
-    It has no leases, so it knows no interim replies and no outages.
+    It has no leases, so it gets no interim replies and detects no outages.
     """
 
     def __init__(self, grid: Grid, below: Any) -> None:
@@ -35,11 +39,11 @@ class Channel:
         self._below = below
 
     def get_node_ids(self) -> list[int]:
-        """Return the nodes that take messages."""
+        """Return the ids of the nodes that accept messages."""
         return list(self._below.get_node_ids())
 
     def push_messages(self, messages: Iterable[Message]) -> list[Any]:
-        """Send messages, and return their ids; None for one that is refused."""
+        """Send messages, and return their ids, with None for a refused message."""
         return list(self._below.push_messages(messages))
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> list[Message]:
@@ -51,14 +55,14 @@ class Channel:
         return self._below.send_and_receive(messages, *args, **kwargs)
 
     def wait(self, message_ids: Collection[str], timeout_s: float) -> None:
-        """Wait for this time, or until there is news of one of these messages."""
+        """Block for ``timeout_s``, or until there is news about one of these messages."""
         time.sleep(timeout_s)
 
     def forget(self, message_ids: Collection[str]) -> None:
-        """Take note that nobody waits for the replies to these messages."""
+        """Stop expecting replies to these messages."""
 
     def take_interim(self, message_ids: Iterable[str]) -> list[Message]:
-        """Return what nodes have sent ahead of their replies to these messages; each only once."""
+        """Return and remove the replies that nodes have sent ahead of their final replies."""
         return []
 
     def take_join_replies(self) -> list[Message]:
@@ -66,11 +70,11 @@ class Channel:
         return []
 
     def contact_times(self) -> ContactTimes:
-        """Return the times for deadlines. Only leases can tell an outage."""
+        """Return the times needed to suspend deadlines. Only leases can detect an outage."""
         return ContactTimes(time.monotonic())
 
     def end(self) -> None:
-        """Take note that the last run on the grid has ended."""
+        """Notify the channel that the last run on the grid has ended."""
 
     @property
     def is_needed(self) -> bool:
@@ -78,4 +82,4 @@ class Channel:
         return False
 
     def close(self) -> None:
-        """End at once, without a further reply."""
+        """Shut down immediately, without delivering further replies."""

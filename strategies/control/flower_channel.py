@@ -1,4 +1,8 @@
-"""The way through Flower, beside the leases."""
+"""Flower's message path, as the ServerApp uses it while nodes have leases.
+
+It shields the messages of nodes that are only temporarily offline, and reports each node's reply to
+the failure detector as a sign of life.
+"""
 
 from __future__ import annotations
 
@@ -15,29 +19,30 @@ from .channel import Channel, is_own_grid
 from .machine.control import Control
 
 _NODES_S = 2.0
-"""The age up to which the list of nodes is used again. Flower takes a minute to miss a node."""
+"""Seconds for which the node list is cached. Flower takes a minute to detect an offline node."""
 
 
 class FlowerChannel(Channel):
-    """The channel under the leases. It waits for nodes that may return.
+    """The channel below the leases. ``step`` gives locked access to their state machine.
 
-    Up to Flower 1.42, a request for the reply of an offline node creates an error in its place and
-    deletes the message, so that the real reply is refused later. Such a request is left out.
+    Up to Flower 1.42, pulling the reply of an offline node creates an error reply and deletes the
+    message, so that the real reply is refused later. Such pulls are skipped for nodes that may
+    return.
     """
 
     def __init__(self, below: Channel, step: Callable[[], AbstractContextManager[Control]]) -> None:
         super().__init__(below.grid, below)
         self._step = step
-        self._online: tuple[float, list[int]] | None = None  # with the time
-        self._nodes: dict[str, int] = {}  # by the ids of their unanswered messages
+        self._online: tuple[float, list[int]] | None = None  # (time of the query, node ids)
+        self._nodes: dict[str, int] = {}  # unanswered message's id -> node id
 
     def online(self, age_s: float = _NODES_S) -> list[int]:
-        """Return the nodes that are online, without asking a SuperLink that was just asked."""
-        known = self._online
+        """Return the nodes that are online, from a cache that is at most ``age_s`` old."""
+        cached = self._online
         is_local = is_own_grid(self.grid)
-        if is_local or known is None or time.monotonic() - known[0] >= age_s:
-            known = self._online = time.monotonic(), super().get_node_ids()
-        return known[1]
+        if is_local or cached is None or time.monotonic() - cached[0] >= age_s:
+            cached = self._online = time.monotonic(), super().get_node_ids()
+        return cached[1]
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes from which a reply may still come."""
@@ -49,17 +54,17 @@ class FlowerChannel(Channel):
         """Send messages, and return their ids."""
         messages = list(messages)
         ids = super().push_messages(messages)
-        self._nodes.update({one.metadata.message_id: one.metadata.dst_node_id for one in messages})
+        self._nodes.update({m.metadata.message_id: m.metadata.dst_node_id for m in messages})
         return ids
 
     def pull_messages(self, message_ids: Iterable[str]) -> list[Message]:
         """Return the replies that have arrived."""
         online = self.online(age_s=0.0)
         with self._step() as control:
-            spared = control.detector.awaited().difference(online)
-            spared |= control.detector.may_go_offline(control.now)
-        wanted = [one for one in message_ids if self._nodes.get(one) not in spared]
-        replies = super().pull_messages(wanted) if wanted else []
+            skipped = control.detector.awaited().difference(online)
+            skipped |= control.detector.may_go_offline(control.now)
+        to_pull = [id for id in message_ids if self._nodes.get(id) not in skipped]
+        replies = super().pull_messages(to_pull) if to_pull else []
         for reply in replies:
             node_id = self._nodes.pop(reply.metadata.reply_to_message_id, None)
             if node_id is not None and is_from_node(reply):
@@ -69,5 +74,5 @@ class FlowerChannel(Channel):
 
 
 def is_from_node(reply: Message) -> bool:
-    """Return whether a SuperNode has sent this reply, and not the SuperLink in its place."""
+    """Return whether a SuperNode sent this reply, rather than the SuperLink on its behalf."""
     return not reply.has_error() or reply.error.code not in OFFLINE

@@ -1,9 +1,10 @@
-"""The one patch of a user's grid, which gives the project's own calls to the run's channel.
+"""Monkey-patches the user's ``Grid``, so that the project's own calls use the run's channel.
 
-A SuperNode with a lease pulls no further message, so one that took Flower's way would hang. The
-proxies of Flower's old API and the closures of users hold the grid itself, so a wrapper around it
-would not do: its methods are replaced, and restored afterwards. A grid is touched only if a run
-adds a layer or a hook. The run's own messages go straight to :func:`channel_of`.
+A SuperNode with a lease pulls no further messages, so a message sent through Flower would hang. A
+wrapper would not suffice, because the proxies of Flower's old API and users' closures hold the grid
+itself. So its methods are replaced, and restored afterwards. A grid is patched only if a run adds a
+hook or a *layer*: a channel on top of the current channel. The run's own messages go straight to
+:func:`channel_of`.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ C = TypeVar("C", bound=Channel)
 
 _METHODS = ("get_node_ids", "push_messages", "pull_messages", "send_and_receive", "close")
 
-_patches: dict[int, GridPatch] = {}  # by the id of the grid, while a run is at work on it
+_patches: dict[int, GridPatch] = {}  # by ``id(grid)``, while a run uses the grid
 _num_uses: Counter[int] = Counter()
 _lock = threading.RLock()  # a signal handler may close a grid
 
 
 class Hooks(NamedTuple):
-    """A run's part in the project's own calls."""
+    """Callbacks with which a run intercepts the project's calls of the grid."""
 
     messages: Callable[[Iterable[Message]], list[Message]] = list
-    """Returns the messages to send instead of these."""
+    """Rewrites the outgoing messages."""
     node_ids: Callable[[list[int]], list[int]] = list
-    """Returns the nodes to offer instead of these."""
+    """Rewrites the result of ``get_node_ids``."""
     before_close: Callable[[], object] = lambda: None
-    """Is called when the project, or Flower, closes the grid."""
+    """Called when the project or Flower closes the grid."""
 
 
 class GridPatch:
@@ -53,8 +54,8 @@ class GridPatch:
         self._is_ended = False
         self._below: list[Channel] = []  # the channels under the top one, lowest first
         self._hooks: list[Hooks] = []
-        self._own = SimpleNamespace()  # the methods that the grid had before
-        self._replaced: dict[str, Any] = {}  # those of them that were set on the object itself
+        self._own = SimpleNamespace()  # the grid's methods before the patch
+        self._replaced: dict[str, Any] = {}  # the originals that were instance attributes
 
     @property
     def has_layers(self) -> bool:
@@ -62,15 +63,15 @@ class GridPatch:
         return bool(self._below)
 
     def layer(self, kind: type[C], *arguments: Any) -> C:
-        """Return the grid's channel of this kind; ``kind(channel, *arguments)`` makes it."""
+        """Return the layer of type ``kind``; add ``kind(channel, *arguments)`` if there is none."""
         with _lock:
             self._install()
-            found = next((c for c in (*self._below, self.channel) if isinstance(c, kind)), None)
-            if found is None:
-                found = kind(self.channel, *arguments)  # type: ignore[arg-type]
+            layer = next((c for c in (*self._below, self.channel) if isinstance(c, kind)), None)
+            if layer is None:
+                layer = kind(self.channel, *arguments)  # type: ignore[arg-type]
                 self._below.append(self.channel)
-                self.channel = found
-            return found
+                self.channel = layer
+            return layer
 
     @contextmanager
     def hooked(self, hooks: Hooks) -> Iterator[None]:
@@ -81,7 +82,7 @@ class GridPatch:
             yield
 
     def end(self) -> None:
-        """End the layers after the last run, and restore the grid unless one is still needed."""
+        """End the layers after the last run, and restore the grid unless a layer is needed."""
         try:
             for channel in (self.channel, *self._below):
                 channel.end()
@@ -92,7 +93,7 @@ class GridPatch:
     # ----- the methods that replace those of the grid; any thread may call them
 
     def get_node_ids(self) -> list[int]:
-        """Return the nodes that take messages now, or will when an outage is over."""
+        """Return the nodes that accept messages now, or will after an outage."""
         node_ids = self.channel.get_node_ids()
         for hooks in list(self._hooks):
             node_ids = hooks.node_ids(node_ids)
@@ -115,7 +116,7 @@ class GridPatch:
         return replies
 
     def close(self) -> None:
-        """End the layers at once, and close the grid, which may wait for its clients."""
+        """Close the layers immediately, and then the grid, which may wait for its clients."""
         try:
             for hooks in list(self._hooks):
                 hooks.before_close()
@@ -127,7 +128,7 @@ class GridPatch:
             self._own.close()
 
     def _outgoing(self, messages: Iterable[Message]) -> Iterable[Message]:
-        for hooks in self._hooks[::-1]:  # that of the innermost run first
+        for hooks in self._hooks[::-1]:  # the innermost run's hooks first
             messages = hooks.messages(messages)
         return messages
 
@@ -156,7 +157,7 @@ class GridPatch:
 
     def _restore(self) -> None:
         for name in vars(self._own):
-            # Others may have put their methods on top. Ours then pass all calls on.
+            # Other code may have patched over this method, which then only passes calls on.
             if vars(self._grid).get(name) != getattr(self, name):
                 continue
             if name in self._replaced:
@@ -167,7 +168,7 @@ class GridPatch:
 
 @contextmanager
 def using(grid: Grid) -> Iterator[GridPatch]:
-    """Yield the patch of a grid. Its layers end with the last such block."""
+    """Yield the grid's reference-counted patch. Its layers end when the last user exits."""
     key = id(grid)
     with _lock:
         patch = _patches.setdefault(key, GridPatch(grid))
@@ -197,7 +198,7 @@ def patch_of(grid: Grid) -> GridPatch | None:
 
 
 def channel_of(grid: Grid | Channel) -> Channel:
-    """Return the channel that the messages of a grid take now."""
+    """Return the grid's current top channel."""
     if isinstance(grid, Channel):
         return grid
     patch = patch_of(grid)
@@ -205,7 +206,10 @@ def channel_of(grid: Grid | Channel) -> Channel:
 
 
 class Stopwatch:
-    """The monotonic clock for one wait on a grid. It stands still in an outage."""
+    """A monotonic clock for one wait on a grid, which stops during an outage.
+
+    In an outage, the ServerApp reaches fewer than half of its nodes, so no deadline should expire.
+    """
 
     def __init__(self, grid: Grid | Channel) -> None:
         self._channel = channel_of(grid)
@@ -218,5 +222,5 @@ class Stopwatch:
 
     def now(self) -> float:
         """Return the time to compare with a deadline. It lags while an outage may be starting."""
-        heard = self._channel.contact_times()
-        return heard.until - (heard.stood_s - self._before_s)
+        times = self._channel.contact_times()
+        return times.until - (times.stood_s - self._before_s)

@@ -1,6 +1,7 @@
-"""Runs :class:`.Control` in real time: it feeds the machine, and carries out its actions.
+"""The I/O driver of :class:`.Control`, the ServerApp's state machine for leases and liveness.
 
-One thread talks to Flower, and one listens to the peers. So no round waits for the SuperLink.
+The driver feeds the machine the time and events, and executes its actions. One thread polls Flower,
+and another listens on the connections to the nodes' peers, so no round waits for the SuperLink.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ from .machine.lease_config import LeaseConfig
 from .reply_box import ReplyBox
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5
-"""Seconds between two requests to Flower: after a change, at most while leases change, and else."""
+"""Intervals for polling Flower: after a change, the maximum while leases change, and otherwise."""
 
 _STEADY_S = 2.0
-"""Seconds between two requests while nothing is expected, since each costs the SuperLink time."""
+"""Interval for pulling replies while none is expected, since each pull costs the SuperLink time."""
 
 _LOST = "its SuperNode was restarted, or Flower has lost a message"
 
@@ -52,18 +53,18 @@ class LeaseManager:
     Attributes
     ----------
     stops : list
-        Each returns whether the user has asked to end a run.
+        Callbacks that return whether the user has asked to stop a run.
     """
 
-    def __init__(self, below: Channel, lines: OrderConnections, terms: LeaseConfig) -> None:
+    def __init__(self, below: Channel, connections: OrderConnections, config: LeaseConfig) -> None:
         self.box = ReplyBox()
         self.flower = FlowerChannel(below, self.step)
         self.stops: list[Callable[[], bool]] = []
-        self._lines = lines
-        self._terms = terms
-        # Not the global generator: the project's strategy samples with it, and runs may seed alike.
-        self._control = Control(terms, SystemRandom())
-        self._stepped = threading.Condition()  # guards the machine and the next three
+        self._lines = connections
+        self._terms = config
+        # Not the global generator: the project's strategy uses it, and runs may share a seed.
+        self._control = Control(config, SystemRandom())
+        self._stepped = threading.Condition()  # guards the machine and the next three lists
         self._outages: list[actions.RecordOutage] = []
         self._join_replies: list[Message] = []
         self._outbox: list[tuple[actions.ForFlower, bytes]] = []  # with a lease's invitation
@@ -78,9 +79,9 @@ class LeaseManager:
 
     @contextmanager
     def step(self) -> Iterator[Control]:
-        """Yield the machine, and then carry out its actions.
+        """Yield the state machine, and execute its actions after the block.
 
-        The block holds the lock of all leases, so nothing in it may wait.
+        The block holds the lock that all leases share, so nothing in it may wait.
         """
         with self._stepped:
             self._control.set_time(time.monotonic())
@@ -103,16 +104,16 @@ class LeaseManager:
         return outages
 
     def take_join_replies(self) -> list[Message]:
-        """Return the answers to :class:`.AskWho`, which save a node a message for its return."""
+        """Return and remove the replies to :class:`.AskWho`, which save a message on rejoining."""
         with self._stepped:
             replies, self._join_replies = self._join_replies, []
         return replies
 
     def finish(self, timeout_s: float) -> None:
-        """Wait for the end of the leases that no message holds up."""
+        """Wait until the leases without a running message have ended."""
         self._is_finishing = True
         self._urgent.set()
-        self.wait_for(lambda one: self._is_stopped or not one.leased(only_idle=True), timeout_s)
+        self.wait_for(lambda c: self._is_stopped or not c.leased(only_idle=True), timeout_s)
 
     def stop(self, timeout_s: float) -> None:
         """End the threads and the connections."""
@@ -182,23 +183,23 @@ class LeaseManager:
             with self.step() as control:
                 control.tick(self._look(control, online))
             self._push()
-            is_forwarding = any(isinstance(one, actions.Forward) for one in self._sent.values())
+            is_forwarding = any(isinstance(a, actions.Forward) for a in self._sent.values())
             with self.step() as control:
                 if self._is_finishing and not (control.leased() or is_forwarding):
                     return
                 is_steady = control.is_steady
-                most = _CHANGING_S if control.is_changing or is_forwarding else _SLOW_S
-            pause = _FAST_S if self._urgent.wait(pause) else min(most, pause * 1.5)
+                max_pause = _CHANGING_S if control.is_changing or is_forwarding else _SLOW_S
+            pause = _FAST_S if self._urgent.wait(pause) else min(max_pause, pause * 1.5)
 
     def _look(self, control: Control, online: set[int]) -> HealthCheck:
-        lines = self._lines
+        connections = self._lines
         states = {
-            id: ConnectionState(*lines.signs(id), lines.problem(id))
+            id: ConnectionState(*connections.signs(id), connections.problem(id))
             for id in control.connected_nodes()
         }
-        # It only matters in an outage, and may read a file.
-        is_stopped = bool(control.detector.outage) and any(one() for one in list(self.stops))
-        return HealthCheck(online, states, lines.lacks_relay, is_stopped, time.time())
+        # A stop request matters only in an outage, and checking for it may read a file.
+        is_stopped = bool(control.detector.outage) and any(stop() for stop in list(self.stops))
+        return HealthCheck(online, states, connections.lacks_relay, is_stopped, time.time())
 
     def _push(self) -> None:
         with self._stepped:
@@ -208,15 +209,15 @@ class LeaseManager:
         for (action, _), message in zip(outbox, messages, strict=True):
             if message in refused:
                 self._add_reply(action, unavailable(message, rules.REFUSED))
-            elif isinstance(action, actions.Forward):  # without a second copy of its models
+            elif isinstance(action, actions.Forward):  # avoid keeping a second copy of its models
                 bare = action.message._replace(pieces=(), short=())
                 self._sent[message.metadata.message_id] = actions.Forward(bare)
             else:
                 self._sent[message.metadata.message_id] = action
 
     def _add_replies(self, replies: Sequence[Message]) -> None:
-        pairs = [(self._sent.pop(one.metadata.reply_to_message_id, None), one) for one in replies]
-        # The reply of a lease may have come together with that of a later question.
+        pairs = [(self._sent.pop(r.metadata.reply_to_message_id, None), r) for r in replies]
+        # Handle probes last. If a lease's reply came in the same pull, that lease is not lost.
         for action, reply in sorted(pairs, key=lambda pair: isinstance(pair[0], actions.AskWho)):
             if action is not None:
                 self._add_reply(action, reply)
@@ -224,12 +225,13 @@ class LeaseManager:
     def _add_reply(self, action: actions.ForFlower, reply: Message) -> None:
         with self.step() as control:
             match action:
-                case actions.Forward(parcel):
+                case actions.Forward(packed):
                     body = reply.error if reply.has_error() else reply.content
-                    control.answer([actions.Answer(parcel.id, body)])
+                    control.answer([actions.Answer(packed.id, body)])
                 case actions.AskLease(node_id, number):
                     problem = self._lines.problem(node_id)
-                    control.add_ending(node_id, number, _ending(reply), problem)
+                    control.add_ending(node_id, number, _parse_ending(reply), problem)
+                # SuperNodes answer in order, so no reply to the lease's message will come.
                 case actions.AskWho(node_id, number) if is_from_node(reply):
                     self._join_replies.append(reply)
                     self._forget_lease(number)
@@ -243,33 +245,34 @@ class LeaseManager:
                 self._pending.messages.pop(message_id, None)
 
 
-def _message_for(action: actions.ForFlower, invitation: bytes, terms: LeaseConfig) -> Message:
+def _message_for(action: actions.ForFlower, invitation: bytes, config: LeaseConfig) -> Message:
     if isinstance(action, actions.Forward):
         return unpack(b"".join(action.message.pieces))
     if isinstance(action, actions.AskWho):
-        # It expires, since a SuperNode whose lease goes on would have to answer all at its end.
+        # The probe expires, or a SuperNode whose lease is alive would have to answer all probes at
+        # the lease's end.
         return join_request(action.node_id, ttl_s=2 * rules.REPEAT_S)
     address, certificate = action.site.peer
     request = LeaseRequest(
         invitation=invitation,
         address=address,
         certificate=certificate,
-        call_s=terms.call_s,
-        silence_s=terms.silence_s,
-        hung_up_s=terms.hung_up_s,
-        return_s=terms.peer_timeout_s,
+        call_s=config.call_s,
+        silence_s=config.silence_s,
+        hung_up_s=config.hung_up_s,
+        return_s=config.peer_timeout_s,
     )
     content = RecordDict({RECORD: ConfigRecord(request.to_values())})
     if action.site.initial is not None:
         content[INITIAL_RECORD] = action.site.initial
     message = Message(content, action.node_id, MessageType.TRAIN)
-    # It must outlive all messages of its last round.
-    message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
+    # The lease's message must outlive all messages of its last round.
+    message.metadata.ttl = min(message.metadata.ttl + 16 * config.timeout_s, MAX_SECONDS)
     return message
 
 
-def _ending(reply: Message) -> LeaseReply | Error:
-    """Return a node's last word. One that cannot be read counts as a lease that never began."""
+def _parse_ending(reply: Message) -> LeaseReply | Error:
+    """Parse the reply that ends a lease. If it is unreadable, the lease counts as never begun."""
     if reply.has_error():
         return reply.error
     record = reply.content.get(RECORD)
@@ -277,7 +280,7 @@ def _ending(reply: Message) -> LeaseReply | Error:
     try:
         ending = read(LeaseReply, values, "the node")
     except GossipError as error:
-        # It may have taken any message, and none must run twice.
+        # The node may have taken any message, and no message may run twice.
         return LeaseReply(ending="uncalled", reason=str(error), taken=MAX_COUNT)
     arrays = reply.content.array_records.get(LAST_REPLY, ArrayRecord())
     return replace(ending, reply=b"".join(array.data for array in arrays.values()))

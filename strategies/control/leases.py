@@ -1,4 +1,9 @@
-"""The channel that sends each message over the lease of its node, or else through Flower."""
+"""The ServerApp's channel that sends each message over its node's lease, or else through Flower.
+
+A lease keeps a ClientApp running and reachable through its peer. This module offers leases with the
+methods of Flower's ``Grid``; :class:`.LeaseManager` runs them in the background. During an
+*outage*, when fewer than half of the nodes respond, timeouts are suspended.
+"""
 
 from __future__ import annotations
 
@@ -30,32 +35,32 @@ from .machine.lease_config import LeaseConfig
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.
 
-Only their replies through Flower show that each ClientApp has left its lifespan, and has stored its
-context. Without the wait, ``run --local`` could stop a site before that, and a project that pulls
-all replies after ``start`` would get ours.
+Only a lease's reply through Flower shows that the ClientApp has left its lifespan and stored its
+context. Without the wait, ``run --local`` could stop a site too early, and a project that pulls all
+replies after ``start`` would get the leases' replies.
 """
 
 _LOOK_S = 2.0
-"""Seconds between two looks at the sites whose leases are missing."""
+"""Seconds between two checks of the sites whose leases have not begun."""
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the interval in which Flower is asked for replies to a node without a lease."""
 
 _LEASED_S = 0.1
-"""The least wait for replies over leases, which end it at once."""
+"""The minimum timeout when waiting for replies over leases, which end the wait immediately."""
 
 
 class Leases(Channel):
     """The leases on one grid. Any thread may call its methods.
 
-    ``identity`` is the ServerApp's key and certificate, and ``tokens`` are those of its relays.
+    ``identity`` is the ServerApp's key and certificate, and ``tokens`` are its relays' tokens.
 
     Attributes
     ----------
     step : callable
         Opens a block in which the caller may use the state machine; see :meth:`.LeaseManager.step`.
     stops : list
-        The runs' functions that return whether the user has asked for a stop, which ends an outage.
+        The runs' callbacks that return whether the user has asked to stop, which ends an outage.
     """
 
     def __init__(
@@ -63,21 +68,23 @@ class Leases(Channel):
         below: Channel,
         identity: tuple[bytes, bytes],
         tokens: Mapping[str, Token],
-        terms: LeaseConfig,
+        config: LeaseConfig,
     ) -> None:
         # A reply is copied several times, and one node must not be able to use up the memory.
-        lines = OrderConnections(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
-        self._manager = LeaseManager(below, lines, terms)
+        connections = OrderConnections(
+            identity, tokens, config.call_s, max_bytes=machine_bytes() // 4
+        )
+        self._manager = LeaseManager(below, connections, config)
         super().__init__(below.grid, self._manager.flower)
         self.step = self._manager.step
         self.stops = self._manager.stops
         self._box = self._manager.box
-        self._terms = terms
+        self._terms = config
         self._direct: set[str] = set()  # the unanswered messages that Flower carries
-        self._outage: Event | None = None  # as it was recorded, until its end is
+        self._outage: Event | None = None  # the recorded start of an unfinished outage
 
     def get_node_ids(self) -> list[int]:
-        """Return the nodes that take messages now, or will when an outage is over."""
+        """Return the nodes that accept messages now, or will after an outage."""
         online = self._below.online()
         with self.step() as control:
             return control.detector.offered(online)
@@ -86,23 +93,23 @@ class Leases(Channel):
         """Send messages, each over the lease of its node or else through Flower."""
         messages = list(messages)
         with self.step() as control:
-            is_leased = [control.accept(one.metadata.dst_node_id) for one in messages]
-        direct = [one for one, leased in zip(messages, is_leased, strict=True) if not leased]
+            is_leased = [control.accept(m.metadata.dst_node_id) for m in messages]
+        direct = [m for m, leased in zip(messages, is_leased, strict=True) if not leased]
         accepted = super().push_messages(direct) if direct else []
         self._direct.update(filter(None, accepted))
         if not any(is_leased):
             return accepted
         direct_ids = iter(accepted)
         pairs = zip(messages, is_leased, strict=True)
-        return [self._send(one) if leased else next(direct_ids, None) for one, leased in pairs]
+        return [self._send(m) if leased else next(direct_ids, None) for m, leased in pairs]
 
     def _send(self, message: Message) -> str:
         set_message_id(message, self._box.new_id())
-        parcel = _packed(message)
-        self._box.add(message_with(RecordDict(), copy(message.metadata)), parcel.is_of_project)
+        packed = _packed(message)
+        self._box.add(message_with(RecordDict(), copy(message.metadata)), packed.is_of_project)
         with self.step() as control:
-            control.send(parcel)
-        return parcel.id
+            control.send(packed)
+        return packed.id
 
     def pull_messages(
         self,
@@ -111,51 +118,51 @@ class Leases(Channel):
         reply_to_message_ids: Iterable[str] | None = None,
     ) -> list[Message]:
         """Return the replies that have arrived; the arguments differ between Flower's releases."""
-        given = reply_to_message_ids if message_ids is None else message_ids
+        ids = reply_to_message_ids if message_ids is None else message_ids
         leased = self._box.ids()
-        # Flower must not be asked for all replies: those to the leases' messages are among them.
-        wanted = [*leased, *self._direct.copy()] if given is None else list(given)
-        direct = [one for one in wanted if not self._box.has_issued(one)]
+        # Never ask Flower for all replies: they include the replies that end the leases.
+        requested = [*leased, *self._direct.copy()] if ids is None else list(ids)
+        direct = [id for id in requested if not self._box.has_issued(id)]
         replies = super().pull_messages(direct) if direct else []
-        self._direct.difference_update(one.metadata.reply_to_message_id for one in replies)
-        ours = [one for one in wanted if one in leased]
-        with self.step() as control:  # the manager's own look may hang in a call to Flower
-            control.expire_messages(ours)
-        return replies + self._box.take(ours)
+        self._direct.difference_update(r.metadata.reply_to_message_id for r in replies)
+        over_leases = [id for id in requested if id in leased]
+        with self.step() as control:  # the manager's thread may be blocked in a call to Flower
+            control.expire_messages(over_leases)
+        return replies + self._box.take(over_leases)
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
         """Send messages, and return the replies that arrive within ``timeout`` seconds."""
-        wanted = set(filter(None, self.push_messages(messages)))
+        pending = set(filter(None, self.push_messages(messages)))
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         stopwatch = Stopwatch(self)
         replies: list[Message] = []
         pause = _FAST_S
         while True:
             now = stopwatch.now()
-            arrived = self.pull_messages(wanted)
+            arrived = self.pull_messages(pending)
             replies += arrived
-            wanted -= {reply.metadata.reply_to_message_id for reply in arrived}
-            if not wanted or now >= deadline:
+            pending -= {reply.metadata.reply_to_message_id for reply in arrived}
+            if not pending or now >= deadline:
                 return replies
             pause = min(_SLOW_S, pause * 1.3)
-            self._box.wait(wanted, min(pause, max(_FAST_S, deadline - time.monotonic())))
+            self._box.wait(pending, min(pause, max(_FAST_S, deadline - time.monotonic())))
 
     def wait(self, message_ids: Collection[str], timeout_s: float) -> None:
-        """Wait for this time, or for a reply over a lease, which may be an interim one."""
+        """Block for ``timeout_s``, or until a final or interim reply arrives over a lease."""
         if all(map(self._box.has_issued, message_ids)):  # nobody has to poll for these replies
             timeout_s = max(timeout_s, _LEASED_S)
         self._box.wait(message_ids, timeout_s, interim=True)
 
     def forget(self, message_ids: Collection[str]) -> None:
-        """Drop all replies to these messages, and do not send those that still wait."""
+        """Cancel these messages: drop their replies, and do not send them if they are queued."""
         with self.step() as control:
             control.withdraw(message_ids)
         self._box.forget(message_ids)
 
     def take_interim(self, message_ids: Iterable[str]) -> list[Message]:
-        """Return the interim replies to these messages; each only once."""
+        """Return and remove the interim replies to these messages."""
         return self._box.take_interim(message_ids)
 
     def take_join_replies(self) -> list[Message]:
@@ -163,7 +170,7 @@ class Leases(Channel):
         return self._manager.take_join_replies()
 
     def contact_times(self) -> ContactTimes:
-        """Return the times from which a deadline that stands still in outages follows."""
+        """Return the times needed to suspend deadlines during outages."""
         with self.step() as control:
             detector = control.detector
             return ContactTimes(detector.last_seen_at(control.now), detector.stood_s(control.now))
@@ -175,16 +182,16 @@ class Leases(Channel):
             return control.detector.outage is not None
 
     def take_outages(self, round: int, is_last: bool = False) -> list[Event]:
-        """Return the outages that have begun or ended since the last call, ahead of ``round``.
+        """Return events, dated to ``round``, for the outages begun or ended since the last call.
 
-        A run can have all its replies before the nodes count as back. So if this call ``is_last``,
-        the current outage ends with the run.
+        A run can have all its replies before the nodes count as back. So with ``is_last``, the
+        current outage ends with the run.
         """
         events = []
-        for news in self._manager.take_outages():
-            since_s = time.monotonic() - news.at
-            if not news.is_over:
-                self._outage = Event.now("outage", round, cause=news.cause, since_s=since_s)
+        for change in self._manager.take_outages():
+            since_s = time.monotonic() - change.at
+            if not change.is_over:
+                self._outage = Event.now("outage", round, cause=change.cause, since_s=since_s)
                 events.append(self._outage)
             elif self._outage:
                 events.append(self._outage.over(since_s))
@@ -193,21 +200,21 @@ class Leases(Channel):
 
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
-        waiting = WaitLog()
+        wait_log = WaitLog()
         while not self._manager.wait_for(lambda control: not control.is_starting, _LOOK_S):
             self._box.check()
             with self.step() as control:
                 missing = control.missing()
-                doubtful = control.worth_probing()
+                suspects = control.worth_probing()
             if self.is_in_outage:
-                waiting.restart()
+                wait_log.restart()
                 continue
             names = format_list([site.name for site in missing.values()])
-            waiting.update(
+            wait_log.update(
                 f"still waiting for {names} to start the ClientApp and receive the model (or to "
                 "finish another run's turn)"
             )
-            down = _down_among(doubtful, self._terms.peer_timeout_s)
+            down = _down_among(suspects, self._terms.peer_timeout_s)
             with self.step() as control:
                 control.begin_without(down)
 
@@ -232,22 +239,22 @@ class Leases(Channel):
 
 
 def _packed(message: Message) -> PackedMessage:
-    """Return the message as it is now."""
+    """Serialize ``message``, so that later changes to it have no effect."""
     metadata, content = message.metadata, message.content
     expires_at = time.monotonic() + (metadata.created_at + metadata.ttl - time.time())
-    parcel = PackedMessage(
+    packed = PackedMessage(
         metadata.message_id, metadata.dst_node_id, expires_at, RECORD not in content, pack(message)
     )
     if INITIAL_RECORD not in content:
-        return parcel
+        return packed
     short = pack(message_with(RecordDict({**content, INITIAL_RECORD: ConfigRecord()}), metadata))
-    return parcel._replace(initial=content[INITIAL_RECORD], short=short)
+    return packed._replace(initial=content[INITIAL_RECORD], short=short)
 
 
 def _down_among(sites: Mapping[int, LeaseSite], timeout_s: float) -> list[int]:
     with ThreadPoolExecutor(16) as pool:
-        answers = pool.map(lambda site: is_down(site.join_reply.peer, timeout_s), sites.values())
-        return [node_id for node_id, answer in zip(sites, answers, strict=True) if answer]
+        probes = pool.map(lambda site: is_down(site.join_reply.peer, timeout_s), sites.values())
+        return [node_id for node_id, down in zip(sites, probes, strict=True) if down]
 
 
 def is_down(peer: str, timeout_s: float) -> bool:

@@ -1,4 +1,8 @@
-"""The replies to the messages that go over leases, until their senders pull them."""
+"""The ServerApp's mailbox for replies that arrive over leases, bypassing the SuperLink.
+
+The lease manager stores each reply, and the sender of the message pulls it. Before its final reply,
+a node may send *interim* replies, which report its progress.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ MAX_INTERIM_BYTES = 256 << 20
 """Limits the unread interim replies to one message, of which a node can send any number."""
 
 _MESSAGE_BYTES = 4096
-"""The memory of a message beyond its content."""
+"""The memory overhead of a message beyond its content."""
 
 
 @dataclass(slots=True)
@@ -29,7 +33,7 @@ class _Unread:
 
 
 class ReplyBox:
-    """Open messages and their replies, by message id. Any thread may call its methods."""
+    """Pending messages and their replies, by message id. Any thread may call its methods."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -37,7 +41,7 @@ class ReplyBox:
         self._of_project: set[str] = set()
         self._replies: dict[str, Message] = {}
         self._interim: dict[str, _Unread] = {}
-        self._flooded: set[str] = set()  # all their further interim replies are dropped
+        self._flooded: set[str] = set()  # messages whose further interim replies are dropped
         self._failure: BaseException | None = None
         self._prefix = f"lease-{uuid4().hex}-"
         self._numbers = count(1)
@@ -47,35 +51,35 @@ class ReplyBox:
         return f"{self._prefix}{next(self._numbers)}"
 
     def has_issued(self, message_id: str | None) -> bool:
-        """Return whether an id is one of :meth:`new_id`, which Flower does not know."""
+        """Return whether an id came from :meth:`new_id`, and is thus unknown to Flower."""
         return str(message_id).startswith(self._prefix)
 
     def add(self, bare: Message, is_of_project: bool) -> None:
-        """Expect a reply to a message, which is given without its content."""
+        """Expect a reply to ``bare``, a message without its content."""
         with self._changed:
             self._open[bare.metadata.message_id] = bare
             if is_of_project:
                 self._of_project.add(bare.metadata.message_id)
 
     def ids(self) -> set[str]:
-        """Return the messages whose replies have not been pulled."""
+        """Return the ids of the messages whose replies have not been pulled."""
         with self._changed:
             return set(self._open)
 
     def ids_of_project(self) -> set[str]:
-        """Return those of :meth:`ids` that the user's code has sent."""
+        """Return the subset of :meth:`ids` that the user's code has sent."""
         with self._changed:
             return set(self._of_project)
 
     def put(self, message_id: str, body: bytes | RecordDict | Error) -> None:
-        """Keep a reply, which may be packed, and wake its sender."""
+        """Store a final reply, which may be serialized, and wake the waiting threads."""
         with self._changed:
             if message_id in self._open and message_id not in self._replies:
                 self._replies[message_id] = _reply_to(self._open[message_id], body)
                 self._changed.notify_all()
 
     def put_interim(self, message_id: str, data: bytes) -> None:
-        """Keep an interim reply, unless too many are unread. The final one has it all again."""
+        """Store an interim reply, unless too much is unread. The final reply repeats its data."""
         with self._changed:
             is_awaited = message_id in self._open and message_id not in self._replies
             if not is_awaited or message_id in self._flooded:
@@ -83,7 +87,7 @@ class ReplyBox:
             unread = self._interim.setdefault(message_id, _Unread())
             unread.num_bytes += len(data) + _MESSAGE_BYTES
             if unread.num_bytes > MAX_INTERIM_BYTES:
-                # After a gap, rounds would be averaged without this node.
+                # Drop all later ones too: after a gap, rounds would be averaged without this node.
                 self._flooded.add(message_id)
                 return
             reply = _reply_to(self._open[message_id], data)
@@ -94,7 +98,7 @@ class ReplyBox:
                 self._changed.notify_all()
 
     def fail(self, error: BaseException) -> None:
-        """Raise ``error`` in all who wait for replies, since none will come any more."""
+        """Make callers that wait for replies raise ``error``, since no more replies will come."""
         with self._changed:
             self._failure = error
 
@@ -104,21 +108,21 @@ class ReplyBox:
             raise self._failure
 
     def take(self, message_ids: Collection[str]) -> list[Message]:
-        """Return the replies to these messages that have arrived; each only once."""
+        """Return and remove the final replies to these messages that have arrived."""
         with self._changed:
-            found = [self._replies.pop(one) for one in message_ids if one in self._replies]
-            if message_ids and not found:
+            replies = [self._replies.pop(id) for id in message_ids if id in self._replies]
+            if message_ids and not replies:
                 self.check()
-            for reply in found:
+            for reply in replies:
                 set_message_id(reply, self.new_id())
                 self._close(reply.metadata.reply_to_message_id)
-        return found
+        return replies
 
     def take_interim(self, message_ids: Iterable[str]) -> list[Message]:
-        """Return the interim replies to these messages; each only once."""
+        """Return and remove the interim replies to these messages."""
         with self._changed:
-            found = [self._interim.pop(one) for one in message_ids if one in self._interim]
-        return [reply for unread in found for reply in unread.replies]
+            batches = [self._interim.pop(id) for id in message_ids if id in self._interim]
+        return [reply for unread in batches for reply in unread.replies]
 
     def forget(self, message_ids: Iterable[str]) -> None:
         """Drop all replies to these messages."""
@@ -140,17 +144,17 @@ class ReplyBox:
             self._changed.wait_for(has_news, timeout_s)
 
     def _close(self, message_id: str) -> None:
-        if message_id in self._of_project:  # its code knows nothing of interim replies
+        if message_id in self._of_project:  # the user's code never takes interim replies
             self._interim.pop(message_id, None)
         self._open.pop(message_id, None)
         self._of_project.discard(message_id)
         self._flooded.discard(message_id)
 
 
-def _reply_to(asked: Message, body: bytes | RecordDict | Error) -> Message:
+def _reply_to(request: Message, body: bytes | RecordDict | Error) -> Message:
     if not isinstance(body, bytes):
-        return Message(body, reply_to=asked)
+        return Message(body, reply_to=request)
     try:
-        return unpack_reply(body, asked)
+        return unpack_reply(body, request)
     except WireError as error:
-        return Message(Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"), reply_to=asked)
+        return Message(Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"), reply_to=request)

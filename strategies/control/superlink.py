@@ -1,4 +1,8 @@
-"""The lowest channel of a grid of Flower's, in which a model travels as one array."""
+"""The ServerApp's lowest channel, which sends a model through Flower's SuperLink as one array.
+
+The SuperLink locks its database while it registers arrays, so hundreds of them make the SuperNodes'
+requests fail.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +25,15 @@ from .channel import Channel, is_own_grid
 
 
 def lowest_channel(grid: Grid, methods: Any) -> Channel:
-    """Return the channel over the grid's own ``methods``."""
+    """Return the bottom channel, which calls the grid's unpatched ``methods``."""
     return Channel(grid, methods) if is_own_grid(grid) else SuperLinkChannel(grid, methods)
 
 
 class SuperLinkChannel(Channel):
-    """Joins the arrays in the run's messages and their replies; see :mod:`.joined_arrays`."""
+    """Joins the arrays of the run's messages, and splits replies; see :mod:`.joined_arrays`."""
 
     def push_messages(self, messages: Iterable[Message]) -> list[Any]:
-        """Send messages, and return their ids; None for one that is refused."""
+        """Send messages, and return their ids, with None for a refused message."""
         return super().push_messages(_outgoing(messages))
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> list[Message]:
@@ -38,40 +42,40 @@ class SuperLinkChannel(Channel):
 
 
 def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
-    """Return a block in which the old API's ``get_parameters`` also brings a single array.
+    """Return a context in which the old API's ``get_parameters`` also transfers a single array.
 
-    If the site that Flower has picked for it refuses the app, the others are asked in turn.
+    If the site that Flower has picked refuses the app, the other sites are asked in turn.
     """
     if is_own_grid(grid):
         return nullcontext()
     send = grid.send_and_receive
 
     def send_and_receive(messages: Iterable[Message], **options: Any) -> list[Message]:
-        messages, asked = list(messages), set()
+        messages, tried = list(messages), set()
         while True:
             replies = [_incoming(reply) for reply in send(_outgoing(messages), **options)]
             if len(messages) != 1 or not any(map(refuses_app, replies)):
                 return replies
             metadata = messages[0].metadata
-            asked.add(metadata.dst_node_id)
-            if not (others := set(grid.get_node_ids()) - asked):
+            tried.add(metadata.dst_node_id)
+            if not (untried := set(grid.get_node_ids()) - tried):
                 names = format_list(
-                    [invited_name(id) or f"Flower node {id}" for id in sorted(asked)]
+                    [invited_name(id) or f"Flower node {id}" for id in sorted(tried)]
                 )
                 raise ModError(f"no site gives the first model, since each of {names} {REFUSES}.")
-            messages = [Message(messages[0].content, min(others), metadata.message_type)]
+            messages = [Message(messages[0].content, min(untried), metadata.message_type)]
 
     return patch.object(grid, "send_and_receive", send_and_receive)
 
 
 def _outgoing(messages: Iterable[Message]) -> list[Message]:
-    known: dict[int, ArrayRecord] = {}
+    cache: dict[int, ArrayRecord] = {}
     sent = []
-    for message in list(messages):  # the list keeps the records, and so their ids
+    for message in list(messages):  # the list keeps the records alive, whose ids key the cache
         if RECORD in message.content or message.metadata.message_type == "get_parameters":
-            content = joined(message.content, known)
+            content = joined(message.content, cache)
             content[JOINED] = ConfigRecord()
-            # Both share their metadata, into which Flower writes the message's id.
+            # The copy shares the original's metadata, into which Flower writes the message id.
             sent.append(message_with(content, message.metadata))
         else:
             sent.append(message)

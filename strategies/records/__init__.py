@@ -1,1 +1,1 @@
-"""The records of a run: its checkpoint, its folder, its log and its verdict."""
+"""What the ServerApp records about a run: its folder, its log and its verdict."""

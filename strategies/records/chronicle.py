@@ -1,4 +1,7 @@
-"""Describes the changes of a run's roster, its start and its resumes as events."""
+"""Turns membership changes into events: nodes that become absent, return, join or are removed.
+
+The ServerApp's loop records these events in the run folder and the checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,11 @@ def absences(
     first: int,
     last_read: Callable[[int], int] = lambda node: 0,
 ) -> tuple[Event, ...]:
-    """Return an event for the nodes that these ``failures`` have made absent.
+    """Return events for the nodes that ``failures``, pairs of node and reason, have made absent.
 
-    They were in an order from round ``first`` on. A node is absent from the first of the rounds at
-    the order's end in which its models were ``missing``. If none was, it is absent after the
-    round that ``last_read`` returns for it.
+    The nodes were in an order that began with round ``first``. A node's absence begins with the
+    last unbroken streak of rounds in which its models were ``missing``. If no model was missing, it
+    begins after the round that ``last_read`` returns for the node.
     """
     causes = {
         node: reason
@@ -33,17 +36,17 @@ def absences(
     }
     if not causes:
         return ()
-    lacking: dict[int, set[int]] = {node: set() for node in causes}
+    missing_rounds: dict[int, set[int]] = {node: set() for node in causes}
     unanswered = set()
-    for one in missing:
-        if one.holder in lacking:
-            lacking[one.holder].add(one.round)
-            if one.kind in NO_ANSWER:
-                unanswered.add((one.holder, one.round))
+    for entry in missing:
+        if entry.holder in missing_rounds:
+            missing_rounds[entry.holder].add(entry.round)
+            if entry.kind in NO_ANSWER:
+                unanswered.add((entry.holder, entry.round))
     groups: dict[tuple[int, str, bool], list[int]] = {}
     for node, cause in causes.items():
-        round = max(lacking[node] or (first, last_read(node) + 1))
-        while round - 1 in lacking[node]:
+        round = max(missing_rounds[node] or (first, last_read(node) + 1))
+        while round - 1 in missing_rounds[node]:
             round -= 1
         is_unreachable = node in roster.cut_off or (node, round) in unanswered
         groups.setdefault((round, cause, is_unreachable), []).append(node)
@@ -62,4 +65,4 @@ def roster_changes(change: RosterChange, num_nodes: int, first: int) -> tuple[Ev
         "return": change.returned,
         "join": range(num_nodes, change.plan.num_nodes),
     }
-    return tuple(Event.now(kind, first, some) for kind, some in nodes.items() if some)
+    return tuple(Event.now(kind, first, changed) for kind, changed in nodes.items() if changed)

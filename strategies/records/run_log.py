@@ -1,11 +1,11 @@
-"""Writes the log of a run for people: a few lines about it, a table that grows, and the result.
+"""The ServerApp's human-readable log of a run: a short header, a growing table, and the result.
 
-The table has the accuracy, or else another metric. In Teleportation, "active" replaces the best
-node: it is the mean without idle nodes. "global" is what ``evaluate_fn`` returns, and replaces
-the loss. Traffic and time are measured when a round ends; without leases, they are interpolated
-within its segment. On a simulated network, both are those of its clock. The last lines have the
-result, the traffic, the failures by cause and the command for the report. To log more, use
-``start(on_round=...)``.
+The table shows the accuracy, or else another metric. In Teleportation, the column "active" replaces
+the best node: it is the mean without idle nodes. The column "global" is what ``evaluate_fn``
+returns, and replaces the loss. Traffic and time are measured when a round ends; without leases,
+they are interpolated within its segment. On a simulated network, both come from the simulation. The
+last lines give the result, the traffic, the failures by cause and the command for the report. To
+log more, use ``start(on_round=...)``.
 
 In ``flwr-gossip simulate``, such a table replaces Flower's routine lines, for every strategy.
 Warnings, failures and the app's own lines stay.
@@ -56,7 +56,7 @@ from flwr_gossip.strategies.values.state import RunState
 from .stalled_loss import CHECKED_AFTER, warn_if_stalled
 
 SILENCE_S = 60.0
-"""Longest time without a row in seconds, if the nodes report more often."""
+"""The most seconds between two rows, provided that the nodes report more often."""
 
 _FEWEST_ROWS = 4
 _MOST_CAUSES = 5
@@ -64,7 +64,7 @@ _MAX_REASON = 200
 
 _MUCH_REPEATED = 0.2
 _LEAST_REPEATED_S = 10.0
-"""Repeated means are worth a line from that share of a run's time on, and from these seconds on."""
+"""Warn of repeated averaging if it takes at least this share of a run's time and these seconds."""
 
 _REPEATED = (
     "Repeating means took %.0f %% of the run's time, since models were lost while the nodes "
@@ -113,21 +113,21 @@ class RunLog:
         self._trained_s: float | None = None
         self._table = LogTable(num_rounds)
         self._simulated: dict[int, tuple[float, int]] = {}  # round -> seconds and bytes until then
-        self._held: deque[tuple[int, Cells, bool]] = deque()  # rows that wait for these
+        self._held: deque[tuple[int, Cells, bool]] = deque()  # waiting for their simulated times
         self._earlier_passes_s = 0.0  # the simulated time of a search before its current pass
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._done = 0  # the latest round with all metrics
-        self._before = (0, 0.0)  # round and seconds of the previous report
+        self._before = (0, 0.0)  # its round and seconds
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
-        self._advice = ""  # that of a simulated clock
-        self._repeated_s = 0.0  # the time in which the nodes have repeated means
+        self._advice = ""  # from the simulated clock
+        self._repeated_s = 0.0  # the time that the nodes have spent repeating averages
         self._shows_evaluations = True
         self._counts_idle = False
         self._resumed = 0
         self._names: dict[int, str] = {}
-        self._state: RunState  # that of the current run
+        self._state: RunState  # of the current run
 
     def start(self, shapes: Signature, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
@@ -136,16 +136,16 @@ class RunLog:
         if every and self.num_rounds:
             self._evaluates_early = every < self.num_rounds
             rounds = [*range(every, self.num_rounds, every)[:4], self.num_rounds]
-            shown = rounds if len(rounds) < 5 else [*rounds[:3], "...", self.num_rounds]
-            listed = ", ".join(map(str, shown))
+            displayed = rounds if len(rounds) < 5 else [*rounds[:3], "...", self.num_rounds]
+            listed = ", ".join(map(str, displayed))
             noun = "rounds" if len(rounds) > 1 else "round"
             text += f"; evaluation after {noun} {listed} (evaluate_every={every})"
         log(INFO, "%s", text)
 
     def begin(
-        self, plan: Plan, earlier: Outcome, shows_evaluations: bool, counts_idle: bool
+        self, plan: Plan, history: Outcome, shows_evaluations: bool, counts_idle: bool
     ) -> None:
-        """Begin the rows of a run, which goes on from the ``earlier`` outcomes.
+        """Begin the rows of a run, which continues from the changes in ``history``.
 
         The time counts from now, when the nodes have joined, as in the run folder. A search adds
         the rows of its candidates itself, so its passes do not show their evaluations.
@@ -155,14 +155,14 @@ class RunLog:
         else:
             self._earlier_passes_s += self._state.result.simulated_seconds or 0.0
         self._simulated = {}
-        self._note_played(merged(ClockChange, earlier))
+        self._note_played(merged(ClockChange, history))
         if shows_evaluations and not self._shows_evaluations:  # the run after a search
             self._table, self._last = LogTable(self.num_rounds), 0
         self._shows_evaluations = shows_evaluations
         self._counts_idle = counts_idle
         self._names = current_names()  # the result is logged after the run's block has ended
         self._state = RunState(plan, GossipResult())
-        self._state.apply(*earlier)
+        self._state.apply(*history)
         self._resumed = self._state.last
         # Traffic counts from the first round of the training, and time from the resume.
         self._before = (self._resumed, 0.0)
@@ -174,18 +174,19 @@ class RunLog:
             self._last = self._resumed if self._resumed in evaluated else self._resumed - 1
 
     def add(self, change: Change) -> None:
-        """Take a change, and add rows once their rounds are evaluated."""
+        """Apply a change, and add rows once their rounds are evaluated."""
         self._state.apply(change)
         match change:
             case ClockChange():
                 self._note_played(change)
             case CostChange():
                 self._exchanged |= change.exchanged
-                # The nodes repeat a mean together. The second longest time ignores one false claim.
+                # The nodes repeat an average together. Taking the second longest time ignores one
+                # false claim.
                 times = sorted(report.traffic.repeated_s for _, report in change.reports)
                 self._repeated_s += sum(times[-2:-1])
             case ProgressChange():
-                # As in the run folder, the time of the evaluation comes later.
+                # As in the run folder, a round's time excludes its evaluation.
                 if change.is_trained or change.reached:
                     self._trained_s = self.seconds()
                 if change.last_complete is not None:
@@ -261,8 +262,8 @@ class RunLog:
             if line != verdict:
                 log(WARNING, "%s", line)
         if names := shell_line(folders):
-            what = "what each site gained" if result.alone else "more"
-            log(INFO, "To see %s: flwr-gossip report %s", what, names)
+            topic = "what each site gained" if result.alone else "more"
+            log(INFO, "To see %s: flwr-gossip report %s", topic, names)
         if verdict:
             log(WARNING, "%s", verdict)
 
@@ -280,7 +281,7 @@ class RunLog:
         return self._began - self._called
 
     def _add_rows(self, done: int) -> None:
-        """Add the evaluations up to round ``done``, or else a sign of life if one is due."""
+        """Add rows for the evaluations up to round ``done``, or else a progress row if due."""
         state = self._state
         nodes = state.result.evaluate_metrics_clientapp
         server = state.result.evaluate_metrics_serverapp
@@ -328,7 +329,7 @@ class RunLog:
         self._table.add(round, cells | cost, is_evaluation)
 
     def _log_played(self) -> None:
-        """Log the rows whose rounds the simulated network has played by now."""
+        """Log the pending rows whose simulated times are known by now."""
         while self._held and self._held[0][0] in self._simulated:
             round, cells, is_evaluation = self._held.popleft()
             seconds, traffic = self._simulated[round]
@@ -339,12 +340,12 @@ class RunLog:
         if clock.advice is not None:
             self._advice = clock.advice
         self._repeated_s += clock.repeated_s or 0.0
-        for round, played in clock.rounds.items():
-            self._simulated[round] = played.seconds, played.bytes_between_clients
+        for round, simulated in clock.rounds.items():
+            self._simulated[round] = simulated.seconds, simulated.bytes_between_clients
 
 
 def _log_failures(failures: Mapping[int, list[str]]) -> None:
-    """Log the total of each of the first causes. All were logged when they first occurred."""
+    """Log totals for the first few causes. Each cause was logged when it first occurred."""
     pairs = ((node, reason) for node in failures for reason in failures[node])
     for nodes, reasons in by_cause(pairs)[:_MOST_CAUSES]:
         text = sanitize(summary(reasons), _MAX_REASON)
@@ -352,7 +353,7 @@ def _log_failures(failures: Mapping[int, list[str]]) -> None:
 
 
 def _log_turns(plan: Plan) -> None:
-    """Log how often the nodes were active, if some had less than a third of the turns of others."""
+    """Log how often nodes were active, if some had under a third of another node's turns."""
     counts = Counter(node for t in range(1, plan.num_rounds + 1) for node in plan.active(t))
     turns = [counts[node] for node in range(plan.num_nodes)]
     if max(turns) > 3 * min(turns):

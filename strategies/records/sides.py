@@ -1,7 +1,8 @@
-"""Finds the rounds in which the nodes trained on as separate sides.
+"""Detects a split brain: counts the rounds in which the nodes trained as separate sides.
 
-Pauses prevent that, but there are none without leases, or if a firewall refuses the connections:
-each side then takes the other one for dead.
+The count goes into the run's verdict. Normally a side without a majority pauses. But nodes do not
+pause without leases, or if a firewall refuses the connections: each side then considers the other
+side dead.
 """
 
 from __future__ import annotations
@@ -22,18 +23,22 @@ _NO_CONNECTION = NO_ANSWER | {"known"}
 
 
 def rounds_apart(plan: Plan, last: int, missing: Iterable[MissingModel]) -> int:
-    """Return in how many rounds up to ``last`` two sides each did without the other's models.
+    """Count the rounds up to ``last`` in which two sides each missed the other's models.
 
-    A topology that changes connects its nodes only in the course of its period. So the first rounds
-    of a split are not counted in it. A graph that is not rebuilt is also split by absent nodes.
+    A time-varying topology connects its nodes only over a whole period, so the first rounds of a
+    split do not count there. A graph that is not rebuilt can also be split by absent nodes.
     """
     broken: defaultdict[int, set[Link]] = defaultdict(set)
     absent: defaultdict[int, set[int]] = defaultdict(set)
-    for one in missing:
-        if one.kind == "offline":
-            absent[one.round].add(blamed_node(one))
-        if one.kind in _NO_CONNECTION and one.reader != one.holder and 0 < one.round <= last:
-            broken[one.round].add((one.reader, one.holder))
+    for entry in missing:
+        if entry.kind == "offline":
+            absent[entry.round].add(blamed_node(entry))
+        if (
+            entry.kind in _NO_CONNECTION
+            and entry.reader != entry.holder
+            and 0 < entry.round <= last
+        ):
+            broken[entry.round].add((entry.reader, entry.holder))
     apart = {round for round in broken if _is_apart(plan, round, broken)}
     splits = cache(partial(is_split, plan.topology))
     for round in range(1, last + 1) if plan.live or absent else ():
@@ -53,13 +58,13 @@ def _is_apart(plan: Plan, round: int, broken: Mapping[int, Set[Link]]) -> bool:
     links = [link for t in recent for link in _links(plan, t) - broken.get(t, set())]
     heads, tails = [reader for reader, _ in links], [holder for _, holder in links]
     sides = connected_parts(plan.num_nodes, heads, tails, "weak")
-    lacking = {(sides[reader], sides[holder]) for reader, holder in broken[round]}
-    # A node that has died lacks nothing in return.
-    return any(one != other and (other, one) in lacking for one, other in lacking)
+    cut = {(sides[reader], sides[holder]) for reader, holder in broken[round]}
+    # Require both directions: a dead node reports no missing models.
+    return any(a != b and (b, a) in cut for a, b in cut)
 
 
 def _links(plan: Plan, round: int) -> set[Link]:
-    """Return who was to read whose model of ``round``."""
+    """Return the planned (reader, holder) pairs for the models of ``round``."""
     readers = plan.active(min(round + 1, plan.num_rounds))
     return {
         (reader, source.node)

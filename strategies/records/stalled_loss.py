@@ -1,7 +1,8 @@
 """Warns if the train loss does not fall in ``Teleportation.for_devices``.
 
 At a learning rate with which FedAvg still learns a little, Teleportation may learn nothing at all.
-The loss then stays finite, so nothing else tells.
+The loss then stays finite, so nothing else reveals the problem. The run's log checks this once,
+after round 16.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ _STALLED = (
 
 
 def warn_if_stalled(metrics: Mapping[int, Mapping[str, Any]]) -> None:
-    """Warn if the loss among the train metrics of each round has fallen by less than 5 %."""
-    name = next((one for one in metrics.get(CHECKED_AFTER, ()) if "loss" in one.lower()), "")
-    losses = {round: one[name] for round, one in metrics.items() if type(one.get(name)) is float}
-    early, late = (fmean(losses.get(round, nan) for round in part) for part in (_EARLY, _LATE))
+    """Warn if the train loss has fallen by less than 5 %; ``metrics`` are by round."""
+    name = next((key for key in metrics.get(CHECKED_AFTER, ()) if "loss" in key.lower()), "")
+    losses = {round: m[name] for round, m in metrics.items() if type(m.get(name)) is float}
+    early, late = (fmean(losses.get(round, nan) for round in rounds) for rounds in (_EARLY, _LATE))
     if late > 0.95 * early > 0:
         log(WARNING, _STALLED, sanitize(name, 40), early, late)

@@ -1,5 +1,5 @@
-"""The state machine for leases and liveness. It has no clock, thread or socket.
+"""The ServerApp's sans-I/O state machine for leases and liveness: no clock, thread or socket.
 
-:class:`.Control` is told the time and what has happened, and lists the :mod:`.actions` that follow.
-So any history of outages can be played as a script. The other modules are its parts.
+:class:`.Control` receives the time and events, and returns the resulting :mod:`.actions`. Tests can
+therefore script any sequence of outages. The other modules are its parts.
 """

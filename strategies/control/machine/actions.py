@@ -1,4 +1,7 @@
-"""The actions that :class:`.Control` asks for; they must be carried out in their order."""
+"""The side effects that :class:`.Control`, the ServerApp's state machine for leases, requests.
+
+The machine does no I/O itself. The lease manager executes these actions, and must keep their order.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from flwr_gossip.server_free.messages.leases import Absences
 
 
 class LeaseSite(NamedTuple):
-    """A node's name for the log, its reply to the join request, and the arrays that it lacks."""
+    """A node's name for the log, its join reply, and the initial model if it still needs that."""
 
     name: str
     join_reply: JoinReply
@@ -26,9 +29,9 @@ class LeaseSite(NamedTuple):
 
 
 class PackedMessage(NamedTuple):
-    """A message for a node.
+    """A serialized message for a node; ``is_of_project`` is True if the user's code sent it.
 
-    If it has ``initial`` arrays, ``short`` is packed without them; see :class:`.LeaseRequest`.
+    If it has ``initial`` arrays, ``short`` is serialized without them; see :class:`.LeaseRequest`.
     """
 
     id: str
@@ -40,7 +43,7 @@ class PackedMessage(NamedTuple):
     short: Sequence[bytes] = ()
 
 
-# ----- on the line to a node's client
+# ----- on the connection to a node's client
 
 
 class Send(Struct, frozen=True):
@@ -51,20 +54,20 @@ class Send(Struct, frozen=True):
 
 
 class Tell(Struct, frozen=True):
-    """Say whom the client is to do without in its current order."""
+    """Tell the client which nodes not to wait for in its current order."""
 
     node_id: int
     note: Absences
 
 
 class Dismiss(Struct, frozen=True):
-    """Say that nobody waits for the client's work any more."""
+    """Tell the client that nobody waits for its work any more."""
 
     node_id: int
 
 
 class HangUp(Struct, frozen=True):
-    """End the line, and with it the lease."""
+    """Close the connection, which ends the lease."""
 
     node_id: int
 
@@ -73,7 +76,7 @@ class HangUp(Struct, frozen=True):
 
 
 class AskLease(Struct, frozen=True):
-    """Open a line, and send the message that begins the lease with this ``number``."""
+    """Open a connection, and send the message that begins the lease with this ``number``."""
 
     node_id: int
     number: int
@@ -81,14 +84,15 @@ class AskLease(Struct, frozen=True):
 
 
 class AskWho(Struct, frozen=True):
-    """Send a join request. An answer shows that the lease with this ``number`` is over.
+    """Probe a node with a join request. A reply shows that the lease ``number`` is over.
 
-    Flower hands out a message once. If the connection breaks just then, or the machine restarts
-    later, no reply comes, while the SuperNode is online. A SuperNode takes its messages one at a
-    time, oldest first. So if it answers a later one, it has none from before.
+    Flower delivers a message at most once. If the connection breaks just then, or the machine
+    restarts later, no reply comes although the SuperNode is online. A SuperNode handles its
+    messages one at a time, oldest first. So if it answers a later message, no earlier message is
+    still running.
 
-    That holds for the tested releases, but Flower calls it temporary. Without it, a lease that is
-    alive but silent would be taken for lost, so check it for each new release.
+    This order holds for the tested releases, but Flower calls it temporary. Without it, a lease
+    that is alive but silent would count as lost, so check it for each new release.
     """
 
     node_id: int
@@ -109,7 +113,7 @@ class Hurry(Struct, frozen=True):
 
 
 class Answer(Struct, frozen=True):
-    """Give a message its one reply: packed if it has come over a line."""
+    """Deliver a message's only final reply, which is serialized if it came over a lease."""
 
     message_id: str
     reply: bytes | RecordDict | Error
@@ -123,7 +127,7 @@ class Interim(Struct, frozen=True):
 
 
 class RecordOutage(Struct, frozen=True):
-    """Record that an outage has begun, or that it ``is_over``."""
+    """Record the start of an outage, or its end if ``is_over`` is True."""
 
     at: float
     cause: str

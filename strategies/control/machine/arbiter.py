@@ -1,7 +1,10 @@
-"""Decides which of the paused nodes continue; see :mod:`.connectivity.quorum`.
+"""Resolves a network partition at the ServerApp: chooses which side continues training.
 
-The other nodes become absent before any is told to go on. So even if they train on unheard, only
-one side has a part in the result.
+A node that cannot reach a majority of the *voters*, the live nodes that have had an order before,
+*pauses* and reports whom it hears. :mod:`.connectivity.quorum` has the rules for choosing a side.
+
+To prevent a split brain, the other nodes become absent before any node is told to continue. Even if
+they keep training out of contact, only one side contributes to the result.
 """
 
 from __future__ import annotations
@@ -26,18 +29,20 @@ from .actions import Action, Log, Tell
 from .failure_detector import FailureDetector
 
 SETTLE = 3.0
-"""The pauses must stay the same for so many ``peer_timeout`` before a side is chosen."""
+"""A side is chosen only after the pauses were stable for this many times ``peer_timeout``."""
 
 RESUME_S = 600.0
-"""Seconds for which a node may go on pausing after its side was chosen. Its client hangs then, and
-no timeout would end the wait, since pauses do not count."""
+"""Seconds for which a node may keep pausing after its side was chosen.
+
+Its client is hanging then, and no other timeout would end the wait, since pauses suspend timeouts.
+"""
 
 QUIET_S = 2.5
-"""A line has a heartbeat in each second, so it is not unheard before this time."""
+"""The minimum silence for a node to count as unheard. Connections have one heartbeat a second."""
 
 
 class OrderState(NamedTuple):
-    """An order whose replies are awaited. Nodes have the numbers of its run."""
+    """A snapshot of an order that awaits replies. Nodes are identified by their run's numbers."""
 
     node_ids: Sequence[int]
     """The Flower node id of each node."""
@@ -47,48 +52,49 @@ class OrderState(NamedTuple):
     voters: Nodes
     recipients: Nodes
     awaited: Set[int]
-    """Those of ``recipients`` that have not replied."""
+    """The ``recipients`` that have not replied."""
     pauses: Mapping[int, PauseState]
     silence_s: float
     is_standing: bool
-    """True if it has further rounds, which a majority could train unheard."""
+    """True if the order has further rounds, which a majority could train out of contact."""
     has_turns: bool = False
-    """True if nodes take turns, so that it helps them to know who is unheard."""
+    """True if nodes take turns training, so that it helps them to know who is unheard."""
 
     def numbers(self, node_ids: Iterable[int]) -> Nodes:
         """Return the nodes of this run that have these Flower node ids."""
-        return frozenset(self.nodes[one] for one in node_ids if one in self.nodes)
+        return frozenset(self.nodes[id] for id in node_ids if id in self.nodes)
 
 
 class Ruling(NamedTuple):
-    """The result of one look at an order."""
+    """The result of one :meth:`Arbiter.poll`."""
 
     pauses: Mapping[int, PauseState]
-    """Those of the nodes that were not left out before."""
+    """The pauses of the nodes that were not excluded earlier."""
     dismissed: Mapping[int, str]
-    """Node -> reason, for those left out now. An awaited one gets an error as its reply."""
+    """Node -> reason, for the newly excluded nodes. An awaited node gets an error as its reply."""
     absent: Mapping[int, str]
-    """Those that are left out and not awaited. They must be absent before ``actions`` are done."""
+    """The excluded nodes that are no longer awaited. Mark them absent before ``actions`` run."""
     actions: Sequence[Action]
 
 
 @dataclass(slots=True)
 class Arbiter:
-    """Follows the pauses in one order."""
+    """Tracks the pauses during one order, and decides which nodes to exclude."""
 
+    # Node -> the nodes that it has been told to continue without.
     _told: dict[int, Nodes] = field(default_factory=dict)
-    _named: Nodes = frozenset()  # as ``Absences.unheard``
-    _failed: Nodes = frozenset()  # as ``Absences.failed``
+    _named: Nodes = frozenset()  # last sent as ``Absences.unheard``
+    _failed: Nodes = frozenset()  # last sent as ``Absences.failed``
     _name_at: float = 0.0
     _left_out: dict[int, str] = field(default_factory=dict)  # with the reasons
-    _chosen_at: dict[int, float] = field(default_factory=dict)  # of those that still pause
+    _chosen_at: dict[int, float] = field(default_factory=dict)  # for chosen nodes that still pause
     _hears: Mapping[int, Nodes] = field(default_factory=dict)
     _changed_at: float = 0.0
-    _paused_at: float = math.inf  # so while no node pauses
+    _paused_at: float = math.inf  # infinity while no node pauses
     _decided_at: float = -math.inf
 
     def poll(self, now: float, order: OrderState, detector: FailureDetector) -> Ruling:
-        """Decide on the current pauses."""
+        """Choose a side if the pauses call for it, and return whom to exclude and to notify."""
         if not (order.pauses or self._paused_at < math.inf or self._left_out):
             return Ruling({}, {}, {}, self._name_absent(now, order, detector))
         live = order.live.difference(self._left_out)
@@ -99,15 +105,17 @@ class Arbiter:
         side = side_to_go_on(self._standstill(now, order, voters, reached, pauses))
         dismissed = self._not_resuming(now, pauses.keys() & (side or ()))
         actions: list[Action] = []
-        if side is not None and (others := _outside(side, voters & live, pauses)):
+        if side is not None and (outsiders := _outside(side, voters & live, pauses)):
             text = (
                 f"The nodes do not all reach each other. The run goes on with {node_list(side)}, "
-                f"and without {node_list(others)}."
+                f"and without {node_list(outsiders)}."
             )
             actions.append(Log(WARNING, text))
-            # The pause of the others now counts anew, or a further split would end it at once.
+            # Restart the clock of the remaining pauses, or a further split would end them at once.
             self._decided_at = now
-            dismissed |= dict.fromkeys(others, f"it has lost its connection to {node_list(side)}")
+            dismissed |= dict.fromkeys(
+                outsiders, f"it has lost its connection to {node_list(side)}"
+            )
         self._left_out |= dismissed
         leaving = order.live.intersection(self._left_out)
         if leaving.isdisjoint(order.awaited):
@@ -138,25 +146,26 @@ class Arbiter:
             finished=voters if voters.isdisjoint(order.awaited) else voters & replied,
         )
 
-    def _not_resuming(self, now: float, chosen: Set[int]) -> dict[int, str]:
+    def _not_resuming(self, now: float, paused: Set[int]) -> dict[int, str]:
         """Return node -> reason for the paused nodes of the chosen side that take too long."""
-        self._chosen_at = {node: self._chosen_at.get(node, now) for node in chosen}
+        self._chosen_at = {node: self._chosen_at.get(node, now) for node in paused}
         reason = f"it still pauses {time_text(RESUME_S)} after it was told to go on"
         return {node: reason for node, at in self._chosen_at.items() if now - at >= RESUME_S}
 
     def _tell_to_go_on(
         self, order: OrderState, live: Nodes, pauses: Mapping[int, PauseState], is_chosen: bool
     ) -> list[Action]:
+        """Tell the paused ``live`` nodes whom to continue without, if that has changed."""
         absent = frozenset(range(len(order.node_ids))) - live
-        notes = []
+        notices = []
         for node in sorted(pauses.keys() & live):
-            pause, told = pauses[node], self._told.get(node, frozenset())
-            # Within the chosen side, single pairs may have lost each other.
+            pause, given_up = pauses[node], self._told.get(node, frozenset())
+            # Even within the chosen side, individual pairs may be disconnected.
             without = absent | (pause.awaited - pause.heard) if is_chosen else absent
-            if not without <= told:
-                self._told[node] = told | without
-                notes.append(self._note(order, node))
-        return notes
+            if not without <= given_up:
+                self._told[node] = given_up | without
+                notices.append(self._note(order, node))
+        return notices
 
     def _name_absent(
         self, now: float, order: OrderState, detector: FailureDetector
@@ -181,6 +190,7 @@ class Arbiter:
 
 
 def _outside(side: Nodes, voters: Nodes, pauses: Mapping[int, PauseState]) -> Nodes:
-    # Nobody calls on a node without a vote, so it belongs to the side that it hears.
+    """Return the voters and paused nodes that do not belong to the chosen ``side``."""
+    # Nobody probes a node without a vote, so it belongs to the side that it hears.
     apart = {node for node, pause in pauses.items() if side.isdisjoint(pause.heard)}
     return (voters | apart) - side

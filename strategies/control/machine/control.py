@@ -1,4 +1,10 @@
-"""The state machine: when leases begin and end, which way each message takes, and who is lost."""
+"""The ServerApp's state machine that starts and ends leases, routes messages, and drops nodes.
+
+A *lease* keeps a ClientApp running, so that messages reach it through its peer; nodes without a
+lease get theirs through Flower. Leases are renewed together, behind a barrier (the *gate*). A
+silent node is *lost*, unless most nodes are silent, which is an *outage*. The machine does no I/O:
+the lease manager feeds it the time and events, and executes its actions.
+"""
 
 from __future__ import annotations
 
@@ -41,13 +47,13 @@ from .lease import AHEAD_S, Calls, Lease, Phase
 from .lease_config import LEASE_PER_START, LONGEST_LEASE_S, LeaseConfig
 
 REPEAT_S = 60.0
-"""Seconds between two :class:`.AskWho` for a node."""
+"""Seconds between two :class:`.AskWho` probes of a node."""
 
 OVERDUE_S = 60.0
-"""A lease may have lost a message if it changes for this long, beyond twice the slowest start."""
+"""A lease is probed if starting or ending takes this long, plus twice the slowest start."""
 
 _SLOW_START_S = 120.0
-"""Stands in for the slowest start until one has been measured."""
+"""The assumed duration of the slowest start until one has been measured."""
 
 REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
 
@@ -73,33 +79,33 @@ _CRASHED = (
 
 
 class Control:
-    """The nodes of one grid, by Flower node id.
+    """The leases and messages of one grid's nodes, by Flower node id.
 
-    A step is :meth:`set_time`, calls of other methods, and then :meth:`take_actions`. Each message
-    gets one :class:`.Answer`, unless its sender withdraws it.
+    A step consists of :meth:`set_time`, calls of other methods, and then :meth:`take_actions`. Each
+    message gets exactly one :class:`.Answer`, unless its sender withdraws it.
     """
 
-    def __init__(self, terms: LeaseConfig, random: Random) -> None:
+    def __init__(self, config: LeaseConfig, random: Random) -> None:
         self.now = 0.0
-        self.detector = FailureDetector(terms.call_s)
-        self._terms = terms
+        self.detector = FailureDetector(config.call_s)
+        self._terms = config
         self._random = random
         self._actions: deque[Action] = deque()
         self._leases: dict[int, Lease] = {}
         self._calls: defaultdict[int, Calls] = defaultdict(Calls)
         self._numbers = count(1)
-        self._held: set[int] = set()  # the sites of the latest call of hold
-        self._invited: dict[int, float] = {}  # with the time of that
-        self._asked_who: dict[int, float] = {}  # with the time, while its lease is in doubt
+        self._held: set[int] = set()  # the sites of the latest call of ``hold``
+        self._invited: dict[int, float] = {}  # node -> time of its invitation
+        self._asked_who: dict[int, float] = {}  # for the leases that may be lost
         self._crashed: set[int] = set()
-        self._warned: dict[str, set[str]] = {}  # text -> the sites that it has named
+        self._warned: dict[str, set[str]] = {}  # warning -> the sites that it has named
         self._gate: Gate | None = None
-        self._needs_gate = True  # the next leases are new for all nodes
+        self._needs_gate = True  # the next ``hold`` starts new leases for all nodes
         self._due_at = self._usual_due_at = math.inf
         self._latest_due_at = 0.0  # the limit for extensions of the current leases
         self._used_at = 0.0  # the latest time at which the run had an order for the nodes
-        self._num_rounds = 0  # of the current leases
-        self._open: dict[str, float] = {}  # the unanswered messages, with the ends of their lives
+        self._num_rounds = 0  # the rounds begun under the current leases
+        self._open: dict[str, float] = {}  # unanswered message's id -> expiry time
         self._for_flower: list[PackedMessage] = []
         self._arbiters: defaultdict[Hashable, Arbiter] = defaultdict(Arbiter)
 
@@ -112,27 +118,27 @@ class Control:
         while self._actions:
             yield self._actions.popleft()
 
-    # ----- what the run wants
+    # ----- requests of the run
 
     def hold(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
         """Give a lease to each of the ``sites`` that can have one.
 
         Other nodes keep a lease that has begun, unless they are ``removed`` or replaced: a site
-        that was only cut off returns over it.
+        that was only disconnected returns over its old lease.
         """
         self._held = set(sites)
         self.detector.expect({node_id: site.name for node_id, site in sites.items()})
         self._invited = {id: at for id, at in self._invited.items() if id not in sites}
         for node_id in self._leases.keys() - sites.keys() - self._entering():
-            other = self._leases[node_id]
-            if other.phase is not Phase.LIVE or (other.is_silent and node_id in removed):
-                # Flower may have lost the lease's message or its reply. The requests to join
-                # again must not wait behind that.
+            lease = self._leases[node_id]
+            if lease.phase is not Phase.LIVE or (lease.is_silent and node_id in removed):
+                # Flower may have lost the lease's message or its reply. Requests to rejoin must not
+                # queue behind that lease.
                 self._actions.append(HangUp(node_id))
-                self.answer(other.settle(_ABANDONED))
+                self.answer(lease.settle(_ABANDONED))
                 self._remove(node_id, None)
             elif node_id in removed:
-                other.expire(None)
+                lease.expire(None)
         for node_id, site in sites.items():
             self._provide(node_id, site)
         if self._needs_gate:
@@ -144,16 +150,17 @@ class Control:
         self._advance()
 
     def invite(self, node_id: int, site: LeaseSite) -> bool:
-        """Begin the lease of a site that wants to enter; return False while it is starting."""
+        """Begin the lease of a joining or returning site; return False while it is starting."""
         self._invited.setdefault(node_id, self.now)
         self.detector.follow(node_id, site.name)
         self._provide(node_id, site)  # each time, since an earlier lease may just have ended
         return node_id not in self._entering() or self._leases[node_id].has_begun
 
     def lease_ahead(self, node_id: int, site: LeaseSite) -> None:
-        """Begin the lease of a node that has yet to join, so that it can do so over that lease.
+        """Begin a lease speculatively for a node that has not joined, so that it joins over it.
 
-        If ``site`` is out of date, the node joins through Flower, and nothing is held against it.
+        If ``site`` is out of date, the node joins through Flower, and this does not count as a
+        failure.
         """
         if node_id not in self._leases and self._calls[node_id].allows_lease:
             self.detector.follow(node_id, site.name)
@@ -161,7 +168,7 @@ class Control:
             self._actions.append(Hurry())
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
-        """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
+        """Count the next rounds, after renewing the leases if due; only ``sites`` get new ones."""
         has_too_many = self._num_rounds + num_rounds > (self._terms.num_rounds or math.inf)
         is_due = has_too_many or self.now >= self._due_at
         if is_due and self._num_rounds:  # new leases serve at least one segment
@@ -171,10 +178,10 @@ class Control:
         self._num_rounds += num_rounds
 
     def extend(self, is_allowed: bool = True) -> None:
-        """Put off the renewal of leases that were slow to start, or take that back.
+        """Postpone the renewal of leases that were slow to start; undo that unless ``is_allowed``.
 
-        They are never due later than new ones would be. So a run that comes after this call waits
-        no longer for its turn, and no segment gets longer.
+        The leases are never due later than new leases would be. So another run that arrives after
+        this call waits no longer for its turn, and no segment gets longer.
         """
         extended = min(self._latest_due_at, self.now + self._terms.lease_s)
         self._due_at = max(self._usual_due_at, extended if is_allowed else 0.0)
@@ -187,7 +194,7 @@ class Control:
         self._used_at = self.now
         if self.now >= self._due_at:
             self._expire_all()
-        # Not each time, or a site that is offline would be asked for a lease again and again.
+        # Not on every call, or an offline site would be asked for a lease again and again.
         if self._needs_gate or sites.keys() != self._held:
             self.hold(sites, removed)
 
@@ -196,24 +203,24 @@ class Control:
         self._calls[node_id].is_cut = False
         return node_id in self._leases
 
-    def send(self, parcel: PackedMessage) -> None:
+    def send(self, message: PackedMessage) -> None:
         """Send a message for which :meth:`accept` was true."""
-        self._open[parcel.id] = parcel.expires_at
-        lease = self._leases.get(parcel.node_id)
+        self._open[message.id] = message.expires_at
+        lease = self._leases.get(message.node_id)
         if lease is not None:
-            lease.waiting.append(parcel)
-            self._advance_one(parcel.node_id, lease)
-        else:  # it has just ended
-            self._for_flower.append(parcel)
+            lease.waiting.append(message)
+            self._advance_one(message.node_id, lease)
+        else:  # the lease has just ended
+            self._for_flower.append(message)
             self._actions.append(Hurry())
 
     def withdraw(self, message_ids: Iterable[str]) -> None:
-        """Drop the replies to these messages, and do not send those that still wait."""
+        """Cancel these messages: drop their replies, and do not send them if they are queued."""
         for message_id in message_ids:
             self._open.pop(message_id, None)
 
     def arbitrate(self, key: Hashable, order: OrderState) -> Ruling:
-        """Decide on the pauses in the order with this ``key``."""
+        """Decide which side of a network partition continues the order identified by ``key``."""
         ruling = self._arbiters[key].poll(self.now, order, self.detector)
         for node, reason in ruling.dismissed.items():
             self.detector.dismiss(order.node_ids[node], reason)
@@ -225,7 +232,7 @@ class Control:
         self._arbiters.pop(key, None)
 
     def replace_unheard(self, restarted: set[int]) -> None:
-        """Stop waiting for the unheard ones among the nodes that are back under new ids."""
+        """Stop waiting for the unresponsive nodes among ``restarted``, which have new ids."""
         for node_id in restarted & self.detector.unheard():
             self.detector.dismiss(node_id, "its SuperNode has a new Flower node id")
 
@@ -237,19 +244,19 @@ class Control:
         self._advance()
         self._actions.append(Hurry())
 
-    # ----- what happens
+    # ----- events
 
-    def tick(self, look: HealthCheck) -> None:
-        """Act on silence and on the time that has passed. Only this sends through Flower.
+    def tick(self, health: HealthCheck) -> None:
+        """Handle silent nodes and expired timers. Only this method sends through Flower.
 
-        ``look`` has the lines of :meth:`connected_nodes`. Raises ``NoNodesLeft`` if an outage has
+        ``health`` must cover the :meth:`connected_nodes`. Raises ``NoNodesLeft`` if an outage has
         lasted too long.
         """
-        self._lose_silent(look)
+        self._lose_silent(health)
         self.expire_messages(list(self._open))
         # Overdue leases end while the project's code waits, perhaps for another run to end.
         running = [lease.running for lease in self._leases.values() if lease.running]
-        if any(one.id in self._open and not one.is_of_project for one in running):
+        if any(m.id in self._open and not m.is_of_project for m in running):
             self._used_at = self.now
         elif self.now >= max(self._due_at, self._used_at + self._terms.unused_s):
             self._log(DEBUG, "The leases end, since the run has no order for its nodes.")
@@ -259,7 +266,7 @@ class Control:
                 lease.expire(None)
         self._ask_who()
         self._advance()
-        self._actions += [Forward(one) for one in self._for_flower if one.id in self._open]
+        self._actions += [Forward(m) for m in self._for_flower if m.id in self._open]
         self._for_flower = []
         for node_id, lease in self._leases.items():
             if lease.phase is Phase.DUE and self.now >= lease.not_before:
@@ -269,7 +276,7 @@ class Control:
                 self._actions.append(AskLease(node_id, lease.number, lease.site))
 
     def add_event(self, event: Event) -> None:
-        """Take in what has come from a node's peer."""
+        """Handle an event on the connection to a node's peer."""
         lease = self._leases.get(event.node)
         if lease is None or lease.phase not in (Phase.ASKED, Phase.LIVE):
             return
@@ -281,12 +288,12 @@ class Control:
             lease.changed_at = self.now
             lease.is_silent = False
             self._advance()
-        elif isinstance(event, Unanswered):  # before that, the client may not have started
+        elif isinstance(event, Unanswered):  # a lease that is not live may be starting
             lease.is_silent = lease.phase is Phase.LIVE
             lease.was_silent |= lease.is_silent
             self._actions.append(Hurry())
         elif isinstance(event, Gone):  # Flower's reply will say why
-            if event.crashed:  # that may take a minute, in which further orders are written
+            if event.crashed:  # that reply may take a minute, during which further orders are built
                 self._crashed.add(event.node)
                 self.detector.add_crash(event.node)
             self._hang_up(event.node, lease)
@@ -302,12 +309,12 @@ class Control:
     def add_ending(
         self, node_id: int, number: int, ending: LeaseReply | Error, problem: str = ""
     ) -> None:
-        """Take in Flower's reply to :class:`.AskLease`; ``problem`` is that of the line."""
+        """Handle Flower's reply to :class:`.AskLease`; ``problem`` is the connection's error."""
         lease = self._leases.get(node_id)
-        if lease is None or lease.number != number:  # it was abandoned
+        if lease is None or lease.number != number:  # the lease was abandoned
             return
         self._actions.append(HangUp(node_id))
-        if lease.is_ahead:  # it has trained nothing, and its join request shows what is wrong
+        if lease.is_ahead:  # the node has trained nothing, and its join request will show any error
             self._crashed.discard(node_id)
             self.answer(lease.fail(ending) if isinstance(ending, Error) else lease.settle(ending))
             self._remove(node_id, lease.successor)
@@ -317,12 +324,14 @@ class Control:
             return
         self.answer(lease.settle(ending))
         calls, had_outage = self._calls[node_id], self.detector.had_outage(since=lease.requested_at)
-        # In an outage the sites need their network anyway, and Flower's way is slow.
+        # In an outage the sites need their network anyway, and Flower's messages are slow.
         if ending.ending == "silent" and had_outage:
             self._remove(node_id, lease.replacement(self.now), self.detector.outage is not None)
         elif ending.ending == "told":
+            # The ServerApp itself has ended the lease.
             self._remove(node_id, lease.successor)
         elif ending.ending != "uncalled":
+            # The client had an error, or lost contact outside an outage.
             why = without_details(sanitize(ending.reason, MAX_TEXT))
             self._log(INFO, f"The ClientApp of {lease.site.name} has ended early: {why}")
             calls.is_cut |= not lease.waiting
@@ -332,13 +341,13 @@ class Control:
         else:
             calls.uncalled = lease.site.peer
             calls.uncalled_at = self.now
-            if not lease.is_expired or lease.successor:  # else it was not needed any more
+            if not lease.is_expired or lease.successor:  # otherwise the lease was no longer needed
                 why = ending.reason or (problem if lease.phase is Phase.ASKED else "")
                 self._warn_once(_UNCALLED, lease.site, sanitize(why or "no answer", MAX_TEXT))
             self._remove(node_id, None)
 
     def answer(self, answers: Iterable[Answer]) -> None:
-        """Pass on the first reply to each message. A late one is dropped, as in Flower."""
+        """Deliver the first reply to each message. Late replies are dropped, as in Flower."""
         for answer in answers:
             if self._is_open(answer.message_id):
                 del self._open[answer.message_id]
@@ -353,12 +362,12 @@ class Control:
                 self._actions.append(Answer(message_id, error))
 
     def begin_without(self, down: Collection[int]) -> None:
-        """Stop waiting for the leases of those of :meth:`worth_probing` whose ports are closed."""
+        """Stop waiting for the leases of the nodes ``down``, whose ports were found closed."""
         if self._gate:
             self._gate.awaited.difference_update(down)
             self._advance()
 
-    # ----- what follows from it
+    # ----- queries
 
     @property
     def is_starting(self) -> bool:
@@ -372,36 +381,36 @@ class Control:
 
     @property
     def is_steady(self) -> bool:
-        """True if all leases serve and are heard, so that their lines would tell of any change."""
+        """True if all leases are live and responsive, so their connections report any change."""
         is_silent = any(lease.is_silent for lease in self._leases.values())
         return not (self.is_changing or is_silent or self.detector.outage)
 
     @property
     def remaining_s(self) -> float:
-        """Seconds until the leases are due."""
+        """Seconds until the leases are due for renewal."""
         return min(self._terms.lease_s, max(0.0, self._due_at - self.now))
 
     def missing(self) -> dict[int, LeaseSite]:
-        """Return the sites whose leases hold back the messages."""
-        return {id: one.site for id, one in self._awaited().items() if not one.has_begun}
+        """Return the sites whose leases the gate is still waiting for."""
+        return {id: lease.site for id, lease in self._awaited().items() if not lease.has_begun}
 
     def worth_probing(self) -> dict[int, LeaseSite]:
-        """Return those of :meth:`missing` for which a closed port would show that they are down.
+        """Return the :meth:`missing` sites if a closed port would prove that they are down.
 
-        Flower takes a minute to miss a machine that has died since its last lease. Behind a relay,
-        a closed port says nothing.
+        Flower takes a minute to notice that a machine has died since its last lease. Behind a
+        relay, a closed port proves nothing.
         """
         missing = self.missing()
         have_others_begun = len(missing) < len(self._awaited())
-        is_telling = self._num_rounds and have_others_begun and not self._terms.has_relays
-        return missing if is_telling else {}
+        is_conclusive = self._num_rounds and have_others_begun and not self._terms.has_relays
+        return missing if is_conclusive else {}
 
     def leased(self, only_idle: bool = False) -> set[int]:
         """Return the nodes whose leases are not over; these may still be starting."""
         return {id for id, lease in self._leases.items() if not (only_idle and lease.running)}
 
     def connected_nodes(self) -> list[int]:
-        """Return the nodes whose clients have answered the call for their current leases."""
+        """Return the nodes whose clients have accepted the connection for their current leases."""
         return [id for id, lease in self._leases.items() if lease.phase is Phase.LIVE]
 
     def has_lease(self, node_id: int) -> bool:
@@ -424,27 +433,32 @@ class Control:
 
     # ----- silence
 
-    def _lose_silent(self, look: HealthCheck) -> None:
+    def _lose_silent(self, health: HealthCheck) -> None:
         leases = {node_id: self._leases[node_id] for node_id in self.connected_nodes()}
-        lines = {
-            id: look.connections[id]._replace(is_silent=one.is_silent) for id, one in leases.items()
+        states = {
+            id: health.connections[id]._replace(is_silent=lease.is_silent)
+            for id, lease in leases.items()
         }
         busy = {node_id for node_id, lease in leases.items() if lease.is_dismissed}
-        lost, news = self.detector.poll(self.now, look._replace(connections=lines), busy)
-        self._actions += news
+        lost, outage_actions = self.detector.poll(
+            self.now, health._replace(connections=states), busy
+        )
+        self._actions += outage_actions
         for node_id in lost.keys() & leases.keys():
             self.answer(leases[node_id].give_up(lost[node_id]))
             if leases[node_id].is_dismissed and node_id not in busy:
                 self._actions.append(Dismiss(node_id))
 
     def _ask_who(self) -> None:
-        # A needless question may cost a slow site another start of its ClientApp.
+        # A needless probe may cost a slow site another start of its ClientApp.
         overdue_s = OVERDUE_S + 2 * (self._start_s(self._leases) or _SLOW_START_S)
-        doubtful = {
-            id: one for id, one in self._leases.items() if self._may_be_lost(id, one, overdue_s)
+        suspects = {
+            id: lease
+            for id, lease in self._leases.items()
+            if self._may_be_lost(id, lease, overdue_s)
         }
-        self._asked_who = {id: at for id, at in self._asked_who.items() if id in doubtful}
-        for node_id, lease in doubtful.items():
+        self._asked_who = {id: at for id, at in self._asked_who.items() if id in suspects}
+        for node_id, lease in suspects.items():
             if self.now >= self._asked_who.get(node_id, -math.inf) + REPEAT_S:
                 self._asked_who[node_id] = self.now
                 self._actions.append(AskWho(node_id, lease.number))
@@ -453,18 +467,18 @@ class Control:
         """Return whether a lease's message or its reply may have been lost."""
         is_changing = lease.phase in (Phase.ASKED, Phase.ENDED)
         has_met_outage = is_changing and self.detector.had_outage(since=lease.changed_at)
-        # A line that returns may only deliver the last words of a client that has ended meanwhile.
+        # A restored connection may only deliver the last data of a client that has since ended.
         has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
         due_at = lease.changed_at + overdue_s
         is_doubtful = has_met_silence or has_met_outage or (is_changing and self.now >= due_at)
         return is_doubtful and self.detector.has_supernode(self.now, node_id)
 
     def _after_error(self, node_id: int, lease: Lease, error: Error) -> Lease | None:
-        """Answer the messages of a lease that Flower has ended, and return the next one."""
+        """Handle Flower's error reply to a lease, and return the lease's successor, if any."""
         if _is_only_lost(error, self.detector.is_lost(node_id)):
             if lease.is_silent:  # its machine may have restarted
                 self._crashed.add(node_id)
-            if lease.running:  # the node may have taken it, and none must run twice
+            if lease.running:  # the node may have taken the message, which must not run twice
                 self.answer([Answer(lease.running.id, error)])
             return lease.replacement(self.now) if self.detector.is_available(node_id) else None
         self._crashed.add(node_id)
@@ -476,6 +490,7 @@ class Control:
     # ----- the beginning and the end of leases
 
     def _provide(self, node_id: int, site: LeaseSite) -> None:
+        """Ensure that the node has a lease with the peer of ``site``, if it may have one."""
         calls, lease = self._calls[node_id], self._leases.get(node_id)
         if calls.uncalled != site.peer:  # a new peer deserves an attempt
             calls.uncalled = None
@@ -485,7 +500,7 @@ class Control:
         elif lease is not None and not lease.goes_on_with(site):
             lease.expire(Lease(site))
         elif lease is not None and lease.is_ahead and not lease.is_expired:
-            lease.site = site._replace(initial=None)  # its Flower message had none
+            lease.site = site._replace(initial=None)  # the lease's Flower message had no model
             lease.is_ahead = False
 
     def _entering(self) -> set[int]:
@@ -499,7 +514,7 @@ class Control:
     def _expire_all(self, new: Collection[int] = ()) -> None:
         """Let the leases end, so that the next :meth:`hold` asks for new ones together."""
         for node_id, lease in self._leases.items():
-            # One that was asked for is still new, and a lost site returns over its own.
+            # A requested lease is still new, and a lost site needs its old lease to return.
             is_new = lease.phase is Phase.ASKED or node_id in new
             if not is_new and not self.detector.is_lost(node_id):
                 lease.expire(None)
@@ -531,6 +546,7 @@ class Control:
             self._advance_one(node_id, lease)
 
     def _pass_gate(self, gate: Gate) -> None:
+        """Open the gate, keep waiting, or release the leases that have begun and retry later."""
         begun = [lease for lease in self._awaited().values() if lease.has_begun]
         missing = [site.name for site in self.missing().values()]
         if missing and self.detector.outage:
@@ -546,7 +562,7 @@ class Control:
             )
             self._log(INFO, text)
             not_before = self.now + gate.delay_s()
-            for lease in begun:  # each attempt would send the initial arrays once more
+            for lease in begun:  # without the initial model, which each attempt would send again
                 lease.expire(Lease(lease.site._replace(initial=None), not_before))
         elif step is not GateStep.WAIT:
             if step is GateStep.GIVE_UP:
@@ -577,7 +593,7 @@ class Control:
         self._actions.append(Hurry())
 
     def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
-        """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
+        """Remove a lease, and move its queued messages to its ``successor``, or else to Flower."""
         waiting = self._leases.pop(node_id).waiting
         self.detector.end_connection(node_id, is_unreached and successor is not None)
         if successor is None:
@@ -597,17 +613,17 @@ class Control:
         self._actions.append(Log(level, text))
 
     def _warn_once(self, text: str, site: LeaseSite, why: str = "") -> None:
-        """Warn of the first site. For further ones, the text's first sentence is enough."""
-        named = self._warned.setdefault(text, set())
-        if not named:
+        """Log the full warning for the first site, and only its first sentence for later sites."""
+        warned = self._warned.setdefault(text, set())
+        if not warned:
             self._log(WARNING, text.format(name=site.name, why=why))
-        elif site.name not in named:
+        elif site.name not in warned:
             self._log(INFO, text.partition(". ")[0].format(name=site.name, why=why))
-        named.add(site.name)
+        warned.add(site.name)
 
 
 def _is_only_lost(error: Error, is_node_lost: bool) -> bool:
-    """Return whether Flower has given up the message of a lease, whose node has not ended."""
+    """Return whether ``error`` means only that Flower dropped the message of a surviving node."""
     if error.code == ErrorCode.NODE_UNAVAILABLE:
         return not is_node_lost and error.reason != REFUSED
     return bool(error.code == ErrorCode.MESSAGE_UNAVAILABLE)

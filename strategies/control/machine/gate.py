@@ -1,15 +1,15 @@
-"""The rule by which two runs on the same SuperNodes do not block each other.
+"""A start barrier with randomized backoff, so that runs that share SuperNodes do not deadlock.
 
 A SuperNode works for one run at a time. If each of two runs held half of the sites, their clients
-would wait for neighbours that never start. So a run sends nothing until all its leases have begun.
-If that takes much longer than the slowest start so far, it releases those that it has, and asks
-again after a random delay.
+would wait for neighbours that never start. So the ServerApp sends nothing until all its leases have
+begun. If that takes much longer than the slowest start so far, it releases the leases that it has,
+and retries after a random delay.
 
-After it has held the others for a quarter of ``timeout``, at least 2.5 minutes, it goes on without
-the missing sites. It does not wait for a SuperNode that is offline, nor, in a run without a relay,
+After holding some sites for a quarter of ``timeout``, at least 2.5 minutes, the run continues
+without the missing sites. It does not wait for a SuperNode that is offline, nor, without a relay,
 for a site whose peer is down.
 
-A run waits for its turn up to ``timeout`` and ten minutes, and a new one up to three times
+A run waits for its turn up to ``timeout`` plus ten minutes, and a new run up to three times
 ``join_timeout``. Flower's FedAvg waits for a whole lease in each of its messages.
 """
 
@@ -20,8 +20,10 @@ from enum import Enum, auto
 from random import Random
 
 PATIENCE_S = 20.0
-"""The first wait for the other leases is between this and twice as long; each further one doubles,
-since the others may only be slow to start."""
+"""The first wait for the remaining leases is one to two times this long.
+
+Each further wait doubles, since the missing sites may only be slow to start.
+"""
 
 
 class GateStep(Enum):
@@ -32,7 +34,7 @@ class GateStep(Enum):
     OPEN = auto()
     """All leases have begun."""
     GIVE_UP = auto()
-    """Go on without the missing leases: the messages of their nodes wait for them."""
+    """Continue without the missing leases; messages for their nodes stay queued."""
 
 
 @dataclass(slots=True)
@@ -41,9 +43,9 @@ class Gate:
 
     awaited: set[int]
     longest_s: float
-    """The limit for all waits together in which the run holds some of its leases."""
+    """The limit on the total time for which the run holds only some of its leases."""
     deadline: float
-    """The time at which the wait ends even if none has."""
+    """The time at which the wait ends even if no lease has begun."""
     random: Random
     transfer_s: float = 0.0
     """The time by which the initial arrays may delay a lease. It adds to the patience."""
@@ -55,13 +57,13 @@ class Gate:
     def step(self, now: float, num_begun: int, num_missing: int, start_s: float = 0.0) -> GateStep:
         """Return what to do, given how many of the awaited leases have begun.
 
-        ``start_s`` is the longest time that one of their sites is known to need for its start.
+        ``start_s`` is the longest known startup time of the awaited sites.
         """
         if not num_missing:
             return GateStep.OPEN
         if now >= self.deadline:
             return GateStep.GIVE_UP
-        if not num_begun:  # this run is in nobody's way, and another one may have its turn
+        if not num_begun:  # this run blocks nobody, and another run may be having its turn
             self._held_at = None
             self._release_at = None
             return GateStep.WAIT
@@ -73,7 +75,7 @@ class Gate:
             self._release_at = now + self.transfer_s + patience_s
         if self._held_s >= self.longest_s:
             return GateStep.GIVE_UP
-        # The limit leaves time for a release if that start has in fact waited for another run.
+        # The cap leaves time for a release if ``start_s`` included a wait for another run.
         if now < self._release_at + min(2 * start_s, self.longest_s / 2):
             return GateStep.WAIT
         self._release_at = None

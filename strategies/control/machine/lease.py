@@ -1,4 +1,9 @@
-"""The lease of one node, with the messages that wait for it."""
+"""The ServerApp's state of one node's lease: its phase, its message queue, and its retries.
+
+One Flower message begins a lease and keeps the ClientApp running, so that further messages can go
+through the node's peer. The reply to that Flower message ends the lease. :class:`.Control` drives
+the transitions.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +23,14 @@ from flwr_gossip.server_free.support.logs import sanitize
 from .actions import Answer, LeaseSite, PackedMessage
 
 AGAIN_S = 1.0
-"""Seconds before a lease that has failed is asked for again, so that failures do not race."""
+"""The delay before a failed lease is requested again, so that retries do not spin."""
 
 AHEAD_S = 35.0
-"""Seconds for which a node that has begun its lease waits for the others to join. Two runs that
-each held some of the nodes would otherwise block each other. It outlasts the wait for a site that
-has stayed offline."""
+"""Seconds for which a lease that began before its node joined waits for the other nodes to join.
+
+Without a limit, two runs that each held some nodes would deadlock. The limit outlasts the wait for
+a site that has stayed offline.
+"""
 
 
 class Phase(Enum):
@@ -39,13 +46,13 @@ class Phase(Enum):
 
 @dataclass(slots=True)
 class Lease:
-    """A node takes one message at a time, as a SuperNode does, so the others wait here."""
+    """One lease. Like a SuperNode, it runs one message at a time; the others are ``waiting``."""
 
     site: LeaseSite
     not_before: float = 0.0
     phase: Phase = Phase.DUE
     number: int = 0
-    """Tells the leases apart, once they are asked for."""
+    """Identifies the lease once it has been requested."""
     waiting: deque[PackedMessage] = field(default_factory=deque)
     running: PackedMessage | None = None
     num_sent: int = 0
@@ -54,20 +61,20 @@ class Lease:
     successor: Lease | None = None
     """The lease that follows. Without one, the waiting messages go through Flower."""
     is_silent: bool = False
-    """True if it has begun, and its line has fallen silent."""
+    """True if the lease has begun, and its connection is silent."""
     was_silent: bool = False
-    """True if it has been so at any time."""
+    """True if the connection has ever been silent."""
     is_dismissed: bool = False
     """True if the run has gone on without the reply to the running message."""
     is_ahead: bool = False
     """True while the node is not a member yet, so that ``site`` may be out of date."""
     requested_at: float = math.inf
     changed_at: float = math.inf
-    """The time at which it came into its phase."""
+    """The time of the last phase change."""
 
     @property
     def has_begun(self) -> bool:
-        """True if it takes further messages now."""
+        """True if the lease is live, and accepts further messages."""
         return self.phase is Phase.LIVE and not self.is_expired
 
     @property
@@ -76,12 +83,12 @@ class Lease:
         return self.num_sent > (1 if self.running else 0)
 
     def goes_on_with(self, site: LeaseSite) -> bool:
-        """Return whether further messages would reach the peer of ``site`` over a lease."""
+        """Return whether this lease or its successor would reach the peer of ``site``."""
         following = self.successor if self.is_expired else self
         return following is not None and following.site.peer == site.peer
 
     def replacement(self, now: float) -> Lease | None:
-        """Return the lease that takes the place of this one if it fails; None if none is wanted."""
+        """Return the lease that follows after a failure; None if no lease is needed any more."""
         return self.successor if self.is_expired else Lease(self.site, now + AGAIN_S)
 
     def expire(self, successor: Lease | None) -> None:
@@ -90,41 +97,41 @@ class Lease:
         self.successor = successor
 
     def take_next(self) -> Sequence[bytes]:
-        """Return the first waiting message for the peer; it is now the running one."""
-        parcel = self.running = self.waiting.popleft()
+        """Mark the first queued message as running, and return its bytes for the peer."""
+        message = self.running = self.waiting.popleft()
         self.num_sent += 1
-        if parcel.initial is None or parcel.initial is not self.site.initial:
-            return parcel.pieces
-        self.site = self.site._replace(initial=None)  # the client gives its copy away
-        return parcel.short
+        if message.initial is None or message.initial is not self.site.initial:
+            return message.pieces
+        self.site = self.site._replace(initial=None)  # the client can use its copy only once
+        return message.short
 
     def finish(self) -> PackedMessage | None:
-        """Return the running message, which no longer is."""
+        """Clear the running message, and return it."""
         running, self.running = self.running, None
         self.is_dismissed = False
         return running
 
     def give_up(self, reason: str) -> list[Answer]:
-        """Return errors for the messages of a lost node. The running one stays until its end."""
+        """Return errors for a lost node's messages. The running message stays until it ends."""
         failed = [*self.waiting, self.running] if self.running else [*self.waiting]
         self.waiting.clear()
         self.is_dismissed = self.running is not None
-        return [Answer(one.id, Error(ErrorCode.NODE_UNAVAILABLE, reason)) for one in failed]
+        return [Answer(m.id, Error(ErrorCode.NODE_UNAVAILABLE, reason)) for m in failed]
 
-    def settle(self, told: LeaseReply) -> list[Answer]:
-        """Answer the message that was running when the client ended, or let it wait again."""
+    def settle(self, ending: LeaseReply) -> list[Answer]:
+        """Answer the running message of a client that has ended, or requeue it if never taken."""
         running = self.finish()
         if running is None:
             return []
-        if told.taken < self.num_sent:
+        if ending.taken < self.num_sent:
             self.waiting.appendleft(running)
             return []
-        reason = f"its reply was lost when its ClientApp ended: {sanitize(told.reason, MAX_TEXT)}"
+        reason = f"its reply was lost when its ClientApp ended: {sanitize(ending.reason, MAX_TEXT)}"
         error = Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, reason)
-        return [Answer(running.id, told.reply or error)]
+        return [Answer(running.id, ending.reply or error)]
 
     def fail(self, error: Error) -> list[Answer]:
-        """Give the error of the lease's own message to those that would have got it without one."""
+        """Return the lease's ``error`` for each message that would have got it without a lease."""
         running = self.finish()
         if running is not None:
             self.waiting.appendleft(running)
@@ -137,17 +144,20 @@ class Lease:
 
 @dataclass(slots=True)
 class Calls:
-    """The ServerApp's attempts to reach a node, which decide whether it gets another lease."""
+    """The ServerApp's attempts to connect to a node, which decide whether it gets another lease."""
 
     failed_at: float | None = None
-    """The first failure since it was last reached; infinity without any, None if it never was."""
+    """The time of the first failure since the node was last reached.
+
+    It is infinity if there was no such failure, and None if the node was never reached.
+    """
     uncalled: tuple[str, str] | None = None
-    """The peer that was not reached, so that Flower's messages carry its orders."""
+    """The peer that could not be reached, so that Flower's messages carry the node's orders."""
     uncalled_at: float = 0.0
     is_cut: bool = False
-    """True if its next message goes through Flower: if the peer is gone, it reports that sooner."""
+    """True if the next message goes through Flower, which reports a missing peer sooner."""
     start_s: float = 0.0
-    """The shortest start of its leases, or 0. A longer one may have waited for another run."""
+    """Its shortest startup time, or 0. A longer start may have waited for another run."""
 
     @property
     def allows_lease(self) -> bool:
@@ -157,11 +167,12 @@ class Calls:
     def retries(self, now: float, had_outage: bool, longest_s: float) -> bool:
         """Note that a call has failed, and return whether the node gets another lease at once.
 
-        One that was reached before does so once, which shows whether the others fail too. In an
-        outage, the attempts go on for ``longest_s``; by then, Flower's slow way is the better one.
+        A node that was reached before gets one retry, which shows whether the other nodes fail too.
+        In an outage, retries continue for ``longest_s``; after that, Flower's slow messages are the
+        better choice.
         """
         if self.failed_at is None and not had_outage:
             return False
-        before = math.inf if self.failed_at is None else self.failed_at
-        self.failed_at = min(now, before)
-        return before == math.inf or (had_outage and now - before < longest_s)
+        first_failed_at = math.inf if self.failed_at is None else self.failed_at
+        self.failed_at = min(now, first_failed_at)
+        return first_failed_at == math.inf or (had_outage and now - first_failed_at < longest_s)

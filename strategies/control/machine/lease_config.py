@@ -1,4 +1,8 @@
-"""The times of a run's leases."""
+"""The durations and timeouts of leases, which keep ClientApps running between messages.
+
+The ServerApp derives them from the run's options, and sends the clients their timeouts with each
+lease request.
+"""
 
 from __future__ import annotations
 
@@ -10,25 +14,26 @@ node's ``Context.state``. New ones cost 6 to 10 s."""
 
 LONGEST_LEASE_S = 3600.0
 LEASE_PER_START = 30
-"""Leases that are extended last so many times as long as their start, which then costs 3 %."""
+"""Extended leases last this many times as long as their startup, which then costs 3 %."""
 
 UNUSED_S = 60.0
-"""Seconds without an order after which leases that are due end, without new ones."""
+"""Seconds without an order after which overdue leases end without being renewed."""
 
 CALL_S = 10.0
-"""Seconds for which a client waits for the first call, unless ``peer_timeout`` is more."""
+"""Seconds for which a client waits for the ServerApp's call, unless ``peer_timeout`` is more."""
 
 SILENCE_S = 120.0
 """Seconds for which an idle client keeps its lease while its network may be down.
 
-It cannot tell that from a coordinator that has lost power, whose next run needs the SuperNode. So
-the lease ends. That only costs a new one: Flower saves ``Context.state``, and keeps the last reply.
+The client cannot tell that from a coordinator that has lost power, whose next run needs the
+SuperNode. So the lease ends. That only costs a new lease: Flower saves ``Context.state``, and keeps
+the last reply.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseConfig:
-    """The options of a run that decide about its leases."""
+    """The options of a run that affect its leases, and the timeouts derived from them."""
 
     timeout_s: float
     peer_timeout_s: float
@@ -53,7 +58,7 @@ class LeaseConfig:
 
     @property
     def turn_s(self) -> float:
-        """The time for which a run waits for its leases at all."""
+        """The limit on the whole wait for the leases, even if none has begun."""
         return self.timeout_s + LEASE_S
 
     @property
@@ -63,10 +68,10 @@ class LeaseConfig:
 
     @property
     def silence_s(self) -> float:
-        """The time after which an idle client takes a silent ServerApp for gone."""
+        """The time after which an idle client considers a silent ServerApp gone."""
         return max(SILENCE_S, self.hung_up_s)
 
     @property
     def hung_up_s(self) -> float:
-        """The same if the ServerApp has closed its connection, as it does when it is killed."""
+        """Like ``silence_s``, if the ServerApp has closed its connection, as when it is killed."""
         return 2 * self.call_s

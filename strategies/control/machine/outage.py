@@ -1,4 +1,8 @@
-"""An outage, in which the ServerApp hears fewer than half of its nodes."""
+"""Tracks an outage, in which the ServerApp reaches fewer than half of its nodes.
+
+The fault is then probably at the ServerApp or a relay, so the run waits instead of dropping nodes.
+The failure detector starts an outage; this module decides when it ends, and what to log.
+"""
 
 from __future__ import annotations
 
@@ -14,25 +18,28 @@ from flwr_gossip.server_free.support.logs import format_list, time_text
 from .actions import Action, Log, RecordOutage
 
 RECOVERY_S = 180.0
-"""The longest wait for the other nodes once half are back. A SuperNode keeps its old connection,
-on which TCP tries again after as long as the outage has lasted, and at least every two minutes."""
+"""The longest wait for the other nodes once half are back.
+
+A SuperNode keeps its old connection, on which TCP's backoff is as long as the outage has lasted, up
+to two minutes.
+"""
 
 START_S = 30.0
-"""The time for a new lease, which adds to the wait after a shorter outage."""
+"""The time to start a new lease, which adds to the wait after a short outage."""
 
 REMINDER_S = 60.0
-"""The log repeats what the run waits for after this time, and whenever that has doubled."""
+"""The first reminder is logged after this time, and another whenever the duration has doubled."""
 
 STOP_S = 30.0
-"""A run that the user stops waits only until its outage has lasted so long."""
+"""The limit on an outage if the user has asked to stop the run."""
 
-WITHOUT_LINES_S = 600.0
-"""The limit if no node has ever had a line. SuperNodes that were shut down look the same then."""
+NEVER_CONNECTED_S = 600.0
+"""The limit if no node has ever connected. SuperNodes that were shut down look the same then."""
 
 
 @dataclass(slots=True)
 class Outage:
-    """It ``started_at`` at ``wall_time``, in seconds since 1970."""
+    """One outage. ``started_at`` is monotonic, and ``wall_time`` is its start as Unix time."""
 
     started_at: float
     wall_time: float
@@ -43,8 +50,8 @@ class Outage:
     _reminded_after_s: float = 0.0
 
     def announcement(self, unheard: Mapping[str, str]) -> list[Action]:
-        """Return its first news; ``unheard`` is the name of a node -> what is known to be wrong."""
-        name, reason = next(one for one in unheard.items() if one[1])
+        """Return the actions that report it; ``unheard`` maps node names to known errors."""
+        name, reason = next(pair for pair in unheard.items() if pair[1])
         text = (
             f"Outage: {self.cause}. Its own network or the relay may be down, so none counts as "
             f"failed. The run waits for {format_list(list(unheard))} until {self._until}. For "
@@ -53,12 +60,18 @@ class Outage:
         return [Log(WARNING, text), RecordOutage(self.started_at, self.cause)]
 
     def follow(
-        self, now: float, unheard: Sequence[str], num_heard: int, has_half: bool, is_stopped: bool
+        self,
+        now: float,
+        unheard: Sequence[str],
+        num_responsive: int,
+        has_half: bool,
+        is_stopped: bool,
     ) -> list[Action]:
-        """End when all nodes are back, or half are and the others have had their time.
+        """End the outage if all nodes are back, or half are and the wait for the rest is over.
 
-        If that takes too long, or the run ``is_stopped``, it goes on with the nodes that are heard.
-        Raises ``NoNodesLeft`` if there are none.
+        If the outage reaches its limit, which ``is_stopped`` shortens, the run continues with the
+        responsive nodes. Raises ``NoNodesLeft`` if there are none. Returns the actions that report
+        the progress.
         """
         seconds = now - self.started_at
         if not has_half:
@@ -70,7 +83,7 @@ class Outage:
             not unheard or now >= self._recovery_ends
         )
         is_too_long = seconds >= (STOP_S if is_stopped else self._longest_s)
-        if has_recovered or (is_too_long and num_heard):
+        if has_recovered or (is_too_long and num_responsive):
             self.is_over = True
             without = f", without {names}" if unheard else ""
             text = f"The outage is over after {duration}{without}."
@@ -88,7 +101,9 @@ class Outage:
 
     @property
     def _longest_s(self) -> float:
-        return outages.OUTAGE_S if self.has_connections else min(outages.OUTAGE_S, WITHOUT_LINES_S)
+        return (
+            outages.OUTAGE_S if self.has_connections else min(outages.OUTAGE_S, NEVER_CONNECTED_S)
+        )
 
     @property
     def _until(self) -> str:
