@@ -1,1 +1,1 @@
-"""The client side: publishes models to the node's own peer and fetches models from other peers."""
+"""The peer client, which publishes models to the local peer and fetches models from others."""

@@ -1,9 +1,10 @@
-"""Starts the peer of a SuperNode whose node-config has ``gossip-peer="auto"``.
+"""Starts a SuperNode's peer as a daemon on demand, if its node-config has ``gossip-peer="auto"``.
 
-Flower runs each message in a new process, so the peer is detached from the one that starts it. They
-meet in the folder of their site; see :mod:`..site_folders`. The peer locks it while it runs, and
-serves as long as the file ``READY`` exists. Clients and the peer change that file only under the
-lock of the folder ``GATE``.
+The ClientApp calls :func:`ensure_peer` before it connects. Flower runs each message in a new
+process, so the peer must outlive the process that starts it. Clients find the peer through their
+site's folder (:mod:`..site_folders`). The peer locks that folder while it runs, and serves as long
+as the file ``READY`` exists. Clients and the peer change that file only while they hold the lock of
+the subfolder ``GATE``.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ NO_PEER = (
 )
 GATE, LOG = "gate", "peer.log"
 READY = "ready"
-"""Has the peer's :func:`stamp` and its local address. Its time is that of the last use."""
+"""The file with the peer's :func:`stamp` and local address. Its mtime is the time of last use."""
 
 START_S = 60.0
 """Time for a peer to start, and for its predecessor to end."""
@@ -49,7 +50,7 @@ _PEER_MODULE = __name__.replace("client.auto", "server.auto_process")
 
 
 def stamp() -> str:
-    """Return a word for the version and the proxy variables, which a peer keeps from its start."""
+    """Return a fingerprint of the versions and proxy variables, fixed when a peer starts."""
     proxies = repr(sorted(getproxies_environment().items()))
     return f"{plugin_version()}/{WIRE_VERSION}/{hashlib.sha256(proxies.encode()).hexdigest()[:8]}"
 
@@ -73,9 +74,9 @@ def ensure_peer(site: SiteClaim) -> str:
     parent = flower_home().absolute() / "gossip" / "peers"
     folder = parent / str(site.node_id)
     try:
-        folder, former = claim_folder(parent, site)
-        for one in former:  # no SuperNode is left that would use their peers
-            (one / READY).unlink(missing_ok=True)
+        folder, former_folders = claim_folder(parent, site)
+        for former_folder in former_folders:  # no SuperNode is left that would use their peers
+            (former_folder / READY).unlink(missing_ok=True)
         gate = FolderLock(private_folder(folder / GATE, "its folder"), 2 * START_S)
         try:
             return _running_address(folder) or _start(folder)
@@ -89,11 +90,15 @@ def ensure_peer(site: SiteClaim) -> str:
 
 
 def _running_address(folder: Path) -> str:
-    """Return the address of a peer that can be used, which then counts as used; else ""."""
+    """Return the address of a usable peer and mark the peer as used, or return "" if none runs."""
     with suppress(FileNotFoundError):
-        found, _, address = (folder / READY).read_text("utf-8", "replace").partition(" ")
+        peer_stamp, _, address = (folder / READY).read_text("utf-8", "replace").partition(" ")
         # Programs that clean the folder for temporary files may have deleted the socket.
-        if found == stamp() and is_running(folder) and Path(address.removeprefix("unix:")).exists():
+        if (
+            peer_stamp == stamp()
+            and is_running(folder)
+            and Path(address.removeprefix("unix:")).exists()
+        ):
             os.utime(folder / READY)
             return address
     return ""
@@ -102,7 +107,7 @@ def _running_address(folder: Path) -> str:
 def _start(folder: Path) -> str:
     """End the peer in ``folder`` if there is one, start a new one and return its address."""
     deadline = time.monotonic() + START_S
-    # Repeatedly, since a peer whose client was killed while starting it may write the file yet.
+    # Delete READY repeatedly: a peer whose client was killed while starting it may still write it.
     while is_running(folder):
         if time.monotonic() > deadline:
             FolderLock(folder).release()  # raises an error with the id of the process that hangs
@@ -123,8 +128,10 @@ def _start(folder: Path) -> str:
     deadline = time.monotonic() + START_S
     while not (folder / READY).exists():
         if process.poll() is not None:
-            said = (folder / LOG).read_text("utf-8", "replace").strip().rpartition("\n")[2]
-            raise OSError(f"it ended with exit code {process.returncode}: {sanitize(said, 200)}")
+            last_line = (folder / LOG).read_text("utf-8", "replace").strip().rpartition("\n")[2]
+            raise OSError(
+                f"it ended with exit code {process.returncode}: {sanitize(last_line, 200)}"
+            )
         if time.monotonic() > deadline:
             process.kill()
             process.wait()

@@ -1,4 +1,8 @@
-"""Opens the gRPC channel to the peer of a node: its address, the credentials and the pin."""
+"""Opens a client's gRPC channels to peers: in plain text, with TLS, or through a relay tunnel.
+
+A peer with a self-made key is authenticated by certificate pinning: its *pin* is the certificate
+that the run's member list has for its node.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +28,13 @@ CLIENT_OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     # Otherwise all channels to an address share one connection, and a redial gets the dead one.
     ("grpc.use_local_subchannel_pool", 1),
-    # A restarted peer is found again soon.
+    # A short backoff reconnects quickly to a restarted peer.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1000),
     # Despite its name, this is how long an attempt to connect may take, with all handshakes.
     ("grpc.min_reconnect_backoff_ms", 20_000),
-    # The probe would widen the window far beyond LOOKAHEAD_BYTES while the reader is busy, and each
-    # thread of gRPC would keep that much memory. Without it, frames have only 16 kB by default.
+    # BDP probing would widen the flow-control window far beyond LOOKAHEAD_BYTES while the reader is
+    # busy, and each gRPC thread would keep that much memory. Without it, frames default to 16 kB.
     ("grpc.http2.bdp_probe", 0),
     ("grpc.http2.max_frame_size", CHUNK_BYTES),
 )
@@ -38,10 +42,10 @@ CLIENT_OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The peer of a node; ``pin`` is its self-made certificate, or "" in a run without own keys.
+    """How to reach a node's peer. ``pin`` is "" in a run without self-made keys.
 
-    With the URL of a ``gateway``, the address is not dialled: the own peer opens a tunnel to
-    ``node`` through a relay.
+    ``gateway`` is the URL of the local peer's proxy. If it is set, the address is not dialled, and
+    the local peer opens a tunnel to ``node`` through a relay.
     """
 
     address: str
@@ -51,24 +55,24 @@ class Target:
 
     @property
     def label(self) -> str:
-        """The peer's place in messages. Sites behind relays may all have the same address."""
+        """The peer's location in error texts. Sites behind relays may all have one address."""
         return f"the relay (node {self.node})" if self.gateway else self.address
 
 
 def target_of(context: RunContext, node: int) -> Target:
-    """Return the peer of ``node``."""
+    """Return the target for a direct connection to the peer of ``node``."""
     return Target(context.address_of(node), context.members.certificate_of(node))
 
 
 def open_channel(address: str) -> Any:
-    """Return a channel in plain text, as to the own peer."""
+    """Return a channel without TLS, as used for the local peer."""
     return grpc.aio.insecure_channel(grpc_target(address), options=CLIENT_OPTIONS)
 
 
 def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
-    """Return a channel to the peer of a node; ``tls`` are the files of the own peer.
+    """Return a channel to a node's peer, using the local peer's TLS files.
 
-    A site with its own key trusts the pin and nothing else. Other sites ignore the pin. Raises
+    A site with a self-made key trusts only the pin. Other sites ignore the pin. Raises
     ``PeerError`` if the files cannot be read, or if the pin is needed and not valid.
     """
     if tls is None:
@@ -79,12 +83,12 @@ def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
 def open_secure_channel(
     target: Target, credentials: grpc.ChannelCredentials, is_pinned: bool
 ) -> Any:
-    """Return a channel with TLS; the peer must have the name in its pin if it ``is_pinned``."""
+    """Return a TLS channel. With ``is_pinned``, the peer's name must match the name in the pin."""
     options: dict[str, int | str] = dict(_node_options())
     address = _node_target(target.address)
     if target.gateway:
-        address, through_gateway = gateway_channel(target.gateway, target.node)
-        options.update(through_gateway)
+        address, proxy_options = gateway_channel(target.gateway, target.node)
+        options.update(proxy_options)
         options["grpc.default_authority"] = target.address  # an issued certificate names its host
     if is_pinned:
         try:
@@ -98,7 +102,7 @@ def _node_target(address: str) -> str:
     """Return an address for gRPC, which would take a host such as "unix" for a scheme."""
     try:
         return f"dns:///{quote(str(parse_host_port(address, 'address')), safe='[]:')}"
-    except ValueError:  # a site has refused an order with it, so this is a simulation
+    except ValueError:  # a site refuses orders with invalid addresses, so this is a simulation
         return grpc_target(address)
 
 
@@ -107,8 +111,8 @@ def _node_options() -> tuple[tuple[str, int], ...]:
 
 
 def check_own_peer(info: PeerInfo, context: RunContext) -> None:
-    """Raise ``PeerError`` unless this client can use the key by which the run knows its node."""
-    # A message of the project has no member list, and its client calls only its own peer.
+    """Raise ``PeerError`` unless the local peer's key is readable and matches the member list."""
+    # The project's own messages have no member list, and their clients call only the local peer.
     has_members = context.members != NO_MEMBERS
     if has_members and info.certificate != context.members.certificate_of(context.node):
         raise PeerError(

@@ -1,9 +1,9 @@
-"""The choice of a peer client's transport.
+"""Creates the peer client through which a ClientApp publishes and fetches models.
 
-A node's *own peer* runs beside its client, holds the models that the client publishes and serves
+A node's *local peer* runs beside its client, stores the models that the client publishes and serves
 them to other nodes. :func:`connect` returns a :class:`PeerClient`, which lives for one Flower
-message. The address of the own peer selects the transport: ``memory:<id>`` stays inside this
-process, everything else uses gRPC.
+message. The local peer's address selects the transport: ``memory:<id>`` stays inside this process,
+and everything else uses gRPC.
 """
 
 from __future__ import annotations
@@ -27,12 +27,11 @@ def connect(
     overlaps: bool = False,
     pausing: Pausing | None = None,
 ) -> PeerClient:
-    """Connect to the own peer at ``local`` and return the client.
+    """Connect to the local peer at the address ``local`` and return the client.
 
     Registers the training and its key there. If ``context.segment`` is not empty, the client also
-    attaches to that segment: from then on the peer notices when this process ends, however it ends,
-    and can tell the nodes that wait for its models. See also
-    :func:`.resource_cache.keep_connections`.
+    attaches to that segment: the peer then notices when this process ends, however it ends, and can
+    notify the nodes that wait for its models. See also :func:`.resource_cache.keep_connections`.
 
     Parameters
     ----------
@@ -41,18 +40,20 @@ def connect(
     context : RunContext
         The training, and the role of this client in it.
     timeout_s : float (default: 10.0)
-        How long the own peer may take to answer.
+        How long the local peer may take to answer.
     return_s : float (default: 10.0)
-        How long the own peer may be unavailable later, while it restarts.
+        How long the local peer may be unavailable later, while it restarts.
     overlaps : bool (default: False)
-        Whether models travel during a training, which may fork; see :mod:`.subprocess`.
+        Whether transfers overlap with training. Training may fork, so gRPC then runs in a child
+        process (:mod:`.subprocess`).
     pausing : Pausing, optional
-        Without it, the model of a silent holder is always missing.
+        Lets the client pause during a network partition. Without it, a silent holder's model always
+        counts as missing.
 
     Raises
     ------
     PeerUnreachable
-        If the own peer does not answer in time.
+        If the local peer does not answer in time.
     """
     if local.startswith("memory:"):
         from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
@@ -65,8 +66,8 @@ def connect(
 
     spares = current_resource_cache.get()
 
-    def make(kind: Callable[..., PeerClient]) -> PeerClient:
-        return kind(
+    def make(client_class: Callable[..., PeerClient]) -> PeerClient:
+        return client_class(
             local, context, timeout_s=timeout_s, return_s=return_s, spares=spares, pausing=pausing
         )
 
@@ -87,15 +88,15 @@ def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:
     check_peers_can_run(f"a client of the peer at {local!r}")
     from .grpc_client import ask_once
 
-    return ask_once(local, timeout_s, lambda own: own.describe())
+    return ask_once(local, timeout_s, lambda peer: peer.describe())
 
 
 def why_no_relay(local: str, tickets: Collection[bytes], direct: bool = False) -> str:
-    """Return why no relay of ``tickets`` admits the peer at ``local``, or "" if one does.
+    """Return why no relay accepts the ``tickets`` of the peer at ``local``, or "" if one does.
 
-    With ``direct``, the relay must also be able to introduce it to other sites.
+    With ``direct``, the relay must also be able to introduce the peer to other sites.
     """
     from .grpc_client import ask_once
     from .routes import DIAGNOSE_S
 
-    return ask_once(local, 10.0, lambda own: own.try_relays(tickets, DIAGNOSE_S, direct))
+    return ask_once(local, 10.0, lambda peer: peer.try_relays(tickets, DIAGNOSE_S, direct))

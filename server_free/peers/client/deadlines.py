@@ -1,7 +1,10 @@
-"""The waiting rules of a fetch: apply :class:`..types.FetchTimeouts` to the heartbeats of a peer.
+"""Timeout rules that decide when a reader gives up fetching a model from its holder.
 
-They cover the time until the model is available, and the time of its transfer. The log names a node
-for which the run has waited 30 s. By default, a model counts as missing
+Each fetch passes the heartbeats of the holder's peer to a :class:`FetchDeadline`, which applies
+:class:`..types.FetchTimeouts` to the wait for the model and to its transfer. The *ceiling*,
+``ceiling_s``, is how long a holder may work on a model: a quarter of the run's ``timeout``.
+
+The log names a node for which the run has waited 30 s. By default, a model counts as missing
 
 - after 10 s (``peer_timeout``) if its node sends nothing, not even a heartbeat,
 - after 2 minutes if the node is alive, but its client has not started; in a secure run after 20 s
@@ -13,18 +16,17 @@ for which the run has waited 30 s. By default, a model counts as missing
 - during its transfer, if 256 KiB take longer than ``peer_timeout``, or all of it longer than a
   quarter of ``timeout``.
 
-A holder is late only if it has *worked* for longer than ``ceiling_s``. Time in which it waits for
-other nodes does not count. Otherwise one node that hangs would make a whole chain of nodes late:
-those that wait for it, those that wait for these, and so on. This way only the direct readers of
-the hanging node give up, and then the others get their models.
+A holder is late only if it has *worked* for longer than the ceiling; time in which it waits for
+other nodes does not count. Otherwise one hanging node would make its readers late, then their
+readers, and so on. This way only its direct readers give up, and the others get their models.
 
-A node that keeps others waiting in vain gets this time only once in a segment. With leases, that
-segment ends two rounds later, and the node takes part again as soon as it has answered. Without
-them, the ServerApp hears nothing within a segment, and waits ``timeout`` for each of its rounds.
+A node that never delivers gets this time only once per segment. With leases, that segment ends two
+rounds later, and the node takes part again as soon as it has answered. Without leases, the
+ServerApp gets no reports within a segment, and waits ``timeout`` for each of its rounds.
 
-A peer that turns requests away gets the time of a client that has not started, unless its client
-was seen at work. A transfer must bring 1 MiB instead of 256 KiB in each ``peer_timeout`` if the
-line was faster than 2 MB/s just before.
+An overloaded peer that rejects requests gets as long as a client that has not started, unless its
+client was seen working. A transfer must deliver 1 MiB instead of 256 KiB per ``peer_timeout`` if
+the link was faster than 2 MB/s just before.
 """
 
 from __future__ import annotations
@@ -44,24 +46,25 @@ from flwr_gossip.server_free.peers.types import (
 from flwr_gossip.server_free.support.logs import time_text
 
 MIN_PATIENCE, MAX_PATIENCE = 2.0, 3.0
-"""When fetches end in any case, in ceilings after the start of the client: the first for models
-from before the segment, the second for those of its last round."""
+"""The range of the hard deadline, in ceilings after the client's start.
+
+The minimum applies to models from before the segment, the maximum to models of its last round.
+"""
 
 
 def patience(id: ModelId, context: RunContext) -> float:
-    """Return how many ceilings after the start of the client a fetch of the model ends in any case.
+    """Return the hard deadline for fetching model ``id``, in ceilings after the client's start.
 
-    It grows with the round. A node that waits for a model of some round only waits for nodes that
-    are at an earlier one. So if a faulty node claims forever that it is waiting, its readers give
-    up first, and their own readers still get a model from them.
+    The deadline grows with the round, because a holder only waits for models of earlier rounds. So
+    if a faulty node claims forever that it is waiting, its readers give up first, and can still
+    deliver to their own readers in time.
 
-    The time counts from the start of the client, which is about the same for all nodes. If it began
-    anew with each fetch, a faulty node could hold up its readers one after another. Nodes that wait
-    for the last of them would then give up on an honest node. Only rounds that were on time
-    are not counted.
+    The client's start is about the same for all nodes. If the clock restarted with each fetch, a
+    faulty node could hold up its readers one after another, and nodes that wait for the last reader
+    would give up on an honest node. Rounds that were on time do not count toward the deadline.
     """
-    before = context.first - 1  # the last round of the previous segment, whose models are read too
-    progress = min(max((id.round - before) / (context.last - before), 0.0), 1.0)
+    previous = context.first - 1  # the previous segment's last round, whose models are read too
+    progress = min(max((id.round - previous) / (context.last - previous), 0.0), 1.0)
     return MIN_PATIENCE + (MAX_PATIENCE - MIN_PATIENCE) * progress
 
 
@@ -79,17 +82,17 @@ class FetchDeadline:
         The address of the holder's peer.
     timeouts : FetchTimeouts
         The limits.
-    began : float
+    started_at : float
         When the fetch began.
     spent_s : float (default: 0.0)
-        For how long this client has waited for the holder in vain before. It counts as if it had
-        waited now. A faulty node could otherwise seem to be at work in every round, never deliver,
-        and cost its readers the whole time in each of them.
+        Time that this client has already waited for the holder in vain, which counts against this
+        fetch too. Otherwise a faulty node could appear to work in every round, never deliver, and
+        cost its readers the full timeout each time.
     was_at_work : bool (default: False)
-        Whether the holder's client was at work earlier. If such a client is away now, it does not
-        get the long time for starting up: it died, or its peer was restarted without it.
+        Whether the holder's client was seen working. If such a client is away now, it does not get
+        the long startup timeout: it has died, or its peer was restarted without it.
     ends_at : float (default: inf)
-        When the fetch ends in any case, together with the transfer; see :func:`patience`.
+        The hard deadline of the fetch, including the transfer; see :func:`patience`.
     """
 
     id: ModelId
@@ -100,9 +103,9 @@ class FetchDeadline:
     was_at_work: bool = False
     ends_at: float = math.inf
     last_seen_at: float = field(init=False)
-    _last_at_work: float = field(init=False)  # at first: when the fetch began
+    _last_at_work: float = field(init=False)  # initially the start, backdated by spent_s
     _is_away: bool = False
-    _waited_s: float = 0.0  # for how long the holder has waited for others, up to the last answer
+    _waited_s: float = 0.0  # how long the holder has waited for others, up to the last heartbeat
     _waiting_since: float | None = None
     _paused_since: float = math.inf
 
@@ -112,15 +115,15 @@ class FetchDeadline:
 
     @property
     def silent_at(self) -> float:
-        """The time from which the peer counts as silent, unless it is heard of before."""
+        """The time at which the peer counts as silent, unless something arrives first."""
         return self.last_seen_at + self.timeouts.silence_s
 
     def restart_silence(self, now: float) -> None:
-        """Count the silence from ``now``: something has arrived, or nothing could have."""
+        """Restart the silence timeout: something has arrived, or nothing could have arrived."""
         self.last_seen_at = now
 
     def update(self, answer: NotReady, now: float) -> None:
-        """Take note of a heartbeat."""
+        """Record a heartbeat, which says what the holder's client is doing."""
         self.last_seen_at = now
         # The first heartbeat that says "away" still counts as work. The client may have left just
         # before it, or the peer itself was down until now and its client needs time to return.
@@ -136,11 +139,11 @@ class FetchDeadline:
 
     def give_up_at(self, answer: NotReady) -> float:
         """Return the time at which the fetch ends if the peer keeps sending this answer."""
-        began, ceiling_s = self.started_at - self.spent_s, self.timeouts.ceiling_s
-        ends_at = min(began + MAX_PATIENCE * ceiling_s, self.ends_at)
+        start, ceiling_s = self.started_at - self.spent_s, self.timeouts.ceiling_s
+        ends_at = min(start + MAX_PATIENCE * ceiling_s, self.ends_at)
         if answer.waiting:
             return ends_at
-        ceiling = min(began + self._waited_s + ceiling_s, ends_at)
+        ceiling = min(start + self._waited_s + ceiling_s, ends_at)
         if answer.started or answer.busy:
             return ceiling
         return min(self._last_at_work + self._away_s, ceiling)
@@ -148,26 +151,26 @@ class FetchDeadline:
     def max_transfer_s(self, nbytes: int) -> float:
         """Return how long the transfer of a model may take.
 
-        This is ``silence_s`` for each chunk and two more, but at most ``transfer_s`` less the time
-        that the holder has already cost, and not beyond ``ends_at``. It is never less than two
-        ``silence_s``. A limit for each chunk alone would not be enough: a faulty peer could keep
-        its readers busy with a few bytes now and then.
+        The limit is ``silence_s`` for each chunk and for two more, but at most
+        ``transfer_s - spent_s``, and not beyond ``ends_at``. It is never less than twice
+        ``silence_s``. A timeout per chunk would not be enough: a faulty peer could keep its readers
+        busy by trickling bytes.
         """
         timeouts = self.timeouts
-        usual_s = timeouts.silence_s * (2 + nbytes / CHUNK_BYTES)
-        most_s = min(timeouts.transfer_s - self.spent_s, self.ends_at - self.last_seen_at)
-        return min(usual_s, max(2 * timeouts.silence_s, most_s))
+        by_size_s = timeouts.silence_s * (2 + nbytes / CHUNK_BYTES)
+        max_s = min(timeouts.transfer_s - self.spent_s, self.ends_at - self.last_seen_at)
+        return min(by_size_s, max(2 * timeouts.silence_s, max_s))
 
     @property
     def _away_s(self) -> float:
-        """The time for which the client of a live peer may be away."""
+        """How long the client of a live peer may be away, that is, not attached to it."""
         timeouts = self.timeouts
         return timeouts.silence_s if self.was_at_work else timeouts.start_s
 
     def overdue(self, answer: NotReady, now: float) -> Missing | None:
         """Return why the fetch gives up on a live peer, or None to go on waiting."""
-        # As after any silence, the reader then finds out whether it has to pause too. The
-        # time is that in which the holder notices that its connections are back.
+        # Report a paused holder as silent, so that the reader checks whether it must pause too. The
+        # delay gives the holder time to notice that its connections are back.
         if now >= self._paused_since + 2 * self.timeouts.silence_s:
             return self.missing("silent", "has paused, since it reaches too few other nodes")
         if now < self.give_up_at(answer):
@@ -186,10 +189,10 @@ class FetchDeadline:
         )
 
     def overloaded(self, detail: str, now: float) -> Missing | None:
-        """Take note that a live peer had no room for the request; return None to ask again."""
+        """Record that a live peer rejected the request. Return why to give up, or None to retry."""
         self.last_seen_at = now
-        as_before = NotReady(self.was_at_work, 0, {})  # it says nothing about its client
-        if now < max(self.give_up_at(as_before), self.started_at + self.timeouts.silence_s):
+        assumed = NotReady(self.was_at_work, 0, {})  # a rejection says nothing about the client
+        if now < max(self.give_up_at(assumed), self.started_at + self.timeouts.silence_s):
             return None
         return self.missing(
             "late", f"was overloaded for {time_text(now - self.started_at)}: {detail}"
@@ -208,31 +211,31 @@ class FetchDeadline:
         return f"{text}: for longer rounds, raise timeout in strategy.start, or round_timeout"
 
     def silent(self) -> Missing:
-        """Return that the peer sent no heartbeat."""
+        """Return the result for a peer that sent no heartbeat."""
         return self.missing("silent", f"sent no heartbeat for {self.timeouts.silence_s:g} s")
 
     def unreachable(self, detail: str) -> Missing:
-        """Return that no connection to the peer was possible."""
+        """Return the result for a peer that accepted no connection."""
         return self.missing(
             "unreachable", f"could not be reached for {self.timeouts.silence_s:g} s: {detail}"
         )
 
     def not_coming(self, answer: NotComing) -> Missing:
-        """Return the peer's own statement that the model will not come."""
+        """Return the result for a peer that says that the model will not come."""
         return self.missing(answer.kind, f"says about {self.id}: {answer.reason}")
 
     def already_missing(self, reason: str) -> Missing:
-        """Return that the holder was already known to be missing.
+        """Return the result for a holder that was already known to be missing.
 
-        A reason that another node reported begins with the holder already.
+        A reason from another node's report begins with the holder's name, which is not repeated.
         """
         if not reason.startswith(self._holder):
             reason = f"{self._holder} is missing: {reason}"
         return Missing(self.id, "known", reason)
 
-    def missing(self, kind: str, what: str) -> Missing:
-        """Return a :class:`Missing` whose reason names the node and its address, then ``what``."""
-        return Missing(self.id, kind, f"{self._holder} at {self.address} {what}")
+    def missing(self, kind: str, detail: str) -> Missing:
+        """Return a :class:`Missing` whose reason is the node, its address and ``detail``."""
+        return Missing(self.id, kind, f"{self._holder} at {self.address} {detail}")
 
     @property
     def _holder(self) -> str:

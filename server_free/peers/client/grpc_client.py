@@ -1,12 +1,14 @@
-"""The peer client over gRPC, which callers use from ordinary threads.
+"""The gRPC peer client: a blocking facade over asyncio, used by ClientApps in a deployment.
 
-All network code runs as tasks of one event loop, which the clients of a process share. This module
-hands each call to the part that does the work there:
+It publishes models to the node's local peer and fetches models from their holders' peers. All
+network code runs as tasks of one event loop, which the clients of a process share. The work is
+delegated:
 
-- :class:`.LocalPeer` stays attached to the own peer, also when that restarts.
+- :class:`.LocalPeer` stays attached to the local peer, even across restarts of that peer.
 - :class:`.NodePeers` fetches models and probes nodes.
-- :class:`..pauses.fetches.PausingFetches` repeats a fetch while the connections are lost.
-- :class:`..event_loop.ForkSafeLoop` disconnects both before a fork, and reconnects after it.
+- :class:`..pauses.fetches.PausingFetches` retries fetches during a network partition (a *pause*).
+- :class:`..event_loop.ForkSafeLoop` disconnects before a fork, which gRPC would not survive, and
+  reconnects after it.
 """
 
 from __future__ import annotations
@@ -49,7 +51,7 @@ from .resource_cache import ResourceCache
 
 T = TypeVar("T")
 SHORT_WAIT_S, LONG_WAIT_S = 0.1, 1.0
-"""A wait is announced to the own peer after a fifth of its ceiling, within these bounds."""
+"""The local peer is notified of a wait after a fifth of ``ceiling_s``, within these bounds."""
 
 
 def ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
@@ -67,7 +69,10 @@ def ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Awa
 
 
 class _IdleConnections:
-    """The connections of a closed client of the peer at ``local``. A fork closes them."""
+    """A closed client's connections, cached for the next client of the peer at ``local``.
+
+    A fork closes them.
+    """
 
     def __init__(self, local: str) -> None:
         self.local = local
@@ -75,32 +80,33 @@ class _IdleConnections:
         self._nodes: NodeConnections | None = None
         self.loop = ForkSafeLoop(self._disconnect, lambda: None, 3 * CLOSE_S)
 
-    def keep(self, own: LocalConnection | None, nodes: NodeConnections) -> None:
-        """Take over connections, in the loop."""
-        self._own = own
+    def keep(self, local_connection: LocalConnection | None, nodes: NodeConnections) -> None:
+        """Take ownership of the connections. Call this in the event loop."""
+        self._own = local_connection
         self._nodes = nodes
 
     def hand_over(self) -> tuple[LocalConnection | None, NodeConnections | None]:
-        """Give up the connections, in the loop."""
-        kept = self._own, self._nodes
+        """Return the connections and give up their ownership. Call this in the event loop."""
+        connections = self._own, self._nodes
         self._own = self._nodes = None
-        return kept
+        return connections
 
     def close(self) -> None:
         """Close the connections that were not handed over, and release the loop."""
         self.loop.close(self._disconnect)
 
     async def _disconnect(self) -> None:
-        for one in self.hand_over():
-            if one is not None:
-                await one.close()
+        for connection in self.hand_over():
+            if connection is not None:
+                await connection.close()
 
 
 class GrpcPeerClient(PeerClient):
     """A peer client over gRPC; see :class:`.connect.PeerClient`.
 
-    Its methods block the calling thread while the shared event loop does the work. The state of its
-    parts belongs to the loop, so it needs no locks.
+    Its methods block the calling thread while the shared event loop does the work. Its components'
+    state belongs to the loop, so it needs no locks. ``spares`` caches connections and published
+    messages from one client to the next.
     """
 
     def __init__(
@@ -129,9 +135,9 @@ class GrpcPeerClient(PeerClient):
             self._pausing = PausingFetches(pausing, self._own, self._peers, self._fetches)
         self._loop = ForkSafeLoop(self._disconnect, self._own.notify, 3 * CLOSE_S)
         self._published = PublishedMessages(context)
-        earlier = spares.take(PublishedMessages) if spares else None
-        if earlier is not None and earlier.run == self._published.run:
-            self._published = earlier
+        cached = spares.take(PublishedMessages) if spares else None
+        if cached is not None and cached.run == self._published.run:
+            self._published = cached
         idle = spares.take(_IdleConnections) if spares else None
         try:
             self._loop.run(partial(self._connect, idle))
@@ -146,16 +152,16 @@ class GrpcPeerClient(PeerClient):
 
     async def _connect(self, idle: _IdleConnections | None) -> None:
         is_same_peer = idle is not None and idle.local == self._own.address
-        own, nodes = idle.hand_over() if idle and is_same_peer else (None, None)
-        if own is not None:
-            self._own.adopt(own)
+        local_connection, nodes = idle.hand_over() if idle and is_same_peer else (None, None)
+        if local_connection is not None:
+            self._own.adopt(local_connection)
         try:
             await self._own.connect()
         except BaseException:
             if nodes is not None:
                 await nodes.close()
             raise
-        if nodes is not None:  # only now are the own peer's keys and its gateway known
+        if nodes is not None:  # only now are the local peer's keys and gateway known
             await self._peers.adopt(nodes)
 
     def publish(
@@ -167,20 +173,21 @@ class GrpcPeerClient(PeerClient):
         *,
         keep: bool = False,
     ) -> None:
-        """Send ``model`` to the own peer and wait for the acknowledgement."""
+        """Send ``model`` to the local peer and wait for the acknowledgement."""
         self.publish_all([Publication(id, model, readers, replaces)], keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
-        """Send the models to the own peer together, and wait for the acknowledgement."""
+        """Send the models to the local peer together, and wait for the acknowledgement."""
 
         async def send() -> None:
             begins = self._upcoming if self._upcoming > self._own.begun else 0
             sizes = await self._own.publish(publications, keep, begins)
             self.context = self._own.context
-            for one, nbytes in zip(publications, sizes, strict=True):
-                if one.id.kind != Kind.STATE:
+            for publication, nbytes in zip(publications, sizes, strict=True):
+                if publication.id.kind != Kind.STATE:
                     self._bytes_published += nbytes
-            # The peer frees a message that is not kept when it has been read, also by this node.
+            # Cache only with `keep`: the peer frees other messages when their readers, including
+            # this node, have fetched them.
             for id, message, *_ in publications if self._spares and keep else ():
                 self._published.add(id, message)
 
@@ -200,12 +207,13 @@ class GrpcPeerClient(PeerClient):
         """
         with self._loop.in_use() as thread:
             window, loop = ReceiveWindow(), thread.loop
-            wanted = (
+            requests = (
                 RequestedModel(id, oldest, window, position, into.get(id, {}))
                 for position, id in enumerate(wants)
             )
             fetches = deque(
-                asyncio.run_coroutine_threadsafe(self._fetch(one, timeouts), loop) for one in wanted
+                asyncio.run_coroutine_threadsafe(self._fetch(request, timeouts), loop)
+                for request in requests
             )
             del into  # or the first model would stay in memory until the last has arrived
             try:
@@ -223,21 +231,21 @@ class GrpcPeerClient(PeerClient):
                 for unread in fetches:
                     unread.cancel()
 
-    async def _fetch(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
-        if (message := self._published.take(wanted.id)) is not None:
+    async def _fetch(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
+        if (message := self._published.take(requested.id)) is not None:
             return message
-        # Shorter waits are part of every round and not worth a call.
+        # Shorter waits occur in every round and are not worth reporting to the local peer.
         after_s = min(LONG_WAIT_S, max(SHORT_WAIT_S, timeouts.ceiling_s / 5))
         with self._own.waiting(after_s):
-            return await (self._pausing or self._peers).fetch(wanted, timeouts)
+            return await (self._pausing or self._peers).fetch(requested, timeouts)
 
     def _follow_pause(self) -> None:
-        """Tell the caller of a pause, and stop waiting for the nodes that it names."""
+        """Report a pause to the caller, and stop waiting for the nodes that the caller gives up."""
         if self._pausing and (given_up := self._pausing.tell_caller()):
             self.report_missing(dict.fromkeys(given_up, "the ServerApp goes on without it"))
 
     def begin(self, round: int) -> None:
-        """Announce a round to the own peer; round 0 only asks for the end of the segment."""
+        """Announce a round to the local peer; round 0 only queries the segment's last round."""
 
         async def announce() -> None:  # in the loop, so that no thread brings back an older context
             await self._own.begin(round)
@@ -261,8 +269,8 @@ class GrpcPeerClient(PeerClient):
         return bool(context.segment and context.members.server) and context.first < context.last
 
     def _check_needed(self, id: ModelId) -> None:
-        """Raise ``SegmentEnded`` if ``id`` is for a training after an early end of the segment."""
-        with suppress(PeerError):  # the next publish reports a problem with the own peer
+        """Raise ``SegmentEnded`` if ``id`` is needed only after an early end of the segment."""
+        with suppress(PeerError):  # the next publish reports a problem with the local peer
             self.begin(0)
         needed_in = id.round if id.kind in SUM_KINDS else id.round + 1
         ends_early = self.context.last < self._planned_last
@@ -270,7 +278,7 @@ class GrpcPeerClient(PeerClient):
             raise SegmentEnded
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
-        """Report missing nodes to the own peer."""
+        """Report missing nodes to the local peer."""
 
         async def report() -> None:
             if new := self._missing.add(missing):
@@ -279,13 +287,13 @@ class GrpcPeerClient(PeerClient):
         self._loop.run(report)
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
-        """Probe all ``nodes`` concurrently; later fetches do not wait for those that fail."""
+        """Probe ``nodes`` concurrently; later fetches do not wait for the unreachable nodes."""
 
         async def probe() -> list[Unreachable]:
-            found = await (self._pausing or self._peers).probe(nodes, self._return_s)
-            reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
+            failures = await (self._pausing or self._peers).probe(nodes, self._return_s)
+            reasons = {f.holder: f"not reached from here, {f.why}" for f in failures}
             self._missing.add(reasons, only_here=True)
-            return found
+            return failures
 
         with self._loop.in_use() as thread:
             probing = asyncio.run_coroutine_threadsafe(probe(), thread.loop)
@@ -300,7 +308,7 @@ class GrpcPeerClient(PeerClient):
 
     @property
     def is_replaceable(self) -> bool:
-        """True if it is open and idle, and a new client with its context would know as much."""
+        """True if this client is open and idle, and knows no more than a new client would."""
         is_as_planned = self.context.last == self._planned_last
         has_learned = self._missing.reasons.keys() - self.context.known.keys()
         return not self._loop.is_closed and self._loop.is_idle and is_as_planned and not has_learned
@@ -321,7 +329,7 @@ class GrpcPeerClient(PeerClient):
         )
 
     def close(self, failure: str | None = None) -> None:
-        """Detach from the own peer and give up all connections; further calls do nothing."""
+        """Detach from the local peer, and close or cache the connections. This is idempotent."""
         if self._loop.is_closed:
             return
         # Closing the channels is what ends the fetches of other threads.
@@ -331,8 +339,8 @@ class GrpcPeerClient(PeerClient):
         idle = _IdleConnections(self._own.address)
 
         async def hand_over() -> None:
-            own = await self._own.hand_over(None, for_good=True)
-            idle.keep(own, await self._peers.hand_over())
+            local_connection = await self._own.hand_over(None, for_good=True)
+            idle.keep(local_connection, await self._peers.hand_over())
 
         try:
             self._loop.close(hand_over)
@@ -346,10 +354,10 @@ class GrpcPeerClient(PeerClient):
         await self._peers.disconnect()
 
     def _on_registered(self, registration: Registration) -> None:
-        """Take over what the own peer has said about itself and about missing nodes."""
+        """Adopt the local peer's self-description and its list of missing nodes."""
         self.info = registration.info
         self._missing.add(registration.known_missing)
 
-    def _pass_on(self, missing: Mapping[int, str], found: Collection[int]) -> None:
-        """Tell the own peer what was learned from others about missing nodes."""
-        self._own.notify(lambda peer: peer.report_missing(self.context, missing, found))
+    def _pass_on(self, missing: Mapping[int, str], recovered: Collection[int]) -> None:
+        """Notify the local peer of missing and recovered nodes that heartbeats have revealed."""
+        self._own.notify(lambda peer: peer.report_missing(self.context, missing, recovered))

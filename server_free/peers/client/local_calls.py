@@ -1,8 +1,11 @@
-"""Calls to the own peer over gRPC: register a training, attach, publish, report missing nodes.
+"""The gRPC calls from a client to its local peer, the model server that runs beside it.
+
+They register a training, publish models, announce rounds and report missing nodes, on one
+connection. :mod:`.own_peer` reconnects and retries them after a restart of the peer.
 
 A client *attaches* to its peer with a stream that stays open while it works. When the process dies,
-the operating system closes the connection, and the peer learns of it at once. The stream also
-serves the further orders of a lease.
+the operating system closes the connection, and the peer notices at once. The stream is reused for
+further orders of a lease.
 """
 
 from __future__ import annotations
@@ -66,11 +69,11 @@ class Receipt(NamedTuple):
     sizes: list[int]
     """The bytes of each model."""
     last: int | None
-    """The result of :meth:`LocalPeerClient.begin`, if the peer has let the client begin."""
+    """The result of :meth:`LocalPeerClient.begin`, if the peer has let the client begin a round."""
 
 
 class LocalPeerClient:
-    """Calls the own peer and translates gRPC errors into those of :mod:`...errors`.
+    """Calls the local peer, and translates gRPC errors into the exceptions of :mod:`...errors`.
 
     Parameters
     ----------
@@ -100,7 +103,7 @@ class LocalPeerClient:
         return frames.from_description(reply)
 
     async def attach(self, context: RunContext, within_s: float | None = None) -> pb.Attached:
-        """Register the training and begin to work, within ``within_s`` if the peer is starting."""
+        """Register the training and attach; ``within_s`` limits the wait for a starting peer."""
         request = pb.AttachRequest(
             open=_open_request(context),
             node=context.node,
@@ -129,17 +132,19 @@ class LocalPeerClient:
     ) -> Receipt:
         """Store models in the peer's mailbox, in their order, and try to announce round ``begins``.
 
-        A call costs more than the bytes of a small model, so several models share one. Small ones
-        go in a single message. Large ones go through files of the peer if possible, or else
-        each as a stream.
+        A call costs more than the bytes of a small model, so models are batched. Small models go in
+        a single message. Large models are written to files of the peer if possible, and streamed
+        one by one otherwise.
         """
-        outgoing = [_outgoing(context, one, keep) for one in publications]
+        outgoing = [_outgoing(context, p, keep) for p in publications]
         begin = _begin_request(context, begins) if begins else None
         reply: pb.PublishReply | None = None
         for batch in _batches(outgoing):
-            timeout_s = self._timeout_s + sum(one.nbytes for one in batch) / MIN_BYTES_PER_S
+            timeout_s = self._timeout_s + sum(upload.nbytes for upload in batch) / MIN_BYTES_PER_S
             if batch[0].is_small:
-                reply = await self._answer(self._publish_whole(_packed(batch, begin)), timeout_s)
+                reply = await self._answer(
+                    self._publish_whole(_pack_batch(batch, begin)), timeout_s
+                )
                 continue
             if self._takes_files:
                 reply = await self._answer(self._hand_over(batch, begin, timeout_s))
@@ -147,17 +152,19 @@ class LocalPeerClient:
                     continue
             # Most likely the peer runs in another container or its disk is full, which will last.
             self._takes_files = False
-            for one in batch:
-                _, _, chunks = stream(one.model)
-                await self._answer(self._publish(_messages(one.header, chunks), timeout=timeout_s))
+            for upload in batch:
+                _, _, chunks = stream(upload.model)
+                await self._answer(
+                    self._publish(_messages(upload.header, chunks), timeout=timeout_s)
+                )
         last = reply.begun.last if reply is not None and reply.HasField("begun") else None
-        return Receipt([one.nbytes for one in outgoing], last)
+        return Receipt([upload.nbytes for upload in outgoing], last)
 
     async def _hand_over(
         self, batch: Sequence[_Outgoing], begin: pb.BeginRequest | None, timeout_s: float
     ) -> pb.PublishReply | None:
         """Write models into files that the peer has created; return None if that did not work."""
-        headers = [one.header for one in batch]
+        headers = [upload.header for upload in batch]
         call = self._stub.HandOver(timeout=timeout_s)
         try:
             open_files = self._files.open_files()
@@ -181,7 +188,7 @@ class LocalPeerClient:
     async def _fill_files(
         self, offer: pb.PublishReply, models: Sequence[Model]
     ) -> list[pb.Checksums]:
-        """Write the models into the offered files, unless the offered mean has their bytes."""
+        """Write the models into the offered files, unless a stored mean has their bytes."""
         if offer.mean:
             excerpts = await in_thread(partial(self._as_excerpts, models, Path(offer.mean)))
             if excerpts:
@@ -190,10 +197,10 @@ class LocalPeerClient:
         offsets = dict(zip(offer.paths, offer.offsets, strict=True))
         by_path = dict(zip(offer.paths, models, strict=True))
         checksums = await self._files.write(by_path, offsets, owner)
-        return [pb.Checksums(crc32=of_model) for of_model in checksums]
+        return [pb.Checksums(crc32=crcs) for crcs in checksums]
 
     def _as_excerpts(self, models: Sequence[Model], mean: Path) -> list[pb.Checksums]:
-        """Describe the models as excerpts of a mean; return [] unless all of them are."""
+        """Locate the models' tensors in the file ``mean``; return [] unless it has all models."""
         starts = [self._matcher.starts(model, mean) for model in models]
         if not all(starts):
             return []
@@ -203,19 +210,19 @@ class LocalPeerClient:
         ]
 
     async def set_waiting(self, waiting: bool) -> None:
-        """Tell the peer that this client waits for other nodes, or no longer does."""
+        """Report whether this client is waiting for other nodes."""
         if self._attachment is not None:
             request = pb.WaitRequest(attachment=self._attachment, waiting=waiting)
             await self._answer(self._stub.Wait(request, timeout=self._timeout_s))
 
     async def set_paused(self, paused: bool) -> None:
-        """Tell the peer that this client waits for its connections, or no longer does."""
+        """Report whether this client has paused until its connections return."""
         if self._attachment is not None:
             request = pb.WaitRequest(attachment=self._attachment, paused=paused)
             await self._answer(self._stub.Wait(request, timeout=self._timeout_s))
 
     async def begin(self, context: RunContext, round: int) -> int:
-        """Announce a round; return the last one if the ServerApp has named one, or else 0."""
+        """Announce a round. Return the last round if the ServerApp has set one, or else 0."""
         request = _begin_request(context, round)
         call = self._stub.Begin(request, timeout=self._timeout_s + (MAX_HOLD_S if round else 0.0))
         return int((await self._answer(call)).last)
@@ -235,7 +242,7 @@ class LocalPeerClient:
     async def report_missing(
         self, context: RunContext, missing: Mapping[int, str], found: Collection[int] = ()
     ) -> None:
-        """Report ``missing`` nodes to the peer, and ``found`` ones that are missing no longer."""
+        """Report newly ``missing`` and ``recovered`` nodes to the peer."""
         request = pb.ReportMissingRequest(
             training=context.training,
             segment=context.segment,
@@ -246,9 +253,9 @@ class LocalPeerClient:
         await self._answer(self._stub.ReportMissing(request, timeout=self._timeout_s))
 
     async def detach(self, failure: str | None) -> None:
-        """End the attachment, but keep the streams for the next one; ignores a peer that is gone.
+        """End the attachment, but keep the streams for reuse. An unreachable peer is ignored.
 
-        Nothing waits for the peer, which reads this before the next request of the stream.
+        No reply is needed, since the peer reads this request before the next one on the stream.
         """
         self._files = FileWriter()
         if self._attachment is not None:
@@ -257,7 +264,7 @@ class LocalPeerClient:
                 await self._answer(self._stream.write(pb.AttachRequest(failure=failure)), CLOSE_S)
 
     async def close(self) -> None:
-        """End the streams once the peer has read all, or it would take this client for crashed."""
+        """Close the streams gracefully, or the peer would conclude that this client has crashed."""
         try:
             if self._stream is not None and not self._stream.done():
                 with suppress(PeerError, grpc.aio.InternalError):  # the peer is gone
@@ -267,7 +274,7 @@ class LocalPeerClient:
             self.abandon()
 
     def abandon(self) -> None:
-        """End the streams at once, as when a new connection has replaced this one."""
+        """Cancel the streams at once, for example because the connection was replaced."""
         self._files = FileWriter()  # a peer that was killed has not emptied its files
         self._publish_whole.close()
         if self._stream is not None:
@@ -278,26 +285,26 @@ class LocalPeerClient:
     ) -> T:
         """Call a peer that may still be starting: retry until it accepts connections.
 
-        It then has ``work_s`` more seconds for its answer.
+        ``within_s`` limits the retries, and the answer may take ``work_s`` seconds longer.
         """
         within_s = self._timeout_s if within_s is None else within_s
-        ends = time.monotonic() + within_s
+        deadline = time.monotonic() + within_s
         while True:
             try:
-                async with asyncio.timeout(max(0.01, ends - time.monotonic()) + work_s):
+                async with asyncio.timeout(max(0.01, deadline - time.monotonic()) + work_s):
                     return await call()
             except TimeoutError:
                 raise self._silence(within_s + work_s) from None
             except grpc.aio.AioRpcError as error:
                 starting = error.code() == grpc.StatusCode.UNAVAILABLE
-                if not starting or time.monotonic() + RETRY_S >= ends:
+                if not starting or time.monotonic() + RETRY_S >= deadline:
                     raise own_peer_error(self._local, error) from None
             await asyncio.sleep(RETRY_S)
 
     async def _answer(self, call: Awaitable[T], timeout_s: float | None = None) -> T:
-        """Return the answer; raises the peer's refusals as our errors.
+        """Await ``call`` and return its answer; gRPC errors and timeouts raise ``PeerError``.
 
-        ``timeout_s`` is for a lasting stream, which has no deadline of its own.
+        ``timeout_s`` is for a persistent stream, which has no deadline of its own.
         """
         try:
             async with asyncio.timeout(timeout_s):
@@ -312,7 +319,7 @@ class LocalPeerClient:
 
 
 def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
-    """Return our error for a failed call of the own peer at ``local``."""
+    """Return the exception for a failed call to the local peer at the address ``local``."""
     if not isinstance(cause, str):
         code, details = cause.code(), cause.details() or cause.code().name
         if code == grpc.StatusCode.RESOURCE_EXHAUSTED:
@@ -358,44 +365,44 @@ def _outgoing(context: RunContext, publication: Publication, keep: bool) -> _Out
     id, model, readers, replaces = publication
     tensors = signature(model)
     nbytes = encoded_bytes(tensors)
-    present = set(readers) - context.unread_by
+    actual_readers = set(readers) - context.unread_by
     header = frames.publish_header(
-        context, id, tensors, nbytes, raw_metadata_of(model), present, keep, replaces
+        context, id, tensors, nbytes, raw_metadata_of(model), actual_readers, keep, replaces
     )
     return _Outgoing(header, model, nbytes)
 
 
 def _batches(outgoing: Iterable[_Outgoing]) -> Iterator[list[_Outgoing]]:
-    """Yield the models of each call: all small or all large, and in their order."""
+    """Yield one batch per call, in order. A batch has only small or only large models."""
     batch: list[_Outgoing] = []
     total = 0
-    for one in outgoing:
-        size = one.header.ByteSize() + (one.nbytes if one.is_small else 0)
-        if batch and (one.is_small != batch[0].is_small or total + size > MAX_BATCH_BYTES):
+    for upload in outgoing:
+        size = upload.header.ByteSize() + (upload.nbytes if upload.is_small else 0)
+        if batch and (upload.is_small != batch[0].is_small or total + size > MAX_BATCH_BYTES):
             yield batch
             batch = []
             total = 0
-        batch.append(one)
+        batch.append(upload)
         total += size
     if batch:
         yield batch
 
 
-def _packed(batch: Sequence[_Outgoing], begin: pb.BeginRequest | None) -> bytes:
-    """Return the request of PublishWhole."""
-    request = pb.Publications(headers=[one.header for one in batch], begin=begin)
-    pieces = []
-    for one in batch:
-        chunks = list(stream(one.model)[2])
+def _pack_batch(batch: Sequence[_Outgoing], begin: pb.BeginRequest | None) -> bytes:
+    """Serialize a batch of small models as one request of the PublishWhole RPC."""
+    request = pb.Publications(headers=[upload.header for upload in batch], begin=begin)
+    buffers = []
+    for upload in batch:
+        chunks = list(stream(upload.model)[2])
         request.checksums.add(crc32=[chunk.crc32 for chunk in chunks])
-        pieces += [chunk.data for chunk in chunks]
-    return pack(request, *pieces)
+        buffers += [chunk.data for chunk in chunks]
+    return pack(request, *buffers)
 
 
 def _messages(
     header: pb.PublishHeader, chunks: Iterable[Chunk]
 ) -> Iterator[pb.PublishFrame | bytes]:
-    """Yield the messages of a publication.
+    """Yield the messages of a streamed publication.
 
     The checksums come last: they are computed while the chunks are sent, not before.
     """

@@ -1,4 +1,9 @@
-"""The nodes that a client considers missing."""
+"""A client's failure detector: tracks the nodes whose models are not worth waiting for.
+
+Fetches consult it before and while they wait, and pass it the heartbeats of other peers, which
+spread reports of missing nodes. It also keeps the time budget from which each fetch gets its
+deadline. The *ceiling* is how long a holder may work on one model.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +26,11 @@ from .deadlines import FetchDeadline, patience
 MISSING_REPLY_S = 2.0
 """How long a missing holder may take to answer; longer than the time between two heartbeats."""
 HANGS_AFTER = 0.75
-"""A client without progress for this fraction of the ceiling hangs; it is not at work.
+"""A client that makes no progress for this fraction of the ceiling counts as hanging, not working.
 
-With the whole ceiling a hanging node would be reported missing and seen at work in turns. A reader
-gives up one ceiling after *it* began to wait. The holder's last progress may be more recent, if it
-ended a wait that was too short to be announced.
+With the whole ceiling, a hanging node would alternate between missing and working. A reader gives
+up one ceiling after the *reader* began to wait, but the holder's last progress may be more recent,
+if it ended a wait that was too short to be announced.
 """
 
 
@@ -36,19 +41,19 @@ class MissingNodes:
 
     - the ServerApp counts it as absent (:class:`RunContext`),
     - a probe of this client does not reach it,
-    - the caller reports it, because a model did not come in time, or
+    - the caller reports it, because a model did not arrive in time, or
     - another peer reports it in a heartbeat. Such a report is ignored if this client has seen the
       node at work within ``FetchTimeouts.silence_s``. Otherwise a short network problem between two
       nodes would be repeated as a rumour for the rest of the run.
 
-    It is missing until its own peer says that its client is at work. Until then its models are
-    still asked for, since it may have published them before it failed, but nobody waits for them.
-    So a dead node costs one deadline, and not one in every round. Only a client that may still be
-    starting is waited for nevertheless, see :meth:`may_start`. If the ServerApp does not hear the
-    node either, it is not even asked. No member can bring that about by a false report.
+    It stays missing until its peer says that its client is working. Until then its models are still
+    requested, since it may have published them before it failed, but nobody waits for them. So a
+    dead node costs one timeout, not one per round. The exception is a client that may still be
+    starting; see :meth:`may_start`. If the ServerApp has lost contact with the node too, its models
+    are not even requested. No member can bring that about by a false report.
 
-    The own peer is told of every change and tells the nodes that ask it. It is not told of nodes
-    that only this client cannot reach, since others may well reach them.
+    The local peer is notified of every change, and passes it on to its readers. It is not notified
+    of nodes that only this client cannot reach, since others may well reach them.
 
     Only :attr:`reasons` and :meth:`note_failed` may be used outside the event loop.
 
@@ -56,51 +61,52 @@ class MissingNodes:
     ----------
     context : RunContext
         The client and its run.
-    tell : Callable[[Mapping[int, str], list[int]], None]
-        Tells the own peer of missing nodes, with reasons, and of those found at work after all.
+    notify : Callable[[Mapping[int, str], list[int]], None]
+        Notifies the local peer of missing nodes, with reasons, and of recovered nodes.
     unheard : Callable[[], Set[int]]
-        Returns the nodes that the ServerApp does not hear.
+        Returns the nodes with which the ServerApp has lost contact.
     """
 
     def __init__(
         self,
         context: RunContext,
-        tell: Callable[[Mapping[int, str], list[int]], None],
+        notify: Callable[[Mapping[int, str], list[int]], None],
         unheard: Callable[[], Set[int]] = set,
     ) -> None:
         self.unheard = unheard
         self.reasons: dict[int, str] = dict(context.known)
-        self._context, self._tell, self._began = context, tell, time.monotonic()
-        self._counted_from = self._began  # for the patience; see _begin_round
-        self._round = (context.first - 1, self._began)  # the newest one read, and since when
+        self._context, self._tell, self._began = context, notify, time.monotonic()
+        self._counted_from = self._began  # origin of the hard deadlines; see _begin_round
+        self._round = (context.first - 1, self._began)  # newest round fetched, and since when
         self._unreported = {p.holder for p in context.relayed if p.reader == context.node}
         self.last_at_work: dict[int, float] = {}  # node -> time of the last heartbeat that said so
         self._skipped_until: dict[int, float] = {}
-        # Node -> the timers of fetches of its models. They expire soon after it is missing.
+        # Node -> the timers of the fetches of its models, which are shortened when it goes missing.
         self.waiting: defaultdict[int, set[asyncio.Timeout]] = defaultdict(set)
         self._in_vain: dict[int, float] = {}  # node -> seconds of waiting that brought no model
         self._excused_until = 0.0
         self._failed: Set[int] = frozenset()
 
     def note_failed(self, nodes: Set[int]) -> None:
-        """Take the nodes that have failed in this order, as the ServerApp says; for any thread."""
+        """Store the nodes that the ServerApp reports as failed in this order; thread-safe."""
         self._failed = nodes
 
     def has_failed(self, node: int) -> bool:
-        """Return whether it is in vain to wait for a client of ``node`` to start.
+        """Return whether ``node`` has failed, so that waiting for its client to start is futile.
 
-        Its peer cannot tell: after a restart, it looks like one whose client needs minutes.
+        Its peer cannot know that: after a restart, a failed client looks like one that needs
+        minutes to start.
         """
         return node in self._failed
 
     def reason(self, id: ModelId) -> str | None:
-        """Return why the holder of ``id`` is missing, None if it is not; the own peer never is."""
+        """Return why the holder of ``id`` is missing, or None. The local peer is never missing."""
         return None if self._context.is_own(id) else self.reasons.get(id.node)
 
     def add(self, missing: Mapping[int, str], *, only_here: bool = False) -> dict[int, str]:
-        """Add missing nodes; return the new ones that the own peer has to be told of.
+        """Add missing nodes, and return the new ones that must be reported to the local peer.
 
-        With ``only_here`` others may still reach them, so nobody is told.
+        With ``only_here``, other nodes may still reach them, so they are not reported.
         """
         if only_here:
             self._unreported.update(missing)
@@ -109,42 +115,45 @@ class MissingNodes:
         self.reasons.update(new)
         now = asyncio.get_running_loop().time()
         for node in new:
-            soon = now if node in self.unheard() else now + MISSING_REPLY_S
+            expiry = now if node in self.unheard() else now + MISSING_REPLY_S
             for timer in self.waiting.get(node, ()):
-                if (when := timer.when()) is not None and when > soon:
-                    timer.reschedule(soon)
+                if (when := timer.when()) is not None and when > expiry:
+                    timer.reschedule(expiry)
         return {node: reason for node, reason in new.items() if node not in self._unreported}
 
     def hear(self, deadline: FetchDeadline, state: NotReady) -> None:
-        """Learn from the answer of a peer about its own node and about missing ones."""
-        node, timeouts, found = deadline.id.node, deadline.timeouts, []
+        """Learn from a peer's answer whether its client is working, and which nodes it misses."""
+        node, timeouts, recovered = deadline.id.node, deadline.timeouts, []
         is_at_work = state.at_work(HANGS_AFTER * timeouts.ceiling_s)
         if is_at_work and not self._context.is_own(deadline.id):
             self.last_at_work[node] = deadline.last_seen_at
             self._skipped_until.pop(node, None)
             if self.reasons.pop(node, None) is not None:
-                found.append(node)
+                recovered.append(node)
         new: Mapping[int, str] = {}
         if state.known_missing:
             # Without the limit a faulty peer could fill the memory with invented nodes.
-            count, recent = len(self._context.addresses), deadline.last_seen_at - timeouts.silence_s
+            num_nodes, recent = (
+                len(self._context.addresses),
+                deadline.last_seen_at - timeouts.silence_s,
+            )
             new = self.add(
                 {
                     other: reason
                     for other, reason in state.known_missing.items()
-                    if other >= 0 and (count == 1 or other < count)
+                    if other >= 0 and (num_nodes == 1 or other < num_nodes)
                     if self.last_at_work.get(other, recent) <= recent
                 }
             )
-        if new or found:
-            self._tell(new, found)
+        if new or recovered:
+            self._tell(new, recovered)
 
     def may_start(self, deadline: FetchDeadline, state: NotReady) -> bool:
         """Return whether to wait for a missing node because its client may still start.
 
         Otherwise a lying member could have all nodes dropped that start later than their readers.
-        The time counts from the start of this client. So a client that never starts costs all its
-        readers the same time, and not one after another.
+        The time counts from the start of this client, so the readers of a client that never starts
+        wait concurrently, not one after another.
         """
         if deadline.was_at_work or deadline.id.node in self._context.known:
             return False
@@ -152,48 +161,48 @@ class MissingNodes:
         limit_s = timeouts.ceiling_s if state.busy else timeouts.start_s
         return deadline.last_seen_at < self._began + limit_s
 
-    # ----- the time that a node may cost
+    # ----- time budgets
 
     def deadline_of(self, id: ModelId, address: str, timeouts: FetchTimeouts) -> FetchDeadline:
         """Return the deadline of a fetch that begins now."""
         spent_s = 0.0 if self._context.is_own(id) else self._in_vain.get(id.node, 0.0)
         was_at_work = id.node in self.last_at_work
-        # Not in units of ceiling_s, which is lowered for models that are not waited for.
+        # Use transfer_s as the unit, since ceiling_s is lowered for models that are not waited for.
         now = time.monotonic()
         self._begin_round(id.round, now, timeouts.transfer_s)
         ends_at = self._counted_from + patience(id, self._context) * timeouts.transfer_s
         return FetchDeadline(id, address, timeouts, now, spent_s, was_at_work, ends_at)
 
     def _begin_round(self, round: int, now: float, ceiling_s: float) -> None:
-        """Do not count rounds against the patience that have stayed within their ceiling.
+        """Postpone the hard deadlines by the duration of rounds that stayed within their ceiling.
 
-        The timeout is for a round, however many a segment has.
+        The timeout applies per round, however many rounds a segment has.
         """
-        before, since = self._round
-        if round > before:
+        previous, since = self._round
+        if round > previous:
             self._round = (round, now)
-            if now - since <= (round - before) * ceiling_s:
+            if now - since <= (round - previous) * ceiling_s:
                 self._counted_from += now - since
 
     def waited_in_vain(self, id: ModelId, seconds: float) -> None:
-        """Record that a model did not arrive after so many seconds."""
+        """Charge the holder of ``id`` for a wait of ``seconds`` that brought no model."""
         self._in_vain[id.node] = self._in_vain.get(id.node, 0.0) + seconds
 
     def excuse(self, node: int, since: float) -> None:
-        """Count the time from ``since`` toward no limit: the network was down, not ``node``."""
+        """Exempt the time from ``since`` from all limits: the network was down, not ``node``."""
         now = time.monotonic()
-        round, round_began = self._round
-        seconds = now - max(since, round_began, self._excused_until)
+        round, round_start = self._round
+        seconds = now - max(since, round_start, self._excused_until)
         self._excused_until = now
         self._in_vain.pop(node, None)
         self._began += seconds
         self._counted_from += seconds
-        self._round = (round, round_began + seconds)
+        self._round = (round, round_start + seconds)
 
     def skip(self, node: int, seconds: float) -> None:
-        """Do not ask for models of ``node`` for a while, since its peer did not even answer.
+        """Stop requesting models from ``node`` for ``seconds``, since its peer did not even answer.
 
-        Without the pause a dead machine would cost ``MISSING_REPLY_S`` for every model.
+        Otherwise a dead machine would cost ``MISSING_REPLY_S`` for every model.
         """
         self._skipped_until[node] = time.monotonic() + seconds
 

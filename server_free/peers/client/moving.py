@@ -1,8 +1,9 @@
-"""A peer client that moves to a child process once this process has forked.
+"""A peer client that moves its gRPC connections to a child process once this process has forked.
 
-A fork closes all connections of :mod:`.grpc_client`, and a DataLoader with workers forks in every
-epoch. A new tunnel takes dozens of round trips, so runs with tunnels then use :mod:`.subprocess`.
-Only then, since the child takes about 75 MB, and each model is copied once more.
+``connect`` chooses it for runs with relay tunnels. A fork closes all connections of
+:mod:`.grpc_client`, a DataLoader with workers forks in every epoch, and a new tunnel takes dozens
+of round trips. So the client switches to :mod:`.subprocess`, but only after a fork, since the child
+takes about 75 MB and each model is copied once more.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ os.register_at_fork(after_in_parent=_count_fork)
 
 @dataclass(frozen=True, slots=True)
 class _ForkWatch:
-    """Notices the forks from now on. As a spare, it passes from one client to the next."""
+    """Detects forks after its creation. The resource cache passes it from client to client."""
 
     before: int = field(default_factory=lambda: _num_forks)
 
@@ -54,7 +55,10 @@ class _ForkWatch:
 
 
 class MovingPeerClient(PeerClient):
-    """Passes all calls on to the client that ``make`` returns for the class in use."""
+    """Delegates to a ``GrpcPeerClient``, or after a fork to a ``PeerClientProcess``.
+
+    ``make`` creates a client of the class that it is passed.
+    """
 
     def __init__(self, make: Callable[[type], PeerClient], spares: ResourceCache | None) -> None:
         self._make = make
@@ -67,12 +71,12 @@ class MovingPeerClient(PeerClient):
 
     @property
     def context(self) -> RunContext:  # type: ignore[override]
-        """The role of the client."""
+        """The client's node, run and segment."""
         return self._link.context
 
     @property
     def info(self) -> PeerInfo:  # type: ignore[override]
-        """The own peer's description of itself."""
+        """The local peer's description of itself."""
         return self._link.info
 
     @property
@@ -87,7 +91,7 @@ class MovingPeerClient(PeerClient):
 
     @property
     def peak_bytes(self) -> int:
-        """The most memory that the child has had, once the client is closed."""
+        """The child's peak memory, available once the client is closed."""
         return getattr(self._link, "peak_bytes", 0)
 
     def fetch_each(
@@ -97,7 +101,7 @@ class MovingPeerClient(PeerClient):
         oldest: int = 0,
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
-        """Move if that is due, and fetch. Readers have their models by then, and do not wait."""
+        """Move if due, and fetch. This node has published by now, so the move delays no reader."""
         self._move_if_due()
         answers = self._link.fetch_each(wants, timeouts, oldest, into)
         del into  # or the first model would stay in memory until the last has arrived
@@ -112,15 +116,15 @@ class MovingPeerClient(PeerClient):
         *,
         keep: bool = False,
     ) -> None:
-        """Send ``model`` to the own peer."""
+        """Send ``model`` to the local peer."""
         self._link.publish(id, model, readers, replaces, keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
-        """Send the models to the own peer."""
+        """Send the models to the local peer."""
         self._link.publish_all(publications, keep=keep)
 
     def begin(self, round: int) -> None:
-        """Announce a round to the own peer."""
+        """Announce a round to the local peer."""
         self._link.begin(round)
 
     def begin_soon(self, round: int) -> None:
@@ -128,7 +132,7 @@ class MovingPeerClient(PeerClient):
         self._link.begin_soon(round)
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
-        """Report missing nodes to the own peer."""
+        """Report missing nodes to the local peer."""
         self._link.report_missing(missing)
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
@@ -136,10 +140,10 @@ class MovingPeerClient(PeerClient):
         return self._link.probe(nodes)
 
     def close(self, failure: str | None = None) -> None:
-        """Detach from the own peer."""
+        """Detach from the local peer."""
         with self._moving:
-            link = self._link
-        link.close(failure)
+            client = self._link
+        client.close(failure)
 
     def _move_if_due(self) -> None:
         with self._moving:

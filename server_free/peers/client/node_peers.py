@@ -1,4 +1,9 @@
-"""A client's requests to the peers of the nodes: fetches and probes, each on the right route."""
+"""A client's connection pool, which sends each fetch and probe to the right peer.
+
+``GrpcPeerClient`` calls it in the event loop. :class:`.Routes` chooses between a direct connection
+and a tunnel through a relay, and this module caches one channel per target. Under a lease, the
+channels pass from each closed client to the next.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +27,18 @@ from .redial import PeerChannel, RedialingChannel
 from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
 
 RELAYED_S = 120.0
-"""With ``--direct``, a relayed connection of this age is not kept for the next order. Only a new
-one lets the peers try the direct way again."""
+"""With ``--direct``, a relayed connection of this age is not reused for the next order.
+
+Only a new connection lets the peers try to connect directly again.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConnections:
     """The channels of a closed client, and what it has learned about their peers.
 
-    ``owner`` is all that they depend on, apart from their targets. ``direct`` are the targets that
-    have passed the test of the direct way.
+    ``owner`` identifies the run and the keys for which the channels are valid. ``direct`` has the
+    targets that were reached directly. ``challenges`` and ``small`` are as in :class:`.FetchState`.
     """
 
     owner: object
@@ -47,107 +54,110 @@ class NodeConnections:
 
 
 class NodePeers:
-    """The peers that hold models, the own one included. Call the methods in the event loop.
+    """Fetches from and probes the nodes' peers, including the local one, in the event loop.
 
-    ``own`` provides the TLS files and the tunnels.
+    ``local_peer`` provides the TLS files and the tunnels.
     """
 
-    def __init__(self, context: RunContext, own: LocalPeer, fetches: FetchState) -> None:
+    def __init__(self, context: RunContext, local_peer: LocalPeer, fetches: FetchState) -> None:
         self._context = context
-        self._own = own
+        self._own = local_peer
         self._fetches = fetches
         self._missing = fetches.missing
-        self.routes = Routes(context, own, self._probe_peer, self._is_awaited)
+        self.routes = Routes(context, local_peer, self._probe_peer, self._is_awaited)
         self._channels: dict[Target, RedialingChannel] = {}
 
-    async def fetch(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
-        """Fetch a model from its holder's peer, and again if a better route has come up."""
-        node = wanted.id.node
-        if self._context.is_own(wanted.id):
-            return await self._fetch_from(None, wanted, timeouts)
+    async def fetch(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
+        """Fetch a model from its holder's peer; after a failure, retry if the route has changed."""
+        node = requested.id.node
+        if self._context.is_own(requested.id):
+            return await self._fetch_from(None, requested, timeouts)
         if node in self._context.cut:
             label = target_of(self._context, node).label
-            deadline = self._missing.deadline_of(wanted.id, label, timeouts)
+            deadline = self._missing.deadline_of(requested.id, label, timeouts)
             return deadline.already_missing(self._context.cut[node])
         while True:
             target = await self.routes.target(node)
             if target.gateway:
-                answer = await self._fetch_by_tunnel(target, wanted, timeouts)
-                again = isinstance(answer, Missing) and self.routes.has_changed(target, node)
+                answer = await self._fetch_by_tunnel(target, requested, timeouts)
+                retry = isinstance(answer, Missing) and self.routes.has_changed(target, node)
             else:
-                answer = await self._fetch_from(target, wanted, timeouts)
-                again = is_silence(answer) and await self.routes.fall_back(node)
-            if not again:
+                answer = await self._fetch_from(target, requested, timeouts)
+                retry = is_silence(answer) and await self.routes.fall_back(node)
+            if not retry:
                 return answer
 
     async def _fetch_by_tunnel(
-        self, tunnel: Target, wanted: RequestedModel, timeouts: FetchTimeouts
+        self, tunnel: Target, requested: RequestedModel, timeouts: FetchTimeouts
     ) -> Model | Missing:
-        """Fetch a model with time for a relay's restart, and ask the relays about a silence."""
-        patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
-        answer = await self._fetch_from(tunnel, wanted, patient)
+        """Fetch with extra time for a relay's restart; ask the relays why a holder is silent."""
+        extended = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
+        answer = await self._fetch_from(tunnel, requested, extended)
         if isinstance(answer, Missing) and is_silence(answer):
-            reason = await self._own.diagnose(wanted.id.node, DIRECT_S)
+            reason = await self._own.diagnose(requested.id.node, DIRECT_S)
             if reason:
                 return replace(answer, reason=f"{answer.reason}; {reason}")
         return answer
 
     async def _fetch_from(
-        self, holder: Target | None, wanted: RequestedModel, timeouts: FetchTimeouts
+        self, holder: Target | None, requested: RequestedModel, timeouts: FetchTimeouts
     ) -> Model | Missing:
-        """Fetch a model of the peer ``holder``, or of the own one if that is None."""
+        """Fetch a model from the peer ``holder``, or from the local peer if that is None."""
         label = self._own.address if holder is None else holder.label
-        deadline = self._missing.deadline_of(wanted.id, label, timeouts)
-        called = holder
-        relay = self._context.relay_to(wanted.id.node)
+        deadline = self._missing.deadline_of(requested.id, label, timeouts)
+        callee = holder
+        relay = self._context.relay_to(requested.id.node)
         if holder is not None and relay is not None:  # another member's peer fetches it for us
-            called = target_of(self._context, relay)
+            callee = target_of(self._context, relay)
         try:
-            channel = self._own.channel if called is None else self.channel(called)
+            channel = self._own.channel if callee is None else self.channel(callee)
         except PeerError as error:
             return deadline.missing("refused", f"is not asked: {error}")
         try:
-            fetch = Fetch(self._fetches, self._own.registration, channel, deadline, wanted, called)
+            fetch = Fetch(
+                self._fetches, self._own.registration, channel, deadline, requested, callee
+            )
             answer = await fetch.run()
         except Exception as error:
             # Whatever another machine sends, this node must not fail for it.
             answer = deadline.missing("damaged", f"caused an error here: {one_line(error)}")
         if isinstance(answer, Missing):
-            self._missing.waited_in_vain(wanted.id, time.monotonic() - deadline.started_at)
+            self._missing.waited_in_vain(requested.id, time.monotonic() - deadline.started_at)
         return answer
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
         """Return the ``nodes`` that cannot be reached."""
         await self._own.connect()  # it provides the TLS files
         probes = (self.routes.probe(node, silence_s) for node in nodes)
-        return [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
+        return [with_proxy_note(f) for f in await asyncio.gather(*probes) if f is not None]
 
     async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
-        async def probe_on(line: PeerChannel) -> Unreachable | None:
-            failed = await prober.probe(line.channel, node)
-            if failed is None:
-                line.hear()
-            return failed
+        async def probe_on(connection: PeerChannel) -> Unreachable | None:
+            failure = await prober.probe(connection.channel, node)
+            if failure is None:
+                connection.hear()
+            return failure
 
         try:
             prober = Prober(self._context, self._own.registration.info.tls_files, PROBE_S, target)
             channel = self.channel(target)
             with suppress(TimeoutError):  # the connection was dead, and another one works
-                async with channel.use_until_replaced(PROBE_S) as line:
-                    return await probe_on(line)
-            with channel.use(PROBE_S) as line:
-                return await probe_on(line)
+                async with channel.use_until_replaced(PROBE_S) as connection:
+                    return await probe_on(connection)
+            with channel.use(PROBE_S) as connection:
+                return await probe_on(connection)
         except Exception as error:  # nothing that another node says may end this client's work
             return Unreachable(self._context.node, node, target.address, "failed", one_line(error))
 
     async def _is_awaited(self, tunnel: Target, limit_s: float) -> bool:
+        """Wait up to ``limit_s`` for a tunnel, and return whether waiting longer may help."""
         if self._missing.has_failed(tunnel.node):
             return False
         try:
             state = await self.channel(tunnel).connect(limit_s)
         except PeerError:  # the request itself reports unusable TLS files
             return False
-        if state == "failed":  # a node that is there may not know this one's key yet
+        if state == "failed":  # a node that is at the relay may not know our key yet
             return bool(await self._own.diagnose(tunnel.node, DIAGNOSE_S))
         return state == "opening"
 
@@ -159,29 +169,29 @@ class NodePeers:
         return self._channels[target]
 
     def needs_new_tunnel(self, node: int) -> bool:
-        """Return whether ``node`` has no port, and this client has no channel to it yet."""
+        """Return whether ``node`` has no public port, and this client has no channel to it yet."""
         is_closed = self._context.relays is not None and node in self._context.relays.closed
         return is_closed and all(target.node != node for target in self._channels)
 
-    async def adopt(self, earlier: NodeConnections) -> None:
-        """Take over the connections that this client would make in the same way; close the rest."""
+    async def adopt(self, previous: NodeConnections) -> None:
+        """Reuse the previous client's connections that are still valid, and close the others."""
         direct = {target_of(self._context, node): node for node in self._nodes()}
         gateway = self._own.registration.gateway
-        tunnels = {replace(one, gateway=gateway, node=node) for one, node in direct.items()}
-        is_same = earlier.owner == self._owner()
-        for target, channel in earlier.channels.items():
+        tunnels = {replace(t, gateway=gateway, node=node) for t, node in direct.items()}
+        is_same = previous.owner == self._owner()
+        for target, channel in previous.channels.items():
             if is_same and (target in direct or target in tunnels) and channel.is_connected:
                 self._channels[target] = channel
             else:
                 await channel.close()
         if is_same:
-            proven = earlier.direct & self._channels.keys()
+            proven = previous.direct & self._channels.keys()
             self.routes.trust(frozenset(direct[target] for target in proven))
-            self._fetches.challenges.update(earlier.challenges)
-            self._fetches.small.update(earlier.small)
+            self._fetches.challenges.update(previous.challenges)
+            self._fetches.small.update(previous.small)
 
     async def hand_over(self) -> NodeConnections:
-        """Give up the connections without closing them. No request may be under way."""
+        """Return the open connections for the next client. No request may be in flight."""
         await self.routes.cancel_tests()
         channels, self._channels = self._channels, {}
         for target, channel in list(channels.items()):
@@ -196,14 +206,14 @@ class NodePeers:
         )
 
     def _owner(self) -> object:
-        """Return the run and the own peer's keys, with which the channels are made."""
+        """Return the run and the local peer's keys, on which the channels depend."""
         return self._context.training, self._context.key, self._own.registration.info
 
     def _nodes(self) -> set[int]:
         return set(range(len(self._context.addresses))) - self._context.members.removed
 
     async def disconnect(self) -> None:
-        """Drop all that belongs to gRPC; a later request connects again."""
+        """Release all gRPC objects; a later request connects again."""
         await self.routes.cancel_tests()
         for channel in self._channels.values():
             await channel.close()

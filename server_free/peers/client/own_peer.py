@@ -1,7 +1,9 @@
-"""Keeps a client registered and attached at its own peer, which may restart at any time.
+"""Keeps a client connected to its local peer, the model server beside it, across peer restarts.
 
-:mod:`.local_calls` has the calls on one connection. Make them through :meth:`LocalPeer.call` to
-have them repeated after a restart, or through :meth:`LocalPeer.notify` if nobody needs the answer.
+On each connection, the client registers its training and *attaches*: it keeps a stream open, so
+that the peer knows that the client is alive. :mod:`.local_calls` implements the calls. Make them
+through :meth:`LocalPeer.call` to retry them after a restart, or through :meth:`LocalPeer.notify` if
+nobody needs the answer.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class Registration:
-    """The own peer's answer when the client registered its training. A restart may change it."""
+    """The local peer's answer when the client registered its training. A restart may change it."""
 
     info: PeerInfo
     max_bytes: int  # of a model that the client accepts
@@ -40,27 +42,27 @@ class Registration:
 
 @dataclass(frozen=True, slots=True)
 class LocalConnection:
-    """The channel to the own peer and the streams on it, without an attachment."""
+    """The channel to the local peer and its streams, detached so that a client can reuse them."""
 
     channel: RedialingChannel
     peer: LocalPeerClient | None
 
     async def close(self) -> None:
-        """End both."""
+        """Close the streams and the channel."""
         if self.peer is not None:
             await self.peer.close()
         await self.channel.close()
 
 
 class LocalPeer:
-    """A client's own peer. All methods must be called in the event loop.
+    """A client's reconnecting handle on its local peer. Call all methods in the event loop.
 
     Parameters
     ----------
     address : str
         The local address of the peer.
     context : RunContext
-        The role of the client. Its ``last`` becomes an earlier one if the segment ends early.
+        The client's node, run and segment. Its ``last`` is lowered if the segment ends early.
     timeout_s, return_s : float
         As in :func:`.connect.connect`.
     on_registered : Callable[[Registration], None]
@@ -85,18 +87,18 @@ class LocalPeer:
         self._on_registered = on_registered
         self._channel: RedialingChannel | None = None
         self._peer: LocalPeerClient | None = None  # None until connected
-        self._adopted: LocalPeerClient | None = None  # until then
+        self._adopted: LocalPeerClient | None = None  # the previous client's, until connected
         self._connecting = asyncio.Lock()
         self._unreachable_since: float | None = None
         self._long_waits = 0
         self._is_closed = False
         self._notifications = Tasks()  # disconnecting waits for these
-        self._watchers = Tasks()  # and cancels these, which run until something ends
+        self._watchers = Tasks()  # disconnecting cancels these, which wait for events
 
     # ----- calls
 
     async def call(self, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
-        """Call the peer, and once more if it was restarted."""
+        """Call the peer; if it is unreachable or was restarted, reconnect and retry once."""
         peer = self._peer or await self.connect()
         try:
             return await call(peer)
@@ -107,7 +109,7 @@ class LocalPeer:
         """Connect to the peer and call it in the background; disconnecting waits for that."""
 
         async def notify() -> None:
-            with suppress(PeerError):  # the next publish reports a problem with the own peer
+            with suppress(PeerError):  # the next publish reports a problem with the local peer
                 peer = await self.connect()
                 if call is not None:
                     await call(peer)
@@ -117,7 +119,7 @@ class LocalPeer:
     async def publish(
         self, publications: Sequence[Publication], keep: bool, begins: int
     ) -> list[int]:
-        """Store models and return their bytes; announce the round ``begins`` too, if possible."""
+        """Store models and return their sizes; also announce the round ``begins``, if possible."""
         receipt = await self.call(
             lambda peer: peer.publish(self.context, publications, keep, begins)
         )
@@ -140,15 +142,15 @@ class LocalPeer:
         try:
             peer = await self.connect()
             return await peer.diagnose(self.context, node, timeout_s)
-        except PeerError as error:  # it is restarting, and the client attaches again by itself
+        except PeerError as error:  # the peer is restarting, and the client reattaches by itself
             return one_line(error)
 
     @contextmanager
     def waiting(self, after_s: float) -> Iterator[None]:
-        """Tell the peer that the client waits, if the block takes longer than ``after_s``.
+        """Notify the peer that the client is waiting, if the block takes longer than ``after_s``.
 
-        The peer passes it on to the nodes that wait for this one. They would otherwise count the
-        time against it and take it for late.
+        The peer passes this on to its readers, which would otherwise count the wait as work and
+        consider this node late.
         """
         ended = asyncio.Event()
         timer = asyncio.get_running_loop().call_later(
@@ -172,7 +174,7 @@ class LocalPeer:
             await self._set_waiting(False)
 
     async def _set_waiting(self, waiting: bool) -> None:
-        with suppress(PeerError):  # the next publish reports a problem with the own peer
+        with suppress(PeerError):  # the next publish reports a problem with the local peer
             peer = await self.connect()
             await peer.set_waiting(waiting)
 
@@ -185,10 +187,10 @@ class LocalPeer:
             self._channel = RedialingChannel(partial(open_channel, self.address), redials=False)
         return self._channel
 
-    def adopt(self, earlier: LocalConnection) -> None:
-        """Use the connection of an earlier client of the same peer; call this before all else."""
-        self._channel = earlier.channel
-        self._adopted = earlier.peer
+    def adopt(self, connection: LocalConnection) -> None:
+        """Reuse the connection of an earlier client of the same peer. Call this method first."""
+        self._channel = connection.channel
+        self._adopted = connection.peer
 
     async def connect(self, failed: LocalPeerClient | None = None) -> LocalPeerClient:
         """Return a connection on which the client is attached; ``failed`` is one that has broken.
@@ -232,19 +234,18 @@ class LocalPeer:
         self._on_registered(self.registration)
 
     async def _reattach_after(self, ended: asyncio.Event) -> None:
-        """Attach again when the peer was restarted.
+        """Attach again after a restart of the peer, or it would report this client as not working.
 
-        Otherwise it would tell other nodes that this client is not at work. This waits for an event
-        and not for the stream itself, since a reference to the stream would keep gRPC alive during
-        a fork.
+        This waits for an event and not for the stream itself, since a reference to the stream would
+        keep gRPC alive during a fork.
         """
         await ended.wait()
         if self._peer is not None and self._peer.ended is ended:
-            with suppress(PeerError):  # the next publish reports a problem with the own peer
+            with suppress(PeerError):  # the next publish reports a problem with the local peer
                 await self.connect(failed=self._peer)
 
     async def disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
-        """Detach and drop all that belongs to gRPC; unless ``for_good``, a call connects again."""
+        """Detach and release all gRPC objects. Unless ``for_good``, a later call reconnects."""
         connection = await self.hand_over(failure, for_good=for_good)
         if connection is not None:
             await connection.close()

@@ -1,7 +1,8 @@
-"""Probes the peers of other nodes and finds out why one cannot be reached.
+"""Connectivity checks: probes other nodes' peers, and diagnoses why one cannot be reached.
 
-A failed gRPC call hardly says more than "unavailable". So after a failure :func:`diagnose` repeats
-the steps of a connection one by one with plain sockets: name, port, TLS, certificates.
+A probe is an RPC that asks a peer whether it would serve this client, without transferring a model.
+A failed gRPC call hardly says more than "unavailable". So after a failure, :func:`diagnose` repeats
+the steps of a connection with plain sockets: DNS, TCP, TLS, certificates.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ def diagnose(
     timeout_s : float
         The limit for each step that waits for the network.
     pin : str (default: "")
-        The certificate of the peer, if this side has a self-made key.
+        The peer's pinned certificate, if this side has a self-made key.
     via : Target, optional
         If it has a gateway, connect through that; the address is then not even looked up.
 
@@ -68,40 +69,42 @@ def diagnose(
         A kind of :class:`...reachability.Unreachable`; ``"failed"`` if all steps succeed.
     """
     try:
-        place = parse_host_port(address, "address")
+        endpoint = parse_host_port(address, "address")
     except ValueError as error:
         return "no-such-name", str(error)
     tunnel = via if via and via.gateway else None
     try:
         if tunnel is None:
-            socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM)
+            socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     except (socket.gaierror, UnicodeError) as error:
-        said = getattr(error, "strerror", None) or str(error)
-        return "no-such-name", f"the name {place.host!r} does not resolve: {said}"
+        detail = getattr(error, "strerror", None) or str(error)
+        return "no-such-name", f"the name {endpoint.host!r} does not resolve: {detail}"
     try:
         with (
-            _tunnelled(tunnel, timeout_s) if tunnel else _connected(place, timeout_s) as connection
+            _open_tunnel(tunnel, timeout_s)
+            if tunnel
+            else _connected(endpoint, timeout_s) as connection
         ):
             if tls is not None and tls.self_made:
                 return _check_pin(connection, tls, pin)
-            return _check_protocol(connection, place, tls)
+            return _check_protocol(connection, endpoint, tls)
     except ConnectionRefusedError:
-        return "refused", f"nobody listens on port {place.port} of {place.host}"
+        return "refused", f"nobody listens on port {endpoint.port} of {endpoint.host}"
     except TimeoutError:
         return "timed-out", (
             f"no connection within {timeout_s:g} s: a firewall drops it, or the address is wrong"
         )
     except OSError as error:
-        return "no-route", f"{place.host} cannot be reached: {error.strerror or error}"
+        return "no-route", f"{endpoint.host} cannot be reached: {error.strerror or error}"
 
 
-def _connected(place: HostPort, timeout_s: float) -> socket.socket:
-    connection = socket.create_connection((place.host, place.port), timeout=timeout_s)
+def _connected(endpoint: HostPort, timeout_s: float) -> socket.socket:
+    connection = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout_s)
     connection.settimeout(timeout_s)
     return connection
 
 
-def _tunnelled(target: Target, timeout_s: float) -> socket.socket:
+def _open_tunnel(target: Target, timeout_s: float) -> socket.socket:
     gateway = urlsplit(target.gateway)
     login = b64encode(f"{gateway.username}:{gateway.password}".encode()).decode()
     name, _ = gateway_channel(target.gateway, target.node)
@@ -113,15 +116,15 @@ def _tunnelled(target: Target, timeout_s: float) -> socket.socket:
 
 
 def _check_protocol(
-    connection: socket.socket, place: HostPort, tls: TlsFiles | None
+    connection: socket.socket, endpoint: HostPort, tls: TlsFiles | None
 ) -> tuple[str, str]:
     if tls is None:
         return _check_plain_text(connection)
     try:
-        return _check_tls(connection, place, _client_context(tls))
+        return _check_tls(connection, endpoint, _client_context(tls))
     except ssl.SSLCertVerificationError as error:
-        ours = tls.ca_certfile or "no CA of the system"
-        return "certificate", _explain_rejection(error, place.host, ours)
+        our_ca = tls.ca_certfile or "no CA of the system"
+        return "certificate", _explain_rejection(error, endpoint.host, our_ca)
     except ssl.SSLError as error:
         if "WRONG_VERSION_NUMBER" in (error.reason or ""):
             return "plain-text", "it speaks plain text (--insecure) and this peer TLS"
@@ -131,7 +134,7 @@ def _check_protocol(
 
 
 def _check_pin(connection: socket.socket, tls: TlsFiles, pin: str) -> tuple[str, str]:
-    """Find out if the peer has the pinned key; in TLS 1.3 it proves that before it checks ours."""
+    """Check that the peer has the pinned key, which TLS 1.3 proves before the peer checks ours."""
     context = ssl.create_default_context(cadata=pin)
     context.set_alpn_protocols(["h2"])
     context.load_cert_chain(tls.certfile, tls.keyfile)
@@ -145,7 +148,7 @@ def _check_pin(connection: socket.socket, tls: TlsFiles, pin: str) -> tuple[str,
 
 
 def _check_plain_text(connection: socket.socket) -> tuple[str, str]:
-    """Try a TLS handshake: a peer that accepts it would hang up on plain text."""
+    """Detect a TLS mismatch: a peer that accepts a TLS handshake hangs up on plain text."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
@@ -155,13 +158,13 @@ def _check_plain_text(connection: socket.socket) -> tuple[str, str]:
 
 
 def _check_tls(
-    connection: socket.socket, place: HostPort, context: ssl.SSLContext
+    connection: socket.socket, endpoint: HostPort, context: ssl.SSLContext
 ) -> tuple[str, str]:
-    with context.wrap_socket(connection, server_hostname=place.host) as secure:
-        secure.sendall(_HTTP2)
-        # In TLS 1.3 the handshake ends before the server has checked our certificate. If it rejects
-        # it, the connection is closed only now.
-        if not secure.recv(1):
+    with context.wrap_socket(connection, server_hostname=endpoint.host) as tls_socket:
+        tls_socket.sendall(_HTTP2)
+        # In TLS 1.3 the handshake ends before the server has checked our certificate, so a
+        # rejection shows only now, as a closed connection.
+        if not tls_socket.recv(1):
             raise ConnectionResetError
     return "failed", "it accepts connections and certificates"
 
@@ -208,10 +211,10 @@ _PAUSE_S = 0.1
 
 
 async def awaits_members(error: grpc.aio.AioRpcError, target: Target, tls: TlsFiles | None) -> bool:
-    """Return whether a call has failed only because the peer does not know our own key yet.
+    """Return whether a call has failed only because the peer does not know our self-made key yet.
 
-    It learns the members when its client starts. Until then it ends the handshake, and to gRPC that
-    looks like a dead peer.
+    A peer gets the member list when its client starts. Until then it aborts the handshake, which to
+    gRPC looks like a dead peer.
     """
     if tls is None or not tls.self_made or error.code() != grpc.StatusCode.UNAVAILABLE:
         return False
@@ -228,11 +231,11 @@ class Prober:
     context : RunContext
         The client.
     tls_files : TlsFiles | None
-        The certificates of its peer, None for plain text.
+        The local peer's certificates, None for plain text.
     timeout_s : float
         How long a peer may take to answer.
     via : Target, optional
-        The way that the channel takes.
+        The route of the channel, which a diagnosis takes too.
     """
 
     context: RunContext
@@ -243,29 +246,31 @@ class Prober:
     async def probe(self, channel: Any, node: int) -> Unreachable | None:
         """Return why the peer of ``node`` cannot be reached, None if it can.
 
-        If a call fails and the diagnosis finds nothing wrong, the problem may be a passing one: a
-        busy peer cancels requests. Then it is asked again, at least once and until the timeout.
+        If a call fails and the diagnosis finds nothing wrong, the problem may be transient: a busy
+        peer cancels requests. The probe is then retried, at least once and until the timeout.
         """
-        started, is_repeated = time.monotonic(), False
+        started_at, is_retry = time.monotonic(), False
         while True:
             try:
                 request = probe_request(self.context, node)
                 reply: pb.ProbeReply = await PeerStub(channel).Probe(
-                    request, timeout=self.timeout_s, wait_for_ready=is_repeated
+                    request, timeout=self.timeout_s, wait_for_ready=is_retry
                 )
                 break
             except grpc.aio.AioRpcError as error:
                 kind, reason, persists = await self._explain(node, error)
                 if kind == NOT_INTRODUCED:  # like a peer at which the run is not registered yet
                     return None
-                is_late = time.monotonic() - started > self.timeout_s
-                if persists or (is_repeated and is_late):
+                is_late = time.monotonic() - started_at > self.timeout_s
+                if persists or (is_retry and is_late):
                     return self._unreachable(node, kind, reason)
-                is_repeated = True
+                is_retry = True
                 await asyncio.sleep(_PAUSE_S)
         if reply.protocol != WIRE_VERSION:
-            own = f"node {self.context.node}"
-            text = mixed_versions("that peer", reply.version, reply.protocol, own, WIRE_VERSION)
+            our_name = f"node {self.context.node}"
+            text = mixed_versions(
+                "that peer", reply.version, reply.protocol, our_name, WIRE_VERSION
+            )
             return self._unreachable(node, "version", text)
         if not reply.kind:
             return None
@@ -296,13 +301,13 @@ class Prober:
         return Unreachable(self.context.node, node, address, kind, reason)
 
 
-def with_proxy_note(failed: Unreachable) -> Unreachable:
-    """Add to the reason of a failed direct connection that it has ignored the site's proxy."""
+def with_proxy_note(failure: Unreachable) -> Unreachable:
+    """Add a note to a failed direct connection's reason that the site's proxy was not used."""
     variable = proxy_variable()
-    if failed.kind not in NO_WAY or not variable:
-        return failed
+    if failure.kind not in NO_WAY or not variable:
+        return failure
     note = f'{variable} is set, but is used only to reach a relay (relay="HOST:PORT")'
-    return replace(failed, reason=f"{failed.reason}; {note}")
+    return replace(failure, reason=f"{failure.reason}; {note}")
 
 
 def probe_request(context: RunContext, node: int) -> pb.ProbeRequest:

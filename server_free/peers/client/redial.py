@@ -1,22 +1,22 @@
-"""A gRPC channel to another peer that is dialled again when it falls silent.
+"""A gRPC channel to another peer that fails over to a new connection when it falls silent.
 
-A NAT or a firewall that has forgotten a connection drops its packets, and tells neither end. To the
-caller that looks the same as a dead peer, a slow line or a busy machine. So silence alone never
-ends a connection here. It opens a second one beside the first, which takes over only if the peer
-answers on it while the first is still silent. A dead peer answers on neither, and its caller gives
-up no later than it would have otherwise.
+A client's fetches and probes use it. A NAT or firewall that has forgotten a connection drops its
+packets without notifying either end. To the caller, that looks like a dead peer, a slow link or a
+busy machine. So silence alone never closes a connection here. Instead a second connection is
+dialled, which takes over only if the peer answers on it while the first is still silent. A dead
+peer answers on neither, and the caller times out no later than it would have otherwise.
 
-Peers ping a quiet connection every 20 s, so that it is kept. The second one is opened after 3 s of
-silence, or a third of ``peer_timeout`` if that is less. In the middle of a model the line may be
-merely slow, so the reader waits ``peer_timeout``, and 8 s more through a relay, before the model is
-sent again. It counts as missing if that happens a third time, or if its holder has dropped it: one
-that is more than a round ahead keeps at most 64 MiB and 64 rounds of models that it has sent.
+Peers ping an idle connection every 20 s to keep it alive. The second connection is dialled after 3
+s of silence, or a third of ``peer_timeout`` if that is less. During a transfer the link may merely
+be slow, so the reader waits ``peer_timeout``, and 8 s more through a relay, before it requests the
+model again. The model counts as missing after a third stall, or if its holder has evicted it: a
+holder that is more than a round ahead keeps at most 64 MiB and 64 rounds of delivered models.
 
 A peer with ``--store`` that is restarted on the same address serves its models again, and the run
 notices that only after ``peer_timeout``. With another address or key, its site joins again. A peer
 of ``gossip-peer="auto"`` is replaced at its node's next message.
 
-A forgotten connection thus stalls a run for 3 to 6 s, or for 10 to 18 s in the middle of a model.
+A forgotten connection thus stalls a run for 3 to 6 s, or for 10 to 18 s during a transfer.
 """
 
 from __future__ import annotations
@@ -45,27 +45,30 @@ the caller's deadline. Further attempts follow at growing intervals."""
 ATTEMPT_S = 40.0
 """How long a new connection may take to bring an answer; it may outlive the call that caused it."""
 KNOCK_S = 4.0
-"""Beside those attempts, a short one is begun so often on a direct way. TCP repeats its request for
-a connection at doubling intervals, so an old attempt may notice the end of an outage 8 s late."""
+"""The interval and duration of *knocks*, which are extra short attempts on a direct route.
+
+TCP resends its SYN at doubling intervals, so an old attempt may notice the end of an outage 8 s
+late.
+"""
 _RETRY_S = 0.5
 
 
 @dataclass(eq=False)
 class PeerChannel:
-    """One gRPC channel, and the calls on it.
+    """One gRPC connection to a peer, and the calls in flight on it.
 
-    ``silent_since`` leaves out the time without calls, in which the peer had nothing to answer.
+    ``silent_since`` excludes the time without calls, in which the peer had nothing to answer.
     """
 
     channel: Any
     is_replaced: bool = False
-    calls: dict[object, Callable[[], None]] = field(default_factory=dict)  # -> its on_replaced
+    calls: dict[object, Callable[[], None]] = field(default_factory=dict)  # call -> its on_replaced
     silent_since: float = field(default_factory=lambda: time.monotonic())
     idle_since: float = field(default_factory=lambda: time.monotonic())
     last_seen_at: float = 0.0
     dialled_at: float = 0.0  # of the latest attempt to replace it
     gap_s: float = 0.0  # from then to the next attempt, if it stays silent
-    knocked_at: float = 0.0  # of the latest attempt, also a short one
+    knocked_at: float = 0.0  # of the latest attempt, including knocks
 
     def __post_init__(self) -> None:
         self.fetch = raw_fetch(self.channel)
@@ -73,7 +76,7 @@ class PeerChannel:
         self.fetch_relayed = raw_fetch(self.channel, RELAY)
 
     def hear(self) -> None:
-        """Take note that something has arrived."""
+        """Record that something has arrived."""
         self.last_seen_at = self.silent_since = time.monotonic()
 
     async def close(self) -> None:
@@ -83,16 +86,16 @@ class PeerChannel:
 
 
 class RedialingChannel:
-    """The way to one peer. All methods must be called in one event loop.
+    """The current connection to one peer, replaced if it dies. Call all methods in one event loop.
 
     Parameters
     ----------
     dial : Callable[[], grpc.aio.Channel]
         Returns a new channel, which must not share its connection with earlier ones.
     redials : bool (default: True)
-        False for a peer on this machine: nothing on the way can forget that connection.
+        False for a peer on this machine, where no NAT can forget the connection.
     is_direct : bool (default: True)
-        False for a tunnel: the own peer dials the relay, so short attempts would gain nothing.
+        False for a tunnel: the local peer dials the relay, so knocks would gain nothing.
     """
 
     def __init__(
@@ -112,31 +115,32 @@ class RedialingChannel:
     def use(
         self, silence_s: float, on_replaced: Callable[[], None] = lambda: None
     ) -> Iterator[PeerChannel]:
-        """Yield the line for one call, whose caller gives up after ``silence_s`` without an answer.
+        """Yield the connection for one call that times out after ``silence_s`` without an answer.
 
-        The caller reports every answer with :meth:`PeerChannel.hear`. If another line takes over,
-        ``on_replaced`` is called. The old one stays open until its last call has ended.
+        The caller reports every answer with :meth:`PeerChannel.mark_alive`. If another connection
+        takes over, ``on_replaced`` is called. The old connection stays open until its last call has
+        ended.
         """
-        line, call = self.channel, object()
-        if not line.calls:
-            # Silence adds up over calls: a node that counts as missing gets only short ones.
-            line.silent_since += time.monotonic() - line.idle_since
-        line.calls[call] = on_replaced
+        connection, call = self.channel, object()
+        if not connection.calls:
+            # Accumulate silence across calls, since calls to a missing node time out early.
+            connection.silent_since += time.monotonic() - connection.idle_since
+        connection.calls[call] = on_replaced
         if self._redials:
             self._keep_watch(min(REDIAL_S, silence_s / 3))
         try:
-            yield line
+            yield connection
         finally:
-            del line.calls[call]
-            line.idle_since = time.monotonic()
-            self._close_if_unused(line)
+            del connection.calls[call]
+            connection.idle_since = time.monotonic()
+            self._close_if_unused(connection)
 
     @asynccontextmanager
     async def use_until_replaced(self, silence_s: float) -> AsyncIterator[PeerChannel]:
-        """Like :meth:`use`, but end the block with ``TimeoutError`` if another line takes over."""
+        """Like :meth:`use`, but end the block with ``TimeoutError`` after a failover."""
         async with asyncio.timeout(None) as timer:
-            with self.use(silence_s, partial(expire, timer)) as line:
-                yield line
+            with self.use(silence_s, partial(expire, timer)) as connection:
+                yield connection
 
     async def connect(self, limit_s: float) -> Literal["open", "opening", "failed"]:
         """Connect without a call, and return the state after at most ``limit_s``."""
@@ -156,42 +160,46 @@ class RedialingChannel:
         return bool(self.channel.channel.get_state() == grpc.ChannelConnectivity.READY)
 
     async def close(self) -> None:
-        """End all attempts and close all lines."""
+        """Cancel all redial attempts and close all connections."""
         self._redials = False
-        lines, self._open = self._open, set()
+        connections, self._open = self._open, set()
         await self._tasks.cancel()
         self._watch = None  # its traceback would keep gRPC alive during a fork
-        for line in lines:
-            await line.close()
+        for connection in connections:
+            await connection.close()
 
-    def _keep_watch(self, pause_s: float) -> None:
-        """Have a task redial after ``pause_s`` of silence; one task serves many short calls."""
+    def _keep_watch(self, after_s: float) -> None:
+        """Have a task redial after ``after_s`` of silence; one task serves many short calls."""
         if self._watch is not None and not self._watch.done():
-            if self._pause_s <= pause_s:
+            if self._pause_s <= after_s:
                 return
             self._watch.cancel()  # it might sleep past the deadline of this call
-        self._pause_s = pause_s
+        self._pause_s = after_s
         self._watch = self._tasks.start(self._redial_while_silent())
 
     async def _redial_while_silent(self) -> None:
-        while (line := self.channel).calls:
+        while (current := self.channel).calls:
             now = time.monotonic()
-            is_repeated = line.dialled_at > line.last_seen_at
-            due = line.dialled_at + line.gap_s if is_repeated else line.silent_since + self._pause_s
-            knock_due = line.knocked_at + KNOCK_S if is_repeated and self._is_direct else due
+            is_retry = current.dialled_at > current.last_seen_at
+            due = (
+                current.dialled_at + current.gap_s
+                if is_retry
+                else current.silent_since + self._pause_s
+            )
+            knock_due = current.knocked_at + KNOCK_S if is_retry and self._is_direct else due
             if now >= due:
-                line.dialled_at = line.knocked_at = now
-                line.gap_s = min(2 * line.gap_s, ATTEMPT_S) if is_repeated else self._pause_s
-                # Earlier attempts go on meanwhile, since a handshake on a full line takes long.
-                self._tasks.start(self._try_to_replace(line, ATTEMPT_S))
+                current.dialled_at = current.knocked_at = now
+                current.gap_s = min(2 * current.gap_s, ATTEMPT_S) if is_retry else self._pause_s
+                # Earlier attempts continue, since a handshake on a saturated link is slow.
+                self._tasks.start(self._try_to_replace(current, ATTEMPT_S))
             elif now >= knock_due:
-                line.knocked_at = now
-                self._tasks.start(self._try_to_replace(line, KNOCK_S))
+                current.knocked_at = now
+                self._tasks.start(self._try_to_replace(current, KNOCK_S))
             else:
                 await asyncio.sleep(min(due - now, knock_due - now, self._pause_s))
 
     async def _try_to_replace(self, old: PeerChannel, limit_s: float) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             new = PeerChannel(self._dial())
         except PeerError:  # the TLS files cannot be read at the moment
@@ -199,9 +207,9 @@ class RedialingChannel:
         self._open.add(new)
 
         def is_needed() -> bool:
-            return not old.is_replaced and old.last_seen_at < began
+            return not old.is_replaced and old.last_seen_at < started_at
 
-        if await _answers(new.channel, limit_s, is_needed) and is_needed():
+        if await _is_answering(new.channel, limit_s, is_needed) and is_needed():
             self.channel, old.is_replaced = new, True
             for on_replaced in list(old.calls.values()):
                 on_replaced()
@@ -209,21 +217,21 @@ class RedialingChannel:
         else:
             await self._close(new)
 
-    def _close_if_unused(self, line: PeerChannel) -> None:
-        if line.is_replaced and not line.calls and line in self._open:
-            self._tasks.start(self._close(line))
+    def _close_if_unused(self, connection: PeerChannel) -> None:
+        if connection.is_replaced and not connection.calls and connection in self._open:
+            self._tasks.start(self._close(connection))
 
-    async def _close(self, line: PeerChannel) -> None:
-        await line.close()
-        self._open.discard(line)
+    async def _close(self, connection: PeerChannel) -> None:
+        await connection.close()
+        self._open.discard(connection)
 
 
-async def _answers(channel: Any, limit_s: float, is_needed: Callable[[], bool]) -> bool:
+async def _is_answering(channel: Any, limit_s: float, is_needed: Callable[[], bool]) -> bool:
     """Return whether a peer answers in time. Any peer answers an empty probe with its version."""
-    ends = time.monotonic() + limit_s
-    while is_needed() and time.monotonic() < ends:
+    deadline = time.monotonic() + limit_s
+    while is_needed() and time.monotonic() < deadline:
         with suppress(grpc.aio.AioRpcError):
-            await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=ends - time.monotonic())
+            await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=deadline - time.monotonic())
             return True
         await asyncio.sleep(_RETRY_S)
     return False

@@ -1,7 +1,7 @@
-"""Keeps the connections of a closed peer client for the next one.
+"""Caches a closed peer client's connections and other resources (*spares*) for the next client.
 
-Under a lease each round has a client of its own. Without this, each would shake hands with all its
-neighbours and ask for their challenges, and with overlap it would start a process.
+Under a lease, each round has a new peer client. Without the cache, each client would repeat the TLS
+and authentication handshakes with all its neighbours, and with overlap it would start a process.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from typing import Protocol, TypeVar, cast
 
 
 class Spare(Protocol):
-    """Something that a closed client has left. It has one owner at a time."""
+    """A reusable resource that a closed client has left. It has one owner at a time."""
 
     def close(self) -> None:
-        """Free it."""
+        """Release the resource."""
 
 
 S = TypeVar("S", bound=Spare)
@@ -32,26 +32,26 @@ class ResourceCache:
         self._is_closed = False
 
     def put(self, spare: Spare) -> None:
-        """Take over ``spare``, and close the one that it replaces."""
-        surplus: Spare | None = spare
+        """Cache ``spare``, and close the previous spare of its class."""
+        evicted: Spare | None = spare
         with self._lock:
             if not self._is_closed:
-                surplus = self._held.get(type(spare))
+                evicted = self._held.get(type(spare))
                 self._held[type(spare)] = spare
-        if surplus is not None:
-            surplus.close()
+        if evicted is not None:
+            evicted.close()
 
     def take(self, kind: type[S]) -> S | None:
-        """Hand over the spare of this class, if there is one."""
+        """Remove and return the spare of class ``kind``, or None."""
         with self._lock:
             return cast(S | None, self._held.pop(kind, None))
 
     def close(self) -> None:
-        """Close all spares, also those that come later."""
+        """Close all spares. A spare that is added later is closed at once."""
         with self._lock:
             self._is_closed = True
-            held, self._held = self._held, {}
-        for spare in held.values():
+            spares, self._held = self._held, {}
+        for spare in spares.values():
             spare.close()
 
 
@@ -60,11 +60,11 @@ current_resource_cache: ContextVar[ResourceCache | None] = ContextVar("spares", 
 
 @contextmanager
 def keep_connections() -> Iterator[None]:
-    """Let each client that this thread connects in the block take over from the previous one."""
-    spares = ResourceCache()
-    token = current_resource_cache.set(spares)
+    """Let the clients that this thread connects within the block share a resource cache."""
+    cache = ResourceCache()
+    token = current_resource_cache.set(cache)
     try:
         yield
     finally:
         current_resource_cache.reset(token)
-        spares.close()
+        cache.close()

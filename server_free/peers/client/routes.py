@@ -1,15 +1,17 @@
-"""Chooses the way to the peer of each node: directly if possible, otherwise through a relay.
+"""Chooses a client's route to each node's peer: direct if possible, else a tunnel through a relay.
 
-Each client tests the direct way when it first needs a node, so a pair follows changes of the
-network in both directions. It waits for that test only if the way worked, or was not tried, before.
+``NodePeers`` asks for the route before each fetch or probe. Each client tests the direct route when
+it first needs a node, so a pair can switch either way when the network changes. The client waits
+for that test only if the direct route has worked before, or was not tried.
 
-A peer without a public port is never dialled. Any other gets three seconds to answer the test. If
-it does not, the client uses a relay, and tests again in the background with each later message. If
-a direct way is silent for ``peer_timeout``, the client asks for the same model through a relay. A
-relayed holder gets eight seconds more.
+A peer without a public port is never dialled. Any other peer gets three seconds to answer the test.
+If it does not, the client uses a relay, and tests again in the background with each later message.
+If a direct route is silent for ``peer_timeout``, the client requests the same model through a
+relay. A relayed holder gets eight seconds more.
 
-With ``--direct``, the peers may replace a tunnel with a connection of their own. That is still a
-tunnel here, since the client reaches it through the same gateway.
+With ``--direct``, the peers may replace a tunnel with a direct connection between them. That still
+counts as a tunnel here, since the client reaches it through the same gateway, the local peer's
+proxy.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from .channels import Target, target_of
 from .own_peer import LocalPeer
 
 DIRECT_S = 3.0
-"""How long the direct way is waited for. If it answers later, later fetches still take it."""
+"""How long to wait for the direct route. If it answers later, later fetches still use it."""
 RECONNECT_S = 8.0
 """The time that both sites may need to find a restarted relay, in addition to ``silence_s``."""
 DIAGNOSE_S = 25.0
@@ -45,11 +47,11 @@ class Routes:
     local_peer : LocalPeer
         Opens the tunnels, and knows why one cannot be opened.
     probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
-        Probes the peer of a node on one way.
+        Probes the peer of a node on one route.
     is_awaited : Callable[[Target, float], Awaitable[bool]]
-        Waits so many seconds for a tunnel to open, and returns whether a longer wait may help.
+        Waits the given seconds for a tunnel to open, and returns whether a longer wait may help.
     indirect : frozenset[int]
-        As in :class:`...reachability.RelayAccess`; may be read in any thread.
+        The nodes that were not reached directly; may be read in any thread.
     """
 
     context: RunContext
@@ -58,8 +60,8 @@ class Routes:
     is_awaited: Callable[[Target, float], Awaitable[bool]]
     indirect: frozenset[int] = frozenset()
     _began: float = field(default_factory=time.monotonic)
-    _is_direct: dict[int, bool] = field(default_factory=dict)  # by the tests that have ended
-    _tests: dict[int, asyncio.Task[None]] = field(default_factory=dict)  # those that have not
+    _is_direct: dict[int, bool] = field(default_factory=dict)  # results of finished tests
+    _tests: dict[int, asyncio.Task[None]] = field(default_factory=dict)  # tests in progress
     _starting: set[int] = field(default_factory=set)  # nodes not seen at a relay yet
 
     def __post_init__(self) -> None:
@@ -68,7 +70,7 @@ class Routes:
             self._starting = set(access.starting)
 
     async def target(self, node: int) -> Target:
-        """Return the way to the peer of ``node``; if it is a tunnel, wait for the node's start."""
+        """Return the route to the peer of ``node``; for a tunnel, wait for the node to start."""
         direct, access = target_of(self.context, node), self.context.relays
         if access is None or (node not in access.closed and await self._connects(direct, node)):
             return direct
@@ -76,7 +78,7 @@ class Routes:
         return direct if self._is_direct.get(node) else self._tunnel(node)
 
     async def _wait_for_start(self, node: int, deadline: float) -> None:
-        """Wait until a node that is starting is at a relay. The tunnel that shows it stays open."""
+        """Wait until a starting node is at a relay. The tunnel that detects this stays open."""
         asked_at = time.monotonic()
         while node in self._starting and time.monotonic() < deadline:
             if not await self.is_awaited(self._tunnel(node), _PAUSE_S):
@@ -89,9 +91,9 @@ class Routes:
                 asked_at = time.monotonic()
 
     async def fall_back(self, node: int) -> bool:
-        """Give up a direct way that has fallen silent, if a relay leads to ``node``.
+        """Switch from a silent direct route to a relay if one reaches ``node``; return True if so.
 
-        Otherwise the node itself is gone, and a second wait would only delay its readers.
+        If no relay does, the node itself is gone, and a second wait would only delay its readers.
         """
         if self.context.relays is None or await self.local_peer.diagnose(node, DIRECT_S):
             return False
@@ -99,12 +101,12 @@ class Routes:
         return True
 
     def test_again(self, node: int) -> None:
-        """Forget that the direct way to ``node`` has failed, perhaps only in an outage."""
+        """Forget that the direct route to ``node`` has failed, perhaps only during an outage."""
         if self._is_direct.get(node) is False:
             del self._is_direct[node]
 
     def has_changed(self, target: Target, node: int) -> bool:
-        """Return whether there is a newer way to ``node`` than the tunnel ``target``."""
+        """Return whether there is a newer route to ``node`` than the tunnel ``target``."""
         return (
             self._is_direct.get(node, False)
             or target.gateway != self.local_peer.registration.gateway
@@ -113,35 +115,39 @@ class Routes:
     async def probe(self, node: int, silence_s: float) -> Unreachable | None:
         """Return why ``node`` cannot be reached; a tunnel gets as much time as in a fetch."""
         target = await self.target(node)
-        ends = time.monotonic() + silence_s + RECONNECT_S
+        deadline = time.monotonic() + silence_s + RECONNECT_S
         # The relay is asked only after a failure, since that opens a tunnel of its own.
         if target.gateway and await self.probe_peer(target, node) is None:
             return None
         while target.gateway:
             if reason := await self.local_peer.diagnose(node, DIAGNOSE_S):
-                found = Unreachable(self.context.node, node, target.address, "no-relay", reason)
-            elif (failed := await self.probe_peer(target, node)) is None:
+                unreachable = Unreachable(
+                    self.context.node, node, target.address, "no-relay", reason
+                )
+            elif (failure := await self.probe_peer(target, node)) is None:
                 return None
             else:
-                found = replace(failed, kind="no-relay") if failed.kind in NO_WAY else failed
-            if time.monotonic() > ends:
-                return found
+                unreachable = (
+                    replace(failure, kind="no-relay") if failure.kind in NO_WAY else failure
+                )
+            if time.monotonic() > deadline:
+                return unreachable
             await asyncio.sleep(_PAUSE_S)
             target = await self.target(node)
         return None if self._is_direct.get(node) else await self.probe_peer(target, node)
 
     @property
     def direct(self) -> frozenset[int]:
-        """The nodes to which the direct way has worked."""
+        """The nodes to which the direct route has worked."""
         return frozenset(node for node, is_direct in self._is_direct.items() if is_direct)
 
     def trust(self, nodes: frozenset[int]) -> None:
-        """Take the direct way to ``nodes`` without a test, since it is still connected."""
+        """Use the direct routes to ``nodes`` without a test, since they are still connected."""
         self._is_direct.update(dict.fromkeys(nodes, True))
         self.indirect -= nodes
 
     async def cancel_tests(self) -> None:
-        """End the tests of direct ways that are under way; they begin again when needed."""
+        """Cancel the running tests of direct routes; they restart when needed."""
         await cancel(self._tests.values())
 
     def _tunnel(self, node: int) -> Target:
@@ -149,11 +155,12 @@ class Routes:
         return replace(target_of(self.context, node), gateway=gateway, node=node)
 
     async def _connects(self, direct: Target, node: int) -> bool:
-        """Return whether the direct way is known to work; start its test if there was none."""
+        """Return whether the direct route is known to work; start its test if there was none."""
         if node not in self._is_direct:
             if node not in self._tests:
                 self._tests[node] = asyncio.create_task(self._test(direct, node))
-                # After a fork it is started again, and until then it must not keep gRPC alive.
+                # Drop the finished task, which would keep gRPC alive during a fork. A test that the
+                # fork cancels is restarted later.
                 self._tests[node].add_done_callback(lambda _: self._tests.pop(node))
             if node not in self.indirect:
                 await asyncio.wait([self._tests[node]], timeout=DIRECT_S)

@@ -1,4 +1,9 @@
-"""The ServerApp's calls to the peers that end a segment early; see :mod:`..server.stops`."""
+"""The ServerApp's side of ending a segment early, through signed Stop calls to the nodes' peers.
+
+Flower's messages cannot reach a busy SuperNode, but each client asks its peer before it begins a
+round. :class:`SegmentStop` uses that in two phases: it *holds* all clients at that point and learns
+their rounds, and then sets a common last round. :mod:`..server.stops` is the peer's side.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +46,8 @@ class _Caller:
     _channel: Any = None
 
     async def deliver(self, order: pb.StopRequest) -> int:
-        """Return the newest round that the node has begun; try until cancelled."""
-        while True:  # the node's first message, which names the ServerApp, may still be due
+        """Send ``order``, retrying until cancelled; return the newest round the node has begun."""
+        while True:  # the message that gives the node the ServerApp's key may be yet to come
             if self._channel is None:
                 self._channel = await self.ways.connect(self.peer, self.node, self._note)
             self._note("no answer")
@@ -52,7 +57,7 @@ class _Caller:
                 return int(reply.begun)
             except grpc.aio.AioRpcError as error:
                 self._note(reason_of(error))
-            await self.close()  # another way may be better now
+            await self.close()  # another route may be better now
             await asyncio.sleep(_RETRY_S)
 
     async def close(self) -> None:
@@ -69,7 +74,8 @@ class _Caller:
 class SegmentStop:
     """Ends the segment of the rounds ``first`` to ``last`` as soon as possible.
 
-    ``identity`` is the ServerApp's key and certificate. The clients wait at most ``hold_s``.
+    ``identity`` is the ServerApp's key and certificate. The clients are held for at most
+    ``hold_s``.
     """
 
     training: str
@@ -82,7 +88,7 @@ class SegmentStop:
     async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> int:
         """Return the new last round; raises ``PeerUnreachable`` if the segment goes on unchanged.
 
-        ``tickets`` are the ServerApp's own for the relays of the training.
+        ``tickets`` admit the ServerApp to the training's relays.
         """
         async with self.calling(peers, tickets) as callers:
             return await self.agree(callers)
@@ -93,38 +99,39 @@ class SegmentStop:
     ) -> AsyncIterator[dict[int, _Caller]]:
         """Yield a caller for each node, and close their connections afterwards."""
         async with AsyncExitStack() as stack:
-            ways = ChannelFactory(self.identity, tickets)
-            stack.push_async_callback(ways.close)
-            callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
+            channels = ChannelFactory(self.identity, tickets)
+            stack.push_async_callback(channels.close)
+            callers = {node: _Caller(channels, peer, node) for node, peer in peers.items()}
             for caller in callers.values():
                 stack.push_async_callback(caller.close)
             yield callers
 
     async def agree(self, callers: Mapping[int, _Caller]) -> int:
-        """Do :meth:`run` with these callers."""
+        """Run the stop protocol with existing callers, and return the new last round."""
 
-        async def tell_all(within_s: float, hold_s: float = 0.0, last: int = 0) -> list[int | str]:
+        async def broadcast(within_s: float, hold_s: float = 0.0, last: int = 0) -> list[int | str]:
             calls = (self.tell(node, callers[node], within_s, hold_s, last) for node in callers)
             return await asyncio.gather(*calls)
 
-        # An empty order first, so that nobody is held while connections are made.
-        _check(await tell_all(self.hold_s), OrderNotTaken)
+        # Send an empty order first, so that nobody is held while the connections are opened.
+        _check(await broadcast(self.hold_s), OrderNotTaken)
         try:
-            begun = _check(await tell_all(self.hold_s / 3, hold_s=self.hold_s), PeerUnreachable)
+            begun = _check(await broadcast(self.hold_s / 3, hold_s=self.hold_s), PeerUnreachable)
         except PeerUnreachable:
-            await tell_all(self.hold_s / 3, last=self.last)  # ends the hold
+            await broadcast(self.hold_s / 3, last=self.last)  # ends the hold
             raise
-        # A client must know the last round before it begins it: its models are kept and sent whole.
+        # A client must know the last round before it begins that round, whose models are kept and
+        # sent whole.
         last = min(self.last, max(self.first, max(begun, default=0) + 1))
-        for answer in await tell_all(self.hold_s, last=last):
-            if isinstance(answer, str):  # there is no way back: others may have ended already
+        for answer in await broadcast(self.hold_s, last=last):
+            if isinstance(answer, str):  # no rollback is possible: others may have ended already
                 log(WARNING, "%s. The node fails if it trains beyond round %d.", answer, last)
         return last
 
     async def tell(
         self, node: int, caller: _Caller, within_s: float, hold_s: float, last: int
     ) -> int | str:
-        """Return the newest round that ``node`` has begun, or why its peer took no order."""
+        """Send a signed order; return the newest round that ``node`` began, or an error text."""
         order = pb.StopRequest(
             training=self.training, segment=self.segment, node=node, hold_s=hold_s, last=last
         )
@@ -140,24 +147,24 @@ class SegmentStop:
 
 @dataclass(slots=True)
 class Recall:
-    """Ends the segment of a run that has died, and follows which of its clients still work.
+    """Stops a dead run's segment when the run is resumed, and polls which clients still work.
 
-    ``notified`` are the nodes that have got it. A peer that is silent for ``silence_s`` is left
-    out: the others must not train on for long because one site is down.
+    ``notified`` are the nodes that were ordered to train the segment. A peer that is silent for
+    ``silence_s`` is skipped: the others must not keep training for long because one site is down.
     """
 
     stop: SegmentStop
     notified: frozenset[int]
     silence_s: float
     at_work: frozenset[int] = field(init=False)
-    """With those that have yet to answer for the first time. Any thread may read this."""
+    """The nodes that still work, or whose first poll is pending. Any thread may read this."""
     _ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def __post_init__(self) -> None:
         self.at_work = self.notified
 
     async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> None:
-        """Work until :meth:`end`; the arguments are those of :meth:`SegmentStop.run`."""
+        """Poll until :meth:`end` is called. The arguments are as in :meth:`SegmentStop.run`."""
         async with self.stop.calling(peers, tickets) as callers:
             work = asyncio.create_task(self._work(callers))
             await self._ended.wait()
@@ -170,20 +177,20 @@ class Recall:
     async def _work(self, callers: Mapping[int, _Caller]) -> None:
         is_stopped = self.stop.last <= self.stop.first + 1
         while True:
-            answers = await asyncio.gather(*(self._ask(*one) for one in callers.items()))
-            begun = {n: one for n, one in zip(callers, answers, strict=True) if one is not None}
-            heard = begun.keys()
+            answers = await asyncio.gather(*(self._ask(*pair) for pair in callers.items()))
+            begun = {n: r for n, r in zip(callers, answers, strict=True) if r is not None}
+            answered = begun.keys()
             # After a restart, a peer's only client may be the one that asks for a final model.
-            if not is_stopped and any(begun[node] for node in heard & self.at_work):
+            if not is_stopped and any(begun[node] for node in answered & self.at_work):
                 with suppress(PeerUnreachable):  # the next pass leaves that peer out
-                    last = await self.stop.agree({n: callers[n] for n in heard & self.notified})
+                    last = await self.stop.agree({n: callers[n] for n in answered & self.notified})
                     is_stopped = True
                     text = "The sites still train for the earlier run, and end after round %d."
                     log(INFO, text, last)
             await asyncio.sleep(_RETRY_S)
 
     async def _ask(self, node: int, caller: _Caller) -> int | None:
-        """Note whether a node is at work; return the round that it has begun, if its peer says."""
+        """Update ``at_work`` for a node, and return its newest round, or None without an answer."""
         answer = await self.stop.tell(node, caller, self.silence_s, 0.0, 0)
         has_answered = not isinstance(answer, str)
         others = self.at_work - {node}

@@ -1,10 +1,11 @@
-"""A peer client in a child process, whose transfers go on while this process forks.
+"""An RPC proxy that runs the gRPC peer client in a child process, so that transfers survive forks.
 
-gRPC does not survive a fork, so :mod:`.grpc_client` disconnects before each one. That is no option
-if models travel during a training, whose data loader may fork in every epoch. Here gRPC runs in a
-process that never forks, and this one only reads and writes Unix sockets.
+gRPC does not survive a fork, so :mod:`.grpc_client` disconnects before each one. That is not an
+option if transfers overlap with training, whose data loader may fork in every epoch. Here gRPC runs
+in a child that never forks, and the ClientApp's process only reads and writes Unix sockets.
+:class:`PeerClientProcess` is the parent's side, and :func:`main` the child's.
 
-Each call gets a socket of its own, so that calls of several threads do not wait for each other.
+Each call gets a socket of its own, so that calls of several threads do not block each other.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ _ARGUMENTS: Mapping[str, Any] = {
     "close": tuple[str | None],
 }
 _ERRORS = (SegmentEnded, MailboxFull, PeerUnreachable, WireError, ModelError, PeerError)
-"""The errors that keep their class; all others become the last one."""
+"""The errors that are re-raised with their class in the parent; others become ``PeerError``."""
 
 
 class _Reply(msgspec.Struct):
@@ -82,13 +83,13 @@ class _Reply(msgspec.Struct):
     result: Missing | list[Unreachable] | None = None
     error: tuple[int, str] | None = None
     pause: tuple[PauseState | None] | None = None
-    """If it is set, this is no result, but a call of ``on_pause`` that the parent answers."""
+    """If set, this is not a result, but a call of ``on_pause`` that the parent must answer."""
     asks_news: bool = False
-    """The same for a question, which the parent answers with :class:`_News`."""
+    """If set, this is not a result, but a request that the parent answers with :class:`_News`."""
 
 
 class _News(msgspec.Struct):
-    """The latest values of the functions in :class:`.Pausing`, which only the parent can call."""
+    """The latest results of the callbacks in :class:`.Pausing`, which only the parent can call."""
 
     failed: frozenset[int] = frozenset()
     unheard: frozenset[int] = frozenset()
@@ -96,16 +97,16 @@ class _News(msgspec.Struct):
 
 
 class _ChildProcess:
-    """The child, which serves one client after the other."""
+    """The parent's handle on the child process, which serves one client after another."""
 
     def __init__(self) -> None:
         self._pid = os.getpid()
-        self.control, theirs = _socket_pair()
-        with theirs:
+        self.control, child_end = _socket_pair()
+        with child_end:
             self._process = subprocess.Popen(
                 main_command(__name__, str(self._pid)),
-                stdin=theirs.fileno(),
-                start_new_session=True,  # after Ctrl-C it still has to tell the peer
+                stdin=child_end.fileno(),
+                start_new_session=True,  # after Ctrl-C, the child must still notify the peer
             )
 
     @property
@@ -129,9 +130,9 @@ class _ChildProcess:
 class PeerClientProcess(PeerClient):
     """A :class:`.GrpcPeerClient` in a child process, which ends with this client or process.
 
-    With ``spares``, the child is left to the next client instead. Any thread may call
-    :meth:`close`. The calls that are under way then raise ``PeerError``. After that, ``peak_bytes``
-    is the most memory that the child has had.
+    With the cache ``spares``, the child is kept for the next client instead. Any thread may call
+    :meth:`close`; calls in flight then raise ``PeerError``. After that, ``peak_bytes`` is the
+    child's peak memory.
     """
 
     peak_bytes = 0
@@ -150,7 +151,7 @@ class PeerClientProcess(PeerClient):
         self._spares = spares
         self._pausing = pausing
         self._lock = threading.Lock()  # guards the next two
-        self._num_unanswered = 0  # also calls that were given up, on which the child may still work
+        self._num_unanswered = 0  # includes abandoned calls, on which the child may still work
         self._is_closed = False
         self._child = _spare_child(spares) or _ChildProcess()
         try:
@@ -169,7 +170,7 @@ class PeerClientProcess(PeerClient):
         *,
         keep: bool = False,
     ) -> None:
-        """Send ``model`` to the own peer and wait for the acknowledgement."""
+        """Send ``model`` to the local peer and wait for the acknowledgement."""
         self._call("publish", id, list(readers), list(replaces), keep, model=model)
 
     def fetch_each(
@@ -183,11 +184,11 @@ class PeerClientProcess(PeerClient):
         return self._results("fetch_each", (wants, timeouts, oldest), len(wants))
 
     def begin(self, round: int) -> None:
-        """Announce a round to the own peer."""
+        """Announce a round to the local peer."""
         self._call("begin", round)
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
-        """Report missing nodes to the own peer."""
+        """Report missing nodes to the local peer."""
         self._call("report_missing", missing)
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
@@ -205,7 +206,7 @@ class PeerClientProcess(PeerClient):
         return self._traffic
 
     def close(self, failure: str | None = None) -> None:
-        """Detach from the own peer and give up the child; further calls do nothing."""
+        """Detach from the local peer, and end or cache the child; further calls do nothing."""
         if not self._child.is_ours:
             return
         with self._lock:
@@ -229,24 +230,25 @@ class PeerClientProcess(PeerClient):
     def _results(
         self, name: str, arguments: object, count: int, model: Model | None = None
     ) -> Iterator[Any]:
+        """Call the child's method ``name`` on a new socket, and yield its ``count`` results."""
         with self._lock:
             if self._is_closed and name != "close":  # the child may serve another client by now
                 raise PeerError("this peer client is closed; open another one with connect()")
             self._num_unanswered += count
-        mine, theirs = _socket_pair()
+        parent_end, child_end = _socket_pair()
         try:
-            with mine:
-                with theirs:
-                    socket.send_fds(self._child.control, [b"."], [theirs.fileno()])
-                _send(mine, (name, arguments), model)
-                for left in reversed(range(count)):
+            with parent_end:
+                with child_end:
+                    socket.send_fds(self._child.control, [b"."], [child_end.fileno()])
+                _send(parent_end, (name, arguments), model)
+                for remaining in reversed(range(count)):
                     try:
-                        yield self._result(*self._next_reply(mine))
+                        yield self._result(*self._next_reply(parent_end))
                     except GeneratorExit:
-                        self._give_up(mine, left)
+                        self._give_up(parent_end, remaining)
                         raise
-                    if left:
-                        mine.sendall(b".")  # asks for the next one
+                    if remaining:
+                        parent_end.sendall(b".")  # asks for the next one
         except (OSError, EOFError) as error:
             raise PeerError(
                 f"the process that exchanges this node's models has ended ({one_line(error)}). If "
@@ -254,25 +256,25 @@ class PeerClientProcess(PeerClient):
                 "forks need this process."
             ) from None
 
-    def _give_up(self, line: socket.socket, num_left: int) -> None:
+    def _give_up(self, sock: socket.socket, remaining: int) -> None:
         """End a fetch whose further answers are not needed, so that the child can be used again."""
-        if num_left and self._child.is_ours:
+        if remaining and self._child.is_ours:
             with suppress(OSError):
-                line.shutdown(socket.SHUT_WR)
-                line.settimeout(_GIVE_UP_S)
-                line.recv(1)  # the child closes its end when it has cancelled the rest
+                sock.shutdown(socket.SHUT_WR)
+                sock.settimeout(_GIVE_UP_S)
+                sock.recv(1)  # the child closes its end when it has cancelled the rest
                 with self._lock:
-                    self._num_unanswered -= num_left
+                    self._num_unanswered -= remaining
 
-    def _next_reply(self, line: socket.socket) -> tuple[_Reply, Model | None]:
-        reply, model = _receive(line, _Reply)
+    def _next_reply(self, sock: socket.socket) -> tuple[_Reply, Model | None]:
+        reply, model = _receive(sock, _Reply)
         while (reply.pause or reply.asks_news) and (pausing := self._pausing):
             if reply.pause:
-                _send(line, sorted(pausing.on_pause(*reply.pause)))
+                _send(sock, sorted(pausing.on_pause(*reply.pause)))
             else:
                 failed, unheard = frozenset(pausing.failed()), frozenset(pausing.unheard())
-                _send(line, _News(failed, unheard, pausing.is_hung_up()))
-            reply, model = _receive(line, _Reply)
+                _send(sock, _News(failed, unheard, pausing.is_hung_up()))
+            reply, model = _receive(sock, _Reply)
         return reply, model
 
     def _result(self, reply: _Reply, model: Model | None) -> Any:
@@ -298,45 +300,46 @@ def _spare_child(spares: ResourceCache | None) -> _ChildProcess | None:
 def _socket_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected sockets that block, also after ``socket.setdefaulttimeout``."""
     pair = socket.socketpair()
-    for one in pair:
-        one.setblocking(True)
+    for sock in pair:
+        sock.setblocking(True)
     return pair
 
 
-def _send(line: socket.socket, content: object, model: Model | None = None) -> None:
-    about = None if model is None else (signature(model), dict(raw_metadata_of(model)))
-    header = msgspec.msgpack.encode((content, about), enc_hook=dict)
-    line.sendall(len(header).to_bytes(8) + header)
+def _send(sock: socket.socket, content: object, model: Model | None = None) -> None:
+    """Send a length-prefixed msgpack header, followed by the raw arrays of ``model``."""
+    model_info = None if model is None else (signature(model), dict(raw_metadata_of(model)))
+    header = msgspec.msgpack.encode((content, model_info), enc_hook=dict)
+    sock.sendall(len(header).to_bytes(8) + header)
     for array in (model or {}).values():
         if array.size:  # the reader may have all it needs and be gone; even an empty write fails
-            line.sendall(np.ascontiguousarray(array, DTYPES[array.dtype.name]).reshape(-1).data)
+            sock.sendall(np.ascontiguousarray(array, DTYPES[array.dtype.name]).reshape(-1).data)
 
 
-def _receive(line: socket.socket, kind: Any) -> tuple[Any, Model | None]:
-    size = int.from_bytes(_filled(line, np.empty(8, np.uint8)).tobytes())
-    header = _filled(line, np.empty(size, np.uint8)).data
-    form: Any = tuple[kind, tuple[Signature, dict[str, str]] | None]
-    content, about = msgspec.msgpack.decode(header, type=form)
-    if about is None:
+def _receive(sock: socket.socket, content_type: Any) -> tuple[Any, Model | None]:
+    size = int.from_bytes(_read_into(sock, np.empty(8, np.uint8)).tobytes())
+    header = _read_into(sock, np.empty(size, np.uint8)).data
+    header_type: Any = tuple[content_type, tuple[Signature, dict[str, str]] | None]
+    content, model_info = msgspec.msgpack.decode(header, type=header_type)
+    if model_info is None:
         return content, None
-    arrays = {one.name: _filled(line, np.empty(one.shape, DTYPES[one.dtype])) for one in about[0]}
+    arrays = {t.name: _read_into(sock, np.empty(t.shape, DTYPES[t.dtype])) for t in model_info[0]}
     model = ReadOnlyModel(arrays)
-    model.metadata = about[1]
+    model.metadata = model_info[1]
     return content, model
 
 
-def _filled(line: socket.socket, array: np.ndarray) -> np.ndarray:
-    """Return the array with the next bytes from the socket, read-only."""
-    rest = array.reshape(-1).view(np.uint8).data
-    while rest:
-        if not (size := line.recv_into(rest, 0, socket.MSG_WAITALL)):
+def _read_into(sock: socket.socket, array: np.ndarray) -> np.ndarray:
+    """Fill ``array`` with the next bytes from the socket, and return it read-only."""
+    unfilled = array.reshape(-1).view(np.uint8).data
+    while unfilled:
+        if not (size := sock.recv_into(unfilled, 0, socket.MSG_WAITALL)):
             raise EOFError("its socket was closed")
-        rest = rest[size:]
+        unfilled = unfilled[size:]
     return read_only(array)
 
 
 class _Child:
-    """Answers the calls, each in a thread."""
+    """The server in the child process, which answers each call in a thread of its own."""
 
     link: GrpcPeerClient
     is_closed = False
@@ -347,35 +350,40 @@ class _Child:
         self._may_pause = False
         self._line: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call
 
-    def answer(self, line: socket.socket) -> None:
-        self._line.set(line)
-        with line, suppress(OSError, EOFError):  # the parent no longer wants the answer
+    def answer(self, sock: socket.socket) -> None:
+        self._line.set(sock)
+        with sock, suppress(OSError, EOFError):  # the parent no longer wants the answer
             try:
-                for result in self._results(line):
-                    link = self.link
-                    state = link.context.last, link.info, link.traffic, dict(link.known_missing)
+                for result in self._results(sock):
+                    client = self.link
+                    state = (
+                        client.context.last,
+                        client.info,
+                        client.traffic,
+                        dict(client.known_missing),
+                    )
                     if isinstance(result, Mapping):
-                        _send(line, _Reply(state), result)
+                        _send(sock, _Reply(state), result)
                     else:
                         peak = process_bytes(peak=True) if self.is_closed else 0
-                        _send(line, _Reply(state, peak, result))
+                        _send(sock, _Reply(state, peak, result))
                     del result  # before the next model is received
             except Exception as error:
-                kind = next((i for i, one in enumerate(_ERRORS) if isinstance(error, one)), -1)
-                _send(line, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
+                kind = next((i for i, cls in enumerate(_ERRORS) if isinstance(error, cls)), -1)
+                _send(sock, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
 
     def _on_pause(self, pause: PauseState | None) -> frozenset[int]:
         return frozenset(self._ask_parent(_Reply(pause=(pause,)), list[int]))
 
     def _renew_news(self) -> _News:
-        """Ask the parent. This happens before each fetch, and once a second while that waits."""
+        """Query the parent, before each fetch and once a second while a fetch waits."""
         news: _News = self._ask_parent(_Reply(asks_news=True), _News)
         self._news = news
         return news
 
-    def _ask_parent(self, question: _Reply, kind: Any) -> Any:
+    def _ask_parent(self, question: _Reply, answer_type: Any) -> Any:
         _send(self._line.get(), question)
-        return _receive(self._line.get(), kind)[0]
+        return _receive(self._line.get(), answer_type)[0]
 
     def _pausing(self, voters: frozenset[int]) -> Pausing:
         return Pausing(
@@ -387,31 +395,31 @@ class _Child:
         )
 
     def _fetch_each(
-        self, line: socket.socket, wants: list[ModelId], timeouts: FetchTimeouts, oldest: int
+        self, sock: socket.socket, wants: list[ModelId], timeouts: FetchTimeouts, oldest: int
     ) -> Iterator[Model | Missing]:
         """Yield each further answer only if the parent asks for it."""
         if self._may_pause:
             self._renew_news()
         with closing(self.link.fetch_each(wants, timeouts, oldest)) as answers:
-            for left in reversed(range(len(wants))):
+            for remaining in reversed(range(len(wants))):
                 answer = next(answers)
-                if not left:  # the parent may close the client as soon as it has this one
+                if not remaining:  # the parent may close the client as soon as it has this answer
                     answers.close()
-                # Closing breaks the transfers under way, for which their holders are not to blame.
+                # Closing breaks the transfers in flight, which must not be blamed on their holders.
                 if self.is_closed:
                     return
                 yield answer
                 del answer
-                if left and not line.recv(1):
+                if remaining and not sock.recv(1):
                     return
 
-    def _results(self, line: socket.socket) -> Iterator[Any]:
-        (name, encoded), model = _receive(line, tuple[str, msgspec.Raw])
+    def _results(self, sock: socket.socket) -> Iterator[Any]:
+        (name, encoded), model = _receive(sock, tuple[str, msgspec.Raw])
         arguments = msgspec.msgpack.decode(encoded, type=_ARGUMENTS[name])
         if name == "close":
             self.is_closed = True
         if name == "fetch_each":
-            yield from self._fetch_each(line, *arguments)
+            yield from self._fetch_each(sock, *arguments)
         elif name == "connect":
             local, context, timeout_s, return_s, voters = arguments
             self._news, self._may_pause = _News(), voters is not None
@@ -437,11 +445,11 @@ def main() -> None:
     """Answer the calls whose sockets arrive on stdin, until the parent has ended."""
     control, child = socket.socket(fileno=0), _Child()
     control.settimeout(POLL_S)
-    # Workers that a killed parent has forked keep its end of the socket open.
+    # Poll the parent's pid: workers that a killed parent has forked keep its socket open.
     while os.getppid() == int(sys.argv[1]):
         with suppress(TimeoutError):
             if not (files := socket.recv_fds(control, 1, 1)[1]):
                 break
-            line = socket.socket(fileno=files[0])
-            threading.Thread(target=child.answer, args=[line], daemon=True).start()
-    os._exit(1)  # without detaching, so that the peer tells the others that this node is gone
+            sock = socket.socket(fileno=files[0])
+            threading.Thread(target=child.answer, args=[sock], daemon=True).start()
+    os._exit(1)  # without detaching, so that the peer reports this node as gone

@@ -1,1 +1,1 @@
-"""A client that has lost its connections pauses, by the rules of :mod:`...quorum`."""
+"""Pauses a client during a network partition, by the rules of :mod:`...connectivity.quorum`."""

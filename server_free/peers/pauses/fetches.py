@@ -1,7 +1,10 @@
-"""Fetches that end in silence only if the client may go on without the model.
+"""Prevents split-brain training: a client that reaches no majority pauses instead of going on.
 
-Any other one is repeated. That is the pause: each attempt dials the holder again, and is followed
-by a headcount. The probes of a client that enters a run pause in the same way.
+``GrpcPeerClient`` fetches through this module under a lease. When a holder is silent, the client
+takes a *headcount*: it probes the *voters*, the live nodes that have had an order before. It may go
+on without the model if it reaches a majority, if the holder's machine refuses connections, or if
+the ServerApp gives the holder up. Otherwise it *pauses*: it repeats the fetch and the headcount.
+The probes of a client that enters a run pause in the same way.
 """
 
 from __future__ import annotations
@@ -37,57 +40,62 @@ SHORTEST_COUNT_S, LONGEST_COUNT_S = 1.0, 5.0
 """A headcount waits for half of the time that a fetch allows for silence, within these bounds."""
 
 RETURN_S = 60.0
-"""Seconds for which a silent holder is still waited for when a majority is back after a pause.
-Routers, relays and TCP itself bring the connections back at different times."""
+"""How long a silent holder is still waited for when a majority is back after a pause.
+
+Routers, relays and TCP itself restore the connections at different times.
+"""
 
 
 class PausingFetches:
-    """The fetches of one client. All but :meth:`tell_caller` belongs to the event loop."""
+    """One client's fetches and probes. Only :meth:`tell_caller` runs outside the event loop."""
 
     def __init__(
-        self, pausing: Pausing, own: LocalPeer, peers: NodePeers, shared: FetchState
+        self, pausing: Pausing, local_peer: LocalPeer, peers: NodePeers, shared: FetchState
     ) -> None:
         self._pause: PauseState | None = None
         self._on_pause = pausing.on_pause
         self._is_hung_up = pausing.is_hung_up
         self._is_told = False
         self._given_up: frozenset[int] = frozenset()  # only tell_caller replaces it
-        # Those that were given up still count: they may be part of a majority that trains on.
+        # Nodes that were given up keep their vote: they may be part of a majority that trains on.
         self._voters = pausing.voters
-        self._own = own
+        self._own = local_peer
         self._peers = peers
         self._context = shared.context
         self._missing = shared.missing
-        self._counter = HeadCounter(shared.context, own, peers)
+        self._counter = HeadCounter(shared.context, local_peer, peers)
         self._counting = asyncio.Lock()
         self._count = Headcount(frozenset())  # the latest one after a silence
         self._counted_at = 0.0  # when it ended
         self._was_prompt = False
-        self._asked_in_vain: frozenset[int] = frozenset()  # its nodes, unless it was cut short
+        # the nodes it polled, unless it ended early
+        self._asked_in_vain: frozenset[int] = frozenset()
         self._stalled: set[ModelId] = set()
         self._paused_at = 0.0  # the beginning of the latest pause
         self._stalled_at = -math.inf  # of the latest headcount that found no majority
 
-    async def fetch(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
+    async def fetch(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
         """Return a model, or why the client may do without it.
 
         Raises ``LeftBehind``, or ``PeerError`` if the pause has lasted for too long.
         """
-        id = wanted.id
+        id = requested.id
         if self._context.is_own(id):
-            return await self._peers.fetch(wanted, timeouts)
-        limit_s = _count_s(timeouts.silence_s)
-        wanted = replace(wanted, on_response=partial(self._resume, id))
-        may_be_back = True
+            return await self._peers.fetch(requested, timeouts)
+        limit_s = _count_timeout_s(timeouts.silence_s)
+        requested = replace(requested, on_response=partial(self._resume, id))
+        may_retry = True
         try:
             while True:
-                began = time.monotonic()
-                answer = await self._attempt(wanted, timeouts)
+                started_at = time.monotonic()
+                answer = await self._attempt(requested, timeouts)
                 if not isinstance(answer, Missing):
                     return answer
-                # The ServerApp names only a minority, so this node is on the side that goes on.
+                # No headcount is needed if the ServerApp has lost the holder too: it names only a
+                # minority, so this node is on the side that goes on.
                 if not is_silence(answer) or id.node in self._missing.unheard():
-                    # After a pause, a neighbour may have been the first to learn that it is left.
+                    # After a pause, a neighbour may be gone because it learned first that it was
+                    # left behind.
                     has_paused = self._stalled_at > -math.inf
                     if answer.kind == "dropped" or (answer.kind == "gone" and has_paused):
                         await self._check_in_step(id, limit_s)
@@ -96,64 +104,64 @@ class PausingFetches:
                 if id.node in self._given_up:
                     return answer
                 if not may_go_on(self._voters, count, id.node):
-                    self._missing.excuse(id.node, began)
+                    self._missing.excuse(id.node, started_at)
                     self._stall(id, answer.reason)
                     continue
                 self._resume(id)
                 if id.node in count.down:
                     return answer
                 if time.monotonic() < self._stalled_at + RETURN_S:
-                    self._missing.excuse(id.node, began)
-                elif may_be_back and (id.node in count.reachable or not self._was_prompt):
-                    may_be_back = False  # a break has ended just now, or so it seems
+                    self._missing.excuse(id.node, started_at)
+                elif may_retry and (id.node in count.reachable or not self._was_prompt):
+                    may_retry = False  # an outage seems to have just ended, so retry once
                 else:
                     return answer
         finally:
             self._resume(id)
 
-    async def _attempt(self, wanted: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
-        """Fetch a model. Without a ServerApp, an ended client gets as long as a silent peer.
+    async def _attempt(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
+        """Fetch a model; if its client is gone and the ServerApp has hung up, wait and retry once.
 
-        A fault at the coordinator can end all SuperNodes, a few seconds apart. The last ones must
-        not use that time to train without the first.
+        A fault at the coordinator can end all SuperNodes, a few seconds apart. The last nodes must
+        not use that time to train without the first, so they wait as long as for a silent peer.
         """
-        answer = await self._peers.fetch(wanted, timeouts)
+        answer = await self._peers.fetch(requested, timeouts)
         has_ended = isinstance(answer, Missing) and answer.kind == "gone"
-        if has_ended and wanted.id.round >= self._context.first and self._is_hung_up():
+        if has_ended and requested.id.round >= self._context.first and self._is_hung_up():
             await asyncio.sleep(min(timeouts.silence_s, timeouts.ceiling_s))
-            return await self._peers.fetch(wanted, timeouts)
+            return await self._peers.fetch(requested, timeouts)
         return answer
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
-        """Return the ``nodes`` that cannot be reached, once the client has found the run.
+        """Return the unreachable ``nodes``; a client without a vote waits while it is cut off.
 
-        No fetch waits for a node whose probe has failed. So a client that returns while it is
-        still cut off would never pause, and would train apart.
+        No fetch waits for a node whose probe has failed. So a client that rejoins while it is still
+        cut off would otherwise never pause, and would train in isolation.
         """
         round = max(0, self._context.first - 1)
         stalled: set[ModelId] = set()
         try:
             while True:
-                began = time.monotonic()
-                found = await self._peers.probe(nodes, silence_s)
-                failed = {one.holder: one for one in found if one.holder in self._voters}
+                started_at = time.monotonic()
+                failures = await self._peers.probe(nodes, silence_s)
+                failed = {f.holder: f for f in failures if f.holder in self._voters}
                 if self._context.node in self._voters or not failed:
-                    return found
-                if await self._is_cut_off(nodes, failed.keys(), _count_s(silence_s)):
-                    for node, one in failed.items():
+                    return failures
+                if await self._is_cut_off(nodes, failed.keys(), _count_timeout_s(silence_s)):
+                    for node, failure in failed.items():
                         stalled.add(id := ModelId(round, node, node))
-                        self._stall(id, str(one))
+                        self._stall(id, str(failure))
                 elif time.monotonic() >= self._stalled_at + RETURN_S:
-                    return found
+                    return failures
                 for node in failed:
-                    self._missing.excuse(node, began)
+                    self._missing.excuse(node, started_at)
                 await asyncio.sleep(SHORTEST_COUNT_S)  # a probe may fail at once
         finally:
             for id in stalled:
                 self._resume(id)
 
     async def _is_cut_off(self, probed: Collection[int], failed: Set[int], limit_s: float) -> bool:
-        """Return whether no voter answers, given those of the ``probed`` ones that have not."""
+        """Return whether no voter answers. ``failed`` are the ``probed`` voters that did not."""
         if self._voters.intersection(probed) - failed:
             return False
         async with self._counting:
@@ -163,7 +171,7 @@ class PausingFetches:
             return is_cut_off(self._voters, self._count, failed)
 
     def tell_caller(self) -> frozenset[int]:
-        """Do :attr:`.Pausing.on_pause` if that is due; return the nodes that it has newly named."""
+        """Call :attr:`.Pausing.on_pause` if due, and return the nodes that it newly gives up."""
         pause = self._pause
         if pause is None and not self._is_told:
             return frozenset()
@@ -173,46 +181,48 @@ class PausingFetches:
         return new
 
     async def _count_heads(self, holder: int, limit_s: float) -> Headcount:
-        """Return a headcount that has ended after this moment; waiting fetches share one."""
+        """Return a headcount that ends after this call began; concurrent fetches share one."""
         asked_at = time.monotonic()
         async with self._counting:
             voters, count = self._voters, self._count
             is_conclusive = may_go_on(voters, count, holder) or holder in self._asked_in_vain
             if self._counted_at > asked_at and is_conclusive:
                 return count
-            began = time.monotonic()
+            started_at = time.monotonic()
             is_enough = partial(may_go_on, voters, holder=holder)
             self._count = await self._counter.count(voters | {holder}, limit_s, is_enough)
             self._asked_in_vain = frozenset() if is_enough(self._count) else voters | {holder}
             self._counted_at = time.monotonic()
-            self._was_prompt = self._counted_at - began < limit_s / 2
+            self._was_prompt = self._counted_at - started_at < limit_s / 2
             return self._count
 
     async def _check_in_step(self, id: ModelId, limit_s: float) -> None:
         """Raise ``LeftBehind`` if a model is missing because the others have gone on.
 
-        A node without a vote can tell that too: it may be one of only two that went on.
+        The holder's answer counts even if it has no vote: it may be one of only two nodes that went
+        on.
         """
         context, voters = self._context, self._voters | {id.node}
         live = set(range(len(context.addresses))) - context.known.keys() - context.members.removed
-        asked = voters | live
+        polled = voters | live
         has_paused = self._stalled_at > -math.inf
 
-        def is_left(count: Headcount) -> bool:
+        def is_behind(count: Headcount) -> bool:
             return is_left_behind(replace(count, in_step=count.in_step & voters), has_paused)
 
         def is_enough(count: Headcount) -> bool:
-            unheard = asked - count.reachable - count.down
+            unheard = polled - count.reachable - count.down
             at_best = replace(count, in_step=count.in_step | unheard)
             at_worst = replace(count, gone_on=count.gone_on | unheard)
-            return is_left(at_best) == is_left(at_worst)
+            return is_behind(at_best) == is_behind(at_worst)
 
         limit_s = max(limit_s, self._stalled_at + RETURN_S - time.monotonic())
-        count = await self._counter.count(asked, limit_s, is_enough, needs_replies=True)
-        if is_left(count):
+        count = await self._counter.count(polled, limit_s, is_enough, needs_replies=True)
+        if is_behind(count):
             raise LeftBehind(f"{node_list(count.gone_on)} went on without it")
 
     def _stall(self, id: ModelId, reason: str) -> None:
+        """Record that the fetch of ``id`` has paused; raise ``PeerError`` after ``OUTAGE_S``."""
         now = self._stalled_at = time.monotonic()
         if not self._stalled:
             self._paused_at = now
@@ -225,11 +235,11 @@ class PausingFetches:
         self._peers.routes.test_again(id.node)
         self._stalled.add(id)
         self._update()
-        # Each time, since the peer forgets it in a restart.
+        # Notify the peer each time, since it forgets the pause in a restart.
         self._own.notify(lambda peer: peer.set_paused(self._pause is not None))
 
     def _resume(self, id: ModelId) -> None:
-        """Take note that a fetch no longer waits for a connection."""
+        """Record that a fetch no longer waits for a connection."""
         if id not in self._stalled:
             return
         self._stalled.remove(id)
@@ -250,5 +260,5 @@ class PausingFetches:
         )
 
 
-def _count_s(silence_s: float) -> float:
+def _count_timeout_s(silence_s: float) -> float:
     return min(LONGEST_COUNT_S, max(SHORTEST_COUNT_S, silence_s / 2))

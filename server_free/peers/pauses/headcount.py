@@ -1,4 +1,9 @@
-"""Finds out which peers a client reaches, on the routes that its fetches take."""
+"""Takes a *headcount*: probes peers concurrently to find out which of them a client reaches.
+
+:mod:`.fetches` uses it to decide whether the client is in the majority of a network partition, or
+was left behind. The probes take the same routes as the fetches. A *closed* site has no public port,
+and depends on a relay.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +27,9 @@ from flwr_gossip.server_free.peers.tunnel.connection import cancel
 from flwr_gossip.server_free.peers.types import RunContext
 
 _REFUSALS = ("refused", "certificate", "plain-text")
-"""The diagnoses of a machine that answers, but serves no model."""
-_MOST_DIAGNOSES = 16
-"""Diagnoses at a time; each takes a thread."""
+"""The diagnoses that mean that a machine answers, but serves no model."""
+_MAX_DIAGNOSES = 16
+"""The limit on concurrent diagnoses, each of which takes a thread."""
 _RETRY_S = 0.25
 _RELAY_RETRY_S = 1.0
 
@@ -47,25 +52,27 @@ class HeadCounter:
     ) -> Headcount:
         """Return the answers of ``nodes`` after ``limit_s``, or as soon as they are enough.
 
-        A handshake shows that a peer is there, but not whether it has gone on. If the caller
-        ``needs_replies``, such a peer is asked again: its link may have returned just now.
+        A TLS handshake shows that a peer is there, but not whether it has gone on without this
+        node. With ``needs_replies``, such a peer is probed again: its link may have returned just
+        now.
         """
         me, relays = self.context.node, self.context.relays
         closed = frozenset(relays.closed if relays else ())
         alone = Headcount(frozenset({me}), lacks_relay=relays is not None)
-        diagnoses = asyncio.Semaphore(_MOST_DIAGNOSES)
+        diagnoses = asyncio.Semaphore(_MAX_DIAGNOSES)
         may_dial = asyncio.Event()
-        if me not in closed:  # it may have a majority before the relay answers
+        # a site with a public port may reach a majority before the relay answers
+        if me not in closed:
             may_dial.set()
-        asking = [
+        queries = [
             self._ask(node, limit_s, diagnoses, may_dial, needs_replies)
             for node in nodes
             if node != me
         ]
         if relays is not None:
-            asking.append(self._ask_relays(limit_s, may_dial))
+            queries.append(self._ask_relays(limit_s, may_dial))
 
-        def counted(count: Headcount) -> Headcount:
+        def effective(count: Headcount) -> Headcount:
             if not count.lacks_relay:
                 return count
             # A closed site pauses without a relay, since some nodes cannot reach it. So nobody
@@ -74,17 +81,17 @@ class HeadCounter:
                 count, reachable=alone.reachable if me in closed else count.reachable - closed
             )
 
-        tasks = [asyncio.create_task(one) for one in asking]
+        tasks = [asyncio.create_task(query) for query in queries]
         count = alone
         try:
             with suppress(TimeoutError):
                 for answer in asyncio.as_completed(tasks, timeout=limit_s):
-                    count = _joined(count, await answer)
-                    if is_enough(counted(count)):
+                    count = _merge(count, await answer)
+                    if is_enough(effective(count)):
                         break
         finally:
             await cancel(tasks)
-        return counted(count)
+        return effective(count)
 
     async def _ask_relays(self, limit_s: float, may_dial: asyncio.Event) -> Headcount:
         """Return as soon as a relay leads to this site; try until cancelled."""
@@ -102,7 +109,7 @@ class HeadCounter:
         needs_reply: bool,
     ) -> Headcount:
         """Return the answer of one node; try until cancelled."""
-        only = frozenset({node})
+        just_node = frozenset({node})
         nobody = Headcount(frozenset(), lacks_relay=True)
         if self.peers.needs_new_tunnel(node):
             # If the relay is merely slow, new tunnels between all pairs would overload it.
@@ -117,40 +124,40 @@ class HeadCounter:
                 async with diagnoses:
                     kind = await self._diagnose(target, limit_s)
                 if kind == NOT_INTRODUCED and not needs_reply:
-                    return replace(nobody, reachable=only)
+                    return replace(nobody, reachable=just_node)
                 # In a tunnel, it may be the relay that refuses or hangs up.
                 if kind in _REFUSALS and not target.gateway:
-                    return replace(nobody, down=only)
+                    return replace(nobody, down=just_node)
             else:
-                gone_on = only if reply.has_gone_on else frozenset()
-                in_step = only - gone_on if reply.has_same_order else frozenset()
-                return replace(nobody, reachable=only, gone_on=gone_on, in_step=in_step)
+                gone_on = just_node if reply.has_gone_on else frozenset()
+                in_step = just_node - gone_on if reply.has_same_order else frozenset()
+                return replace(nobody, reachable=just_node, gone_on=gone_on, in_step=in_step)
             await asyncio.sleep(_RETRY_S)
 
     async def _probe(self, target: Target, node: int, limit_s: float) -> pb.ProbeReply:
         """Probe a peer; raises ``TimeoutError`` if another connection has taken over."""
-        async with self.peers.channel(target).use_until_replaced(limit_s) as line:
+        async with self.peers.channel(target).use_until_replaced(limit_s) as connection:
             request = probe_request(self.context, node)
-            reply: pb.ProbeReply = await PeerStub(line.channel).Probe(request)
-            line.hear()
+            reply: pb.ProbeReply = await PeerStub(connection.channel).Probe(request)
+            connection.hear()
             return reply
 
     async def _diagnose(self, target: Target, limit_s: float) -> str:
         tls = self.local_peer.registration.info.tls_files
-        with suppress(OSError):  # the own TLS files are being replaced
-            found = await in_thread(
+        with suppress(OSError):  # the local TLS files are being replaced
+            diagnosis = await in_thread(
                 lambda: diagnose(target.address, tls, limit_s, target.pin, target)
             )
-            return found[0]
+            return diagnosis[0]
         return "failed"
 
 
-def _joined(one: Headcount, other: Headcount) -> Headcount:
-    """Return the answers of both; the relay is lacking until one of them has found it."""
+def _merge(first: Headcount, second: Headcount) -> Headcount:
+    """Return the union of two headcounts, which lacks a relay only if both do."""
     return Headcount(
-        reachable=one.reachable | other.reachable,
-        down=one.down | other.down,
-        gone_on=one.gone_on | other.gone_on,
-        in_step=one.in_step | other.in_step,
-        lacks_relay=one.lacks_relay and other.lacks_relay,
+        reachable=first.reachable | second.reachable,
+        down=first.down | second.down,
+        gone_on=first.gone_on | second.gone_on,
+        in_step=first.in_step | second.in_step,
+        lacks_relay=first.lacks_relay and second.lacks_relay,
     )
