@@ -1,4 +1,4 @@
-"""The runtimes in which nodes can run; each has the methods of :class:`.runtime.Runtime`.
+"""The runtimes, which hide from the ServerApp's loop where the nodes run; see :mod:`.runtime`.
 
 - "deployment": every SuperNode has its own peer.
 - "simulation": in Flower's simulation, one gRPC peer serves all virtual nodes. The ServerApp starts

@@ -1,4 +1,8 @@
-"""Finds out in which runtime the nodes of a run are, and opens it."""
+"""Detects from the nodes' join replies whether a run is deployed or simulated.
+
+Before training, the ServerApp opens the matching :class:`.Runtime` here. For a simulation, this
+also starts the peer that all nodes share.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +44,8 @@ def open_runtime(
 ) -> Iterator[Runtime]:
     """Open the runtime in which the nodes run; a shared peer also keeps its models in ``store``.
 
-    ``may_wait`` is for a :class:`.Deployment`. ``on_network`` makes the runtime of a simulated
-    network from the kind and the shared peer.
+    ``may_wait`` is passed to :class:`.Deployment`. If the network is simulated, ``on_network``
+    builds the runtime from the runtime's kind and the shared peer.
 
     Raises ``PlanError`` if a shared peer has too little memory for the models of the plan's slots.
     """

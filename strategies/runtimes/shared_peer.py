@@ -1,4 +1,8 @@
-"""The runtimes of simulations, in which one peer serves the models of all nodes."""
+"""The ServerApp's runtime for simulations, in which one peer serves the models of all nodes.
+
+It reports the traffic that a deployment would have. Clients that run sequentially cannot take part
+in secure aggregation together, so their sums are computed without masks.
+"""
 
 from __future__ import annotations
 
@@ -42,9 +46,9 @@ class SumsInTurn(Protocol):
         """The models that the latest sum has left out."""
 
     def pooled(self, answers: Answers, absent: Collection[int] = ()) -> Answers:
-        """Return the answers with the group's metrics."""
+        """Return the answers with each node's metrics replaced by its group's."""
 
-    def delivered(self, own: Arrived | None) -> Arrived | None:
+    def delivered(self, simulated: Arrived | None) -> Arrived | None:
         """Return ``arrived`` for a reader, given what a simulated network delivers to it."""
 
 
@@ -52,7 +56,7 @@ SumsOf = Callable[[RunSpec], SumsInTurn | None]
 
 
 class SharedPeer(Runtime):
-    """A simulation in real time, with the traffic of a deployment."""
+    """A simulation in real time; ``host`` is the shared peer."""
 
     def __init__(
         self,
@@ -80,25 +84,25 @@ class SharedPeer(Runtime):
         return []
 
     def begin_again(self, spec: RunSpec) -> None:
-        """Do the same for the new training."""
+        """Register the restarted run with the peer, and reset the traffic estimate."""
         self._open(spec)
         self._traffic = DeployedTraffic(
             spec, self._policy, self._traffic.scheduler, self.sequential
         )
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
-        """Return the answers, after the secure sum that clients have left to the ServerApp."""
+        """Send an order, and compute any secure sum that the clients leave to the ServerApp."""
         return self._pooled(plan, order, send(order, records))
 
     def request_fields(
         self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
     ) -> dict[int, dict[str, Any]]:
-        """Return for each node which models such a sum has left out."""
+        """Return request fields that name the models left out of the latest secure sum."""
         arrived = self._sums and self._sums.arrived
         return {node: {"arrived": arrived} for node in nodes} if arrived else {}
 
     def peer_setup(self, spec: RunSpec) -> PeerSetup:
-        """Return the peer's addresses. Whole models are in memory already, so none is cut up."""
+        """Return the peer's addresses. Models are in memory already, so none is split up."""
         return PeerSetup(
             addresses=(self._host.address,),
             start_s=self._start_s(spec),
@@ -107,10 +111,10 @@ class SharedPeer(Runtime):
         )
 
     def has_stored_models(self, timeout_s: float) -> bool:
-        """Return whether the peer has written all models. It ends with the run, unlike a site's."""
-        before = self._failed_writes
+        """Return whether no write has failed since the last call. This peer ends with the run."""
+        previous = self._failed_writes
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
-        return self._failed_writes <= before
+        return self._failed_writes <= previous
 
     def _moved(self, state: RunState, order: Order, answers: Answers) -> TransferredBytes:
         return self._traffic.transferred_bytes(
@@ -122,7 +126,7 @@ class SharedPeer(Runtime):
             return answers
         if isinstance(order, SegmentOrder) and order.has_rounds:
             return self._sums.pooled(answers, absent=self.time.sum_securely(plan, answers))
-        summing = [node for node, one in answers.reports.items() if one.report.secure_sums]
+        summing = [node for node, answer in answers.reports.items() if answer.report.secure_sums]
         self.time.sum_evaluation(sorted(summing), answers.last)
         return self._sums.pooled(answers)
 

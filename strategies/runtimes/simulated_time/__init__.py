@@ -1,1 +1,1 @@
-"""Runs on the clock of a simulated network; :mod:`.runtimes` connects it to a run."""
+"""Times a simulation on a simulated network; :mod:`.runtimes` connects the clocks to a run."""

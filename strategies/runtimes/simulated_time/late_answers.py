@@ -1,6 +1,7 @@
-"""Plays orders to train that ``wait_for`` may close early, while their late nodes go on.
+"""Simulates stragglers: with ``wait_for``, a training order closes once enough nodes reply.
 
-The replies of these nodes are held back until they arrive on the clock.
+The simulated clients have all run already. :class:`.OrderClock` uses this module to hold back the
+late nodes' replies until they arrive in simulated time, possibly during a later order.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from flwr_gossip.strategies.nodes.messenger import Answers
 
 
 @dataclass(slots=True)
-class _Turn:
+class _Training:
     """A node's training, which is overdue at the ``deadline``."""
 
     deadline: float
@@ -24,7 +25,7 @@ class _Turn:
     """False if the training has failed, as its report will say."""
     is_wanted: bool = True
     failure: str | None = None
-    """None until it has ended on the clock; then why there is no report, or ""."""
+    """None while running in simulated time; then the reason for a missing report, or ""."""
 
     @property
     def is_ready(self) -> bool:
@@ -34,9 +35,9 @@ class _Turn:
 
 @dataclass(slots=True)
 class LateAnswers:
-    """The late trainings of one run. Their clients have run already."""
+    """The late trainings of one run, and their held-back replies."""
 
-    _turns: dict[int, _Turn] = field(default_factory=dict)  # running, or with a report to take
+    _turns: dict[int, _Training] = field(default_factory=dict)  # running, or with a report to take
     _count: ReadyCount | None = None
     _held: Answers = field(default_factory=Answers)
     _working: StillWorking = field(default_factory=StillWorking)
@@ -50,58 +51,61 @@ class LateAnswers:
     def play(
         self,
         answers: Answers,
-        closing: EarlyCutoff,
+        cutoff: EarlyCutoff,
         timeout_s: float,
         order: TrainingOrder,
         is_briefed: bool,
     ) -> TrainingEnd:
-        """Play the order with these ``answers`` until it closes; the ``late`` nodes are overdue."""
-        clock, turns = order.clock, self._turns
-        self._wanted = closing.earlier or frozenset()
-        for node, turn in turns.items():
-            turn.is_wanted &= node in self._wanted
-        earlier = [node for node, turn in turns.items() if turn.is_wanted]
+        """Simulate an order until it closes. The result's ``late`` nodes have timed out.
+
+        ``is_briefed`` means that the order came with the order to average, and has no latency.
+        """
+        clock, trainings = order.clock, self._turns
+        self._wanted = cutoff.earlier or frozenset()
+        for node, training in trainings.items():
+            training.is_wanted &= node in self._wanted
+        ongoing = [node for node, training in trainings.items() if training.is_wanted]
         deadline = clock.now + timeout_s
-        count = self._count = ReadyCount(closing.share, order.turns, earlier, clock.now)
-        for node in earlier:
-            if turns[node].failure is not None:
-                count.add(node, turns[node].is_ready, clock.now)
-        ready = {node for node, one in answers.reports.items() if has_result(one)}
+        count = self._count = ReadyCount(cutoff.share, order.turns, ongoing, clock.now)
+        for node in ongoing:
+            if trainings[node].failure is not None:
+                count.add(node, trainings[node].is_ready, clock.now)
+        ready = {node for node, answer in answers.reports.items() if has_result(answer)}
         failing = answers.replies.keys() - ready
-        own = {node: _Turn(deadline, node not in failing) for node in order.turns}
-        turns.update(own)
+        started = {node: _Training(deadline, node not in failing) for node in order.turns}
+        trainings.update(started)
 
-        def end_turn(node: int, failure: str) -> None:
-            turn = own[node]
-            turn.failure = failure
+        def on_end(node: int, failure: str) -> None:
+            training = started[node]
+            training.failure = failure
             # It may end during a later order, which has a count of its own.
-            if self._count and turn.is_wanted and self._turns.get(node) is turn:
-                self._count.add(node, turn.is_ready, clock.now)
+            if self._count and training.is_wanted and self._turns.get(node) is training:
+                self._count.add(node, training.is_ready, clock.now)
 
-        order.begin(is_briefed, end_turn)
+        order.begin(is_briefed, on_end)
         clock.run_until(deadline, lambda: count.closes_at < inf)
         clock.run_until(min(deadline, count.closes_at), lambda: count.closes_at <= clock.now)
 
-        ended = {node: one for node, one in turns.items() if one.failure is not None}
-        overdue = {n for n, one in turns.items() if n not in ended and one.deadline <= clock.now}
-        self._turns = {n: one for n, one in turns.items() if n not in ended and n not in overdue}
-        failures = {n: one.failure for n, one in ended.items() if one.failure and one.is_wanted}
-        late = frozenset(node for node, one in self._turns.items() if one.is_wanted)
+        ended = {node: t for node, t in trainings.items() if t.failure is not None}
+        overdue = {n for n, t in trainings.items() if n not in ended and t.deadline <= clock.now}
+        self._turns = {n: t for n, t in trainings.items() if n not in ended and n not in overdue}
+        failures = {n: t.failure for n, t in ended.items() if t.failure and t.is_wanted}
+        late = frozenset(node for node, t in self._turns.items() if t.is_wanted)
         self._working = StillWorking(late, frozenset(self._turns))
         return order.end()._replace(failures=failures, late=frozenset(overdue))
 
     def arrived(self, answers: Answers) -> Answers:
-        """Return the answers that have arrived when the order closes, also to earlier ones."""
-        held, late = self._held, self._working.late
-        replies = {n: one for n, one in held.replies.items() if n in self._wanted} | answers.replies
-        reports = {n: one for n, one in held.reports.items() if n in self._wanted} | answers.reports
+        """Return the answers to this and earlier orders that have arrived by the cutoff."""
+        delayed, late = self._held, self._working.late
+        replies = {n: r for n, r in delayed.replies.items() if n in self._wanted} | answers.replies
+        reports = {n: r for n, r in delayed.reports.items() if n in self._wanted} | answers.reports
         self._held = Answers(
-            replies={node: one for node, one in replies.items() if node in late},
-            reports={node: one for node, one in reports.items() if node in late},
+            replies={node: reply for node, reply in replies.items() if node in late},
+            reports={node: report for node, report in reports.items() if node in late},
         )
         return replace(
             answers,
-            replies={node: one for node, one in replies.items() if node not in late},
-            reports={node: one for node, one in reports.items() if node not in late},
+            replies={node: reply for node, reply in replies.items() if node not in late},
+            reports={node: report for node, report in reports.items() if node not in late},
             working=self._working,
         )

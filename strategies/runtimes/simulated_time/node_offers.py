@@ -1,4 +1,8 @@
-"""Shows a project's strategy the nodes that are online on a simulated network, and lets it wait."""
+"""Lets a user's strategy sample only the nodes that are online on a simulated network.
+
+If the strategy waits for more nodes, its ``time.sleep`` or its client manager's ``wait_for`` is
+patched to advance the simulated clock.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from flwr_gossip.strategies.runtimes.timekeeper import Timekeeper
 
 
 class NodeOffers(Timekeeper):
-    """Answers a strategy that asks for nodes. Its waits for more of them pass on the ``clock``."""
+    """The part of :class:`.OrderClock` that answers a strategy's requests for nodes."""
 
     def __init__(self, clock: WaitingClock, roster: Roster) -> None:
         self._clock = clock
@@ -28,11 +32,11 @@ class NodeOffers(Timekeeper):
         self._save_models: Callable[[], None] | None = None
 
     def before_waiting(self, save_models: Callable[[], None]) -> None:
-        """Have a function called before each wait for more nodes."""
+        """Register a callback that runs before each wait for more nodes."""
         self._save_models = save_models
 
     def offered(self, node_ids: list[int]) -> list[int]:
-        """Return the nodes that are online, at least one. An evaluation may use all."""
+        """Return the online nodes, waiting for at least one. An evaluation may use all nodes."""
         clock = self._clock
         if clock.network.availability is None or is_configuring_evaluation():
             return node_ids
@@ -45,7 +49,7 @@ class NodeOffers(Timekeeper):
         return [id for id in node_ids if online[self._roster.node_of(id)]]
 
     def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
-        """Return the block in which a client manager of the old API waits on the clock."""
+        """Return the context in which a client manager of the old API waits in simulated time."""
         return replaced_wait_for(manager, self._await_nodes)
 
     def end_polling(self) -> None:
@@ -53,10 +57,10 @@ class NodeOffers(Timekeeper):
         self._sleep_patch.close()
         self._has_slept = False
 
-    def _await_nodes(self, wanted: int) -> None:
+    def _await_nodes(self, count: int) -> None:
         if self._save_models:
             self._save_models()
-        self._clock.await_nodes(wanted)
+        self._clock.await_nodes(count)
 
     def _sleep(self, num_online: int, seconds: float) -> None:
         """Let time pass for a strategy that polls. If it sleeps again, it needs more nodes."""

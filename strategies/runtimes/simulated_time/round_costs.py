@@ -1,4 +1,8 @@
-"""The costs of a round on a simulated network, from what its clients report."""
+"""Derives a round's compute and transfer costs on a simulated network from the clients' reports.
+
+A :class:`.Cost` has the bytes to send and an *amount* of training, which the clocks multiply by the
+device's time per unit (``compute_per``).
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,8 @@ class RoundCosts:
     def guess(self) -> Cost:
         """Return the cost to expect before any training.
 
-        With no time for the first training, all nodes that can finish it are asked to.
+        Unless the time is per call, the guess is zero, so all nodes that might finish are asked to
+        train.
         """
         coded = coded_bytes(self._initial, self._codec.quantizer, self._spec.initial.roles)
         return Cost(float(self._compute_per == "call"), coded, 0, self._spec.model_bytes)
@@ -47,13 +52,13 @@ class RoundCosts:
         """Return node -> the cost of the round that it reports."""
         round = answers.last
         calls = {
-            node: call_of(answers.replies[node])._replace(seconds=one.report.trainings.call_s)
-            for node, one in answers.reports.items()
-            if one.report.trainings.call_s is not None and self._compute_per == "measured"
+            node: call_of(answers.replies[node])._replace(seconds=r.report.trainings.call_s)
+            for node, r in answers.reports.items()
+            if r.report.trainings.call_s is not None and self._compute_per == "measured"
         }
         seconds = self._warm_up.discounted(calls)
         # With one round per message, clients never send differences. In a deployment they do.
-        differs = self._codec.feeds_back and round % WHOLE_EVERY != 0 and not ends_segment
+        sends_diffs = self._codec.feeds_back and round % WHOLE_EVERY != 0 and not ends_segment
         costs = {}
         for node, reported in answers.reports.items():
             report = reported.report
@@ -62,7 +67,7 @@ class RoundCosts:
             if model_bytes and (sizes := sum_sizes(self._spec)):
                 model_bytes = _update_bytes(sizes, reported)
                 slot_bytes = len(reported.request.run.plan.algorithm.own) * mean_bytes
-            elif differs:
+            elif sends_diffs:
                 model_bytes = self._as_difference(model_bytes, set(report.model.omitted))
             costs[node] = Cost(amount, model_bytes, slot_bytes, mean_bytes)
         return costs
@@ -79,7 +84,7 @@ class RoundCosts:
         return float(self._unit.training_seconds(np.array([node]), round, examples, call_s).item())
 
     def _as_difference(self, model_bytes: int, omitted: set[str]) -> int:
-        sent = {name: one for name, one in self._initial.items() if name not in omitted}
+        sent = {name: array for name, array in self._initial.items() if name not in omitted}
         coded = coded_bytes(sent, self._codec.quantizer, self._spec.initial.roles)
         return model_bytes * coded // max(1, num_bytes(sent))
 

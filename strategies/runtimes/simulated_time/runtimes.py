@@ -1,4 +1,8 @@
-"""The two runtimes whose times, traffic and offline nodes are those of a simulated network."""
+"""The runtimes for simulations on a simulated network, with its times, traffic and outages.
+
+The clients really train, and a clock computes how long that would take. :class:`PlannedNetwork`
+serves runs that follow a plan, and :class:`OrderedNetwork` server-directed runs (``serverless``).
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def _warn_of_order(roster: Roster, network: Network) -> None:
 
 
 class SimulatedNetwork(SharedPeer):
-    """A simulation whose times, traffic and offline nodes are those of a clock."""
+    """A simulation that takes its times, traffic and offline nodes from a simulated clock."""
 
     time: RunClock | OrderClock
 
@@ -66,12 +70,12 @@ class SimulatedNetwork(SharedPeer):
         self._pin = host.pin
 
     def begin_again(self, spec: RunSpec) -> None:
-        """Also tell the clock, since the model has another size now."""
+        """Register the restarted run, and notify the clock of the model's new size."""
         super().begin_again(spec)
         self.time.begin_again(spec)
 
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return no change: only what the clock has moved counts."""
+        """Return no change, since the clock counts the traffic."""
         return []
 
     def _start_s(self, spec: RunSpec) -> float:
@@ -79,15 +83,15 @@ class SimulatedNetwork(SharedPeer):
 
 
 class PlannedNetwork(SimulatedNetwork):
-    """A simulation on a :class:`.RunClock`, which decides on each round of a plan anew.
+    """A simulation on a :class:`.RunClock`, which decides round by round who trains.
 
-    So clients get one round at a time.
+    The clients therefore get one round at a time.
     """
 
     time: RunClock
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
-        """Also start the clock."""
+        """Register the run with the peer, and start the clock."""
         super().begin(spec, plan)
         self.time = RunClock(
             self._network, spec, plan, self.option_scopes, self._options, self._pin
@@ -105,31 +109,31 @@ class PlannedNetwork(SimulatedNetwork):
             slots: dict[int, int | None] = {node: order.tasks[node].slot for node in nodes}
         else:
             slots = {node: plan.slot(node, order.first) for node in nodes}
-        found = {n: deliveries.arrived(s) for n, s in slots.items() if s is not None and s >= 0}
+        arrivals = {n: deliveries.arrived(s) for n, s in slots.items() if s is not None and s >= 0}
         if self._sums:  # a node without a slot may be asked for the mean
-            found = {node: self._sums.delivered(found.get(node)) for node in nodes}
-        return {node: {"arrived": arrived} for node, arrived in found.items()}
+            arrivals = {node: self._sums.delivered(arrivals.get(node)) for node in nodes}
+        return {node: {"arrived": arrived} for node, arrived in arrivals.items()}
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
-        """Return the models that the nodes of this round do without."""
+        """Return the missing and stale models that this round's nodes report."""
         return self.time.start_round(order.first)
 
     def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:
-        """Return those of the simulated devices."""
+        """Return node -> its simulated training time and upload rate."""
         return self.time.timings(answers.last)
 
 
 class OrderedNetwork(SimulatedNetwork):
-    """A simulation on an :class:`.OrderClock`, in which a project's strategy orders each step."""
+    """A simulation on an :class:`.OrderClock`, in which a user's strategy directs each step."""
 
     time: OrderClock
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
-        """Also start the clock."""
+        """Register the run with the peer, and start the clock."""
         super().begin(spec, plan)
         self.time = OrderClock(self._network, spec, self._roster, self._options)
         return self.time.take()
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
-        """Return the answers that arrive on the clock."""
+        """Return the answers that arrive in simulated time."""
         return self._pooled(plan, order, self.time.carry_out(plan, order, records, send))

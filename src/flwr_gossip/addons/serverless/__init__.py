@@ -1,7 +1,7 @@
-"""``serverless``: runs a project's own strategy object without a server that averages.
+"""``serverless``: runs a user's Flower strategy, while the nodes do the averaging.
 
-It builds on :mod:`...strategies.bridge`. What the object's methods do becomes orders
-(:mod:`.server`), unless a plan says it all in advance.
+:mod:`...strategies.bridge` intercepts the strategy's messages, and :mod:`.server` turns them into
+orders, unless a plan fixes all rounds in advance.
 
 The nodes do what the strategy does. If it
 

@@ -1,4 +1,4 @@
-"""The function ``serverless``."""
+"""The public function ``serverless``, which wraps a Flower strategy so that the nodes average."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Says how an ordered model spreads among the nodes."""
+"""Broadcast of the global model under ``serverless``: a binary tree, and which holders to ask.
+
+Here, a *holder* is any node that stores the model. The ServerApp, the clients and the simulated
+network share these rules.
+"""
 
 from __future__ import annotations
 
@@ -9,31 +13,34 @@ from flwr_gossip.server_free.arrays.speeds import fastest_first
 from flwr_gossip.server_free.sections.model_orders import MOST_HOLDERS
 
 NUM_REPLICAS = 3
-"""Nodes that keep the start of a training, for the case that the strategy discards the round."""
+"""Nodes that store a round's starting model, in case the strategy discards the round."""
 
 
-def passing_tree(sources: list[int], others: list[int], has_it: bool) -> dict[int, int]:
-    """Return node -> the node that it waits for, so that each sends the model at most twice."""
-    senders = [*sources, *others]
-    direct = 2 * len(sources) if has_it else 0
-    return {node: senders[place // 2] for place, node in enumerate(others) if place >= direct}
+def passing_tree(sources: list[int], receivers: list[int], has_it: bool) -> dict[int, int]:
+    """Return node -> its parent in a broadcast tree, in which each node sends at most twice.
+
+    If the ``sources`` have the model already (``has_it``), their children wait for no parent.
+    """
+    senders = [*sources, *receivers]
+    num_direct = 2 * len(sources) if has_it else 0
+    return {node: senders[i // 2] for i, node in enumerate(receivers) if i >= num_direct}
 
 
 class Holders(NamedTuple):
-    """The nodes that have a model: those that share the sending, and those on slow lines."""
+    """The nodes that have a model. ``preferred`` ones share the load; ``slow`` ones are backups."""
 
     preferred: list[int]
     slow: list[int]
 
     @staticmethod
     def of(nodes: Sequence[int], speeds: Mapping[int, float]) -> Holders:
-        """Return the holders with the fastest first; ``speeds`` is that of :class:`.Sharing`."""
+        """Rank the nodes, fastest first. ``speeds`` has their bandwidths relative to the median."""
         ranked = fastest_first(nodes, speeds)
-        num_usual = sum(speeds.get(node, 1.0) >= 1 for node in nodes) or len(nodes)
-        return Holders(ranked[:num_usual], ranked[num_usual:])
+        num_fast = sum(speeds.get(node, 1.0) >= 1 for node in nodes) or len(nodes)
+        return Holders(ranked[:num_fast], ranked[num_fast:])
 
-    def asked_by(self, turn: int) -> list[int]:
-        """Return those that a reader asks one after another. Readers take turns by their slots."""
-        usual = self.preferred
-        asked = [usual[(turn + n) % len(usual)] for n in range(min(len(usual), MOST_HOLDERS))]
-        return (asked + self.slow[:MOST_HOLDERS])[:MOST_HOLDERS]
+    def asked_by(self, offset: int) -> list[int]:
+        """Return the holders that a reader tries in order, rotated by its slot to spread load."""
+        fast = self.preferred
+        rotated = [fast[(offset + n) % len(fast)] for n in range(min(len(fast), MOST_HOLDERS))]
+        return (rotated + self.slow[:MOST_HOLDERS])[:MOST_HOLDERS]

@@ -1,1 +1,1 @@
-"""Gets the model that the ServerApp has ordered, and takes a server optimizer's step."""
+"""The nodes' side of ``serverless``: getting the global model, and server optimizer steps."""

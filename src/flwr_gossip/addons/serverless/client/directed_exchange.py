@@ -1,4 +1,9 @@
-"""Gets the model that the ServerApp has ordered, in place of the one that a plan would mix."""
+"""Gets the model that a node trains or evaluates in a server-directed run (``serverless``).
+
+The ServerApp's order, not a plan, names the model: usually a weighted mean of a round's trained
+models. The node fetches it from a peer, or else computes it. Replica nodes (``order.keepers``) then
+store it for others.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ from flwr_gossip.server_free.support.logs import RateLimitedLog, node_list, sani
 
 @dataclass(frozen=True, slots=True)
 class DirectedExchange:
-    """Gets the model that the ServerApp has ordered, which is computed only if nobody has it."""
+    """Carries out one ``model_order`` at this node."""
 
     model_order: ReceivedModelOrder
     plan: Plan
@@ -35,57 +40,66 @@ class DirectedExchange:
     options: ExchangeOptions
 
     def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
-        """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
+        """Return the model for the work after ``round``, or raise ``PeerError`` if it is lost.
+
+        With ``closes``, the round's own holders average together, instead of the next round's.
+        """
         order, upload = self.model_order
-        is_keeper = self.peer_client.context.node in order.keepers
-        last = round + trains  # of the order
-        mixed = self._fetched(last, with_records=trains or is_keeper)
+        is_replica = self.peer_client.context.node in order.keepers
+        last = round + trains  # the order's last round
+        mixed = self._fetched(last, with_records=trains or is_replica)
         if mixed is None:
             mixed = self._computed(
                 compute, MixingScope.HOLDERS if closes else MixingScope.NEXT_HOLDERS
             )
         mixed = structs.replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
-        if is_keeper:
+        if is_replica:
             self._store(mixed, order.upload or order.model.number, last)
         return mixed
 
     def _fetched(self, last: int, with_records: bool) -> Mixed | None:
-        """Return the model from the first node that delivers it."""
+        """Try this node's parent in the broadcast tree, then the holders; None if all fail."""
         order, node = self.model_order.order, self.peer_client.context.node
-        model, at_once = order.model, without_waiting(self.timeouts)
+        model, no_wait = order.model, without_waiting(self.timeouts)
         slot = self.plan.slot(node, last) if last else None
         speeds = self.options.sharing.speeds
-        others = Holders.of([one for one in model.holders if one != node], speeds)
-        holders = [node] * (node in model.holders) + others.asked_by(node if slot is None else slot)
-        sources = [(model.stored, holder, at_once) for holder in holders[:MOST_HOLDERS]]
+        remote = Holders.of([n for n in model.holders if n != node], speeds)
+        holders = [node] * (node in model.holders) + remote.asked_by(node if slot is None else slot)
+        sources = [(model.stored, holder, no_wait) for holder in holders[:MOST_HOLDERS]]
         if node in order.parents:
             sources.insert(0, (last, order.parents[node], self.timeouts))
         for round, holder, timeouts in sources:
             id = ModelId(round, model.number, holder, Kind.ORDERED)
             answer = self._whole(id, timeouts, with_records)
             if isinstance(answer, Mixed):
-                if answer.missing_slots and model.holders:  # that node has had to compute it anew
+                if answer.missing_slots and model.holders:  # that node had to recompute it
                     continue
                 return answer
             self.log.warning(f"gossip: no model from node {holder}: {sanitize(answer.reason, 300)}")
         return None
 
     def _whole(self, id: ModelId, timeouts: FetchTimeouts, with_records: bool) -> Mixed | Missing:
+        """Fetch a stored model, with its extra arrays (records, optimizer state) if asked."""
         main = self.fetcher.fetch(id, timeouts)
         if isinstance(main, Missing):
             return main
-        beside: Model | Missing = {}
+        extra: Model | Missing = {}
         if with_records and main.metadata.has_records:
-            beside = self.fetcher.extra_arrays(replace(id, kind=Kind.BESIDE), main.model)
-        if isinstance(beside, Missing):
-            return beside
-        notes = ModelMetadata(start=main.metadata.start, missing_slots=main.metadata.missing_slots)
-        lacking = sorted(
-            self.model_order.order.model.included_slots.intersection(notes.missing_slots or ())
+            extra = self.fetcher.extra_arrays(replace(id, kind=Kind.BESIDE), main.model)
+        if isinstance(extra, Missing):
+            return extra
+        metadata = ModelMetadata(
+            start=main.metadata.start, missing_slots=main.metadata.missing_slots
         )
-        return Mixed({**main.model, **beside}, next_round=0, missing_slots=lacking, metadata=notes)
+        missing_slots = sorted(
+            self.model_order.order.model.included_slots.intersection(metadata.missing_slots or ())
+        )
+        return Mixed(
+            {**main.model, **extra}, next_round=0, missing_slots=missing_slots, metadata=metadata
+        )
 
-    def _computed(self, compute: Compute, company: MixingScope) -> Mixed:
+    def _computed(self, compute: Compute, scope: MixingScope) -> Mixed:
+        """Compute the mean: with the order's averagers if this node is one, or else alone."""
         order, node = self.model_order.order, self.peer_client.context.node
         model = order.model
         if model.number == INITIAL_NUMBER:
@@ -95,38 +109,39 @@ class DirectedExchange:
                 f"no node has delivered the model that the strategy has sent; it was at "
                 f"{node_list(model.holders)}. Check that this peer can reach theirs."
             )
-        own = self.plan.slot(node, model.round)
+        local_slot = self.plan.slot(node, model.round)
         if node in order.averagers:
-            mixed = compute(order.averagers.index(node), model.round, company)
+            mixed = compute(order.averagers.index(node), model.round, scope)
         else:
             timely = model.weights.keys() - model.stand_ins.keys() or model.weights.keys()
-            slot = own if own is not None and own in timely else min(timely)
+            slot = local_slot if local_slot is not None and local_slot in timely else min(timely)
             mixed = compute(slot, model.round, MixingScope.ALONE)
-        missing = {one.slot: one for one in mixed.missing if one.round == model.round}
+        missing = {m.slot: m for m in mixed.missing if m.round == model.round}
         if mixed.is_average and (model.included_slots or model.weights.keys()) <= missing.keys():
             # The result would consist of the replies that the strategy has dropped.
             reason = missing[min(model.included_slots or model.weights)].reason
             raise PeerError(f"none of the models that the strategy averages has arrived: {reason}")
-        lacking = tuple(sorted(model.included_slots & missing.keys()))
-        if self.options.secure or not lacking:
+        missing_slots = tuple(sorted(model.included_slots & missing.keys()))
+        if self.options.secure or not missing_slots:
             return mixed
-        notes = structs.replace(mixed.metadata, missing_slots=lacking)
-        return structs.replace(mixed, missing_slots=lacking, metadata=notes)
+        metadata = structs.replace(mixed.metadata, missing_slots=missing_slots)
+        return structs.replace(mixed, missing_slots=missing_slots, metadata=metadata)
 
     def _store(self, mixed: Mixed, number: int, round: int) -> None:
-        main = {name: one for name, one in mixed.model.items() if travels_alone(name)}
-        beside = {name: one for name, one in mixed.model.items() if name not in main}
+        """Store a replica of the model at this node's peer."""
+        main = {name: array for name, array in mixed.model.items() if travels_alone(name)}
+        extra = {name: array for name, array in mixed.model.items() if name not in main}
         id = ModelId(round, number, self.peer_client.context.node, Kind.ORDERED)
         if self.options.secure and not (mixed.is_average or self.model_order.upload):
-            # A replacement must not pass for the mean: its readers could sum with no other node.
+            # A fallback must not pass for the mean: its readers could then join no secure sum.
             notice = ModelMetadata(failure="it has not got the mean itself")
             self.peer_client.publish(id, notice.attached_to({}, ()), (), keep=True)
             return
-        if beside:  # first, since its readers do not wait for it
-            self.peer_client.publish(replace(id, kind=Kind.BESIDE), beside, (), keep=True)
-        notes = ModelMetadata(
+        if extra:  # first, since readers do not wait for these arrays
+            self.peer_client.publish(replace(id, kind=Kind.BESIDE), extra, (), keep=True)
+        metadata = ModelMetadata(
             start=mixed.metadata.start,
-            has_records=bool(beside),
+            has_records=bool(extra),
             missing_slots=mixed.metadata.missing_slots,
         )
-        self.peer_client.publish(id, notes.attached_to(main, ()), (), keep=True)
+        self.peer_client.publish(id, metadata.attached_to(main, ()), (), keep=True)

@@ -1,17 +1,18 @@
-"""The step of a server optimizer, which each node takes after it has averaged the models.
+"""A replicated server optimizer (FedAdam etc.): each node takes the step after averaging.
 
-The nodes' states must have the same bits, since an adaptive step amplifies any difference. So all
-nodes add the models in the same order. They may still differ if a model is lost on one link. Each
-model therefore carries a digest of the x from which it was trained, and a node continues from the
-state that most nodes have. It fetches that state only if it does not have it.
+The optimizer's state consists of its moments and the global model x. It must be bitwise identical
+at all nodes, since an adaptive step amplifies any difference, so all nodes add the models in the
+same order. States may still diverge if a model is lost on one link. Each model therefore carries a
+digest of the x from which it was trained, and a node continues from the most common state, which it
+fetches only if necessary.
 
 - The run reports a model that is lost on one link as missing.
 - A node whose own training failed may differ in the last bits if the models are averaged in parts.
   It recovers in the same way.
 - If all nodes of a round crash, their successors recompute the state from one of the two rounds
   before.
-- If no node delivers a state, the step is left out, the moments begin at zero, and the run reports
-  a missing model.
+- If no node delivers a state, the step is skipped, the moments are reset to zero, and the run
+  reports a missing model.
 - A resumed run continues with the moments.
 """
 
@@ -36,8 +37,8 @@ from flwr_gossip.server_free.messages import Arrived, Finding, Findings, Missing
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.plans import Plan, in_fetch_order
 
-_REACH = 3
-"""Rounds to go back if all holders of a round are gone, and the state with them."""
+_LOOKBACK = 3
+"""How many rounds to search for a state, if all holders of the latest round are gone."""
 
 Moments = dict[str, Model]
 """The state of the optimizer: a model for each name in ``Algorithm.own``."""
@@ -45,7 +46,7 @@ Moments = dict[str, Model]
 
 @dataclass(frozen=True, slots=True)
 class ServerStep:
-    """Takes the steps of one ``node``; ``initial`` returns the initial arrays."""
+    """Takes the optimizer's steps at one ``node``; ``initial`` returns the initial arrays."""
 
     optimizer: ServerOptimizer
     plan: Plan
@@ -58,12 +59,12 @@ class ServerStep:
     def after(self, slot: int, round: int, average: Callable[[int], Mixed], trains: bool) -> Mixed:
         """Return the model and the state after ``round``; ``average`` mixes a round's models."""
         missing: list[MissingModel] = []
-        for used in range(round, max(0, round - _REACH), -1):
-            mixed = average(used)
+        for source_round in range(round, max(0, round - _LOOKBACK), -1):
+            mixed = average(source_round)
             missing += mixed.missing
             main, _ = split(mixed.model, ())
-            weights = {name: one for name, one in main.items() if self.roles.is_trained(name, one)}
-            state = self._state(slot, used, mixed, weights)
+            weights = {name: a for name, a in main.items() if self.roles.is_trained(name, a)}
+            state = self._state(slot, source_round, mixed, weights)
             if not (state or mixed.is_average) and self.arrived:
                 state = self._own_state(slot, mixed, weights, self.arrived.fallback)
             if state or mixed.is_average:
@@ -75,7 +76,7 @@ class ServerStep:
         elif mixed.is_average and mixed.received_metadata.has_examples(
             without=_missing_slots(mixed)
         ):
-            state, findings = self._stepped(used, weights, state)
+            state, findings = self._stepped(source_round, weights, state)
         return replace(
             mixed,
             model=mixed.model | join(state[START], state),
@@ -88,7 +89,7 @@ class ServerStep:
         )
 
     def _lost_state(self, slot: int, round: int) -> list[MissingModel]:
-        """Return the entry by which the ServerApp learns that the moments begin anew."""
+        """Return the missing-model entry that notifies the ServerApp of the moments' reset."""
         reason = "no node has delivered the server optimizer's state"
         lost = [
             (source, Missing(ModelId(round, source.slot, source.node), "gone", reason))
@@ -97,7 +98,7 @@ class ServerStep:
         return missing_models(lost, self.node, slot, Replacement("no step, and moments of zero"))
 
     def _new_state(self, weights: Model) -> Moments:
-        zeros: Model = {name: np.zeros_like(one) for name, one in weights.items()}
+        zeros: Model = {name: np.zeros_like(array) for name, array in weights.items()}
         return dict.fromkeys(self.optimizer.own, zeros) | {START: weights}
 
     def _state(self, slot: int, round: int, mixed: Mixed, weights: Model) -> Moments:
@@ -110,12 +111,13 @@ class ServerStep:
         common = max(votes, key=votes.__getitem__, default=None)
         missing = _missing_slots(mixed)
         row = in_fetch_order(self.plan.row(slot, round), slot)
-        holders = [one for one in row if one.node in starts or one.slot not in missing]
+        holders = [s for s in row if s.node in starts or s.slot not in missing]
+        # Try the holders of the most common state first, beginning with this node.
         holders.sort(
-            key=lambda one: (
-                starts.get(one.node, common) != common,
-                one.node != self.node,
-                one.node not in starts,
+            key=lambda source: (
+                starts.get(source.node, common) != common,
+                source.node != self.node,
+                source.node not in starts,
             )
         )
         names = self.optimizer.own
@@ -128,7 +130,7 @@ class ServerStep:
     def _own_state(
         self, slot: int, mixed: Mixed, weights: Model, latest: tuple[int, int] | None
     ) -> Moments:
-        """Return the state of the slot's ``latest`` training, a round and its holder."""
+        """Return the state of the slot's ``latest`` training, given as (round, holder)."""
         if latest is None:
             return self._state(slot, 1, mixed, weights)
         private = self.fetcher.private_arrays_of(slot, latest[0], mixed.model, holder=latest[1])
@@ -137,22 +139,22 @@ class ServerStep:
     def _stepped(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
         """Return the state after the step towards the averaged ``weights``.
 
-        The findings are the presumed variances that it has taken below zero, as Flower's does.
+        The findings name presumed variances that the step has made negative, as Flower's would.
         """
         roles, keys = self.roles, self.optimizer.own
-        after = {key: dict(state[key]) for key in keys}
+        new_state = {key: dict(state[key]) for key in keys}
         findings: set[tuple[Finding, str]] = set()
         for name, mean in weights.items():
             if roles.is_unchanged(name, mean) and roles.is_unchanged(name, state[START][name]):
                 continue  # a constant
             wide = np.result_type(mean, np.float32)
-            given = (np.asarray(one, wide) for one in (mean, *(state[key][name] for key in keys)))
-            for key, array in zip(keys, self.optimizer.step(round, *given), strict=True):
-                after[key][name] = np.asarray(array, mean.dtype)
-            if roles.is_positive(name, mean) and after[START][name].min(initial=0) < 0:
+            inputs = (np.asarray(a, wide) for a in (mean, *(state[key][name] for key in keys)))
+            for key, array in zip(keys, self.optimizer.step(round, *inputs), strict=True):
+                new_state[key][name] = np.asarray(array, mean.dtype)
+            if roles.is_positive(name, mean) and new_state[START][name].min(initial=0) < 0:
                 findings.add(("made negative", name))
-        return dict(after), frozenset(findings)
+        return dict(new_state), frozenset(findings)
 
 
 def _missing_slots(mixed: Mixed) -> set[int]:
-    return {one.slot for one in mixed.missing}
+    return {entry.slot for entry in mixed.missing}

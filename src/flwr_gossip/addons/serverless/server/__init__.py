@@ -1,1 +1,1 @@
-"""Gives an order for each step of a strategy, and knows where each of its models is."""
+"""The ServerApp's side of ``serverless``: orders each step, and tracks where the models are."""

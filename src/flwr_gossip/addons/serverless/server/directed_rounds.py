@@ -1,4 +1,10 @@
-"""Rounds in which the nodes do exactly what a project's strategy does: one order for each step."""
+"""Server-directed rounds: translates the messages of a user's strategy into orders to the nodes.
+
+Under ``serverless``, the train and evaluate messages of Flower's loop end up here. Trained models
+stay at the nodes, and the replies carry placeholders. Averaging the placeholders yields a lazily
+loaded *content* (the arrays of a record), whose :class:`.ModelRef` identifies the mean. What the
+nodes cannot reproduce is refused with a ``PlanError``.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +39,7 @@ from .step_watch import comment_on_codec, is_optimizer_step
 from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
-"""The means of one round, by their shares."""
+"""The means of one round, keyed by their normalized weights."""
 
 _ONE_MODEL = "With wait_for, all nodes of a round train the same model once: leave that option out."
 _UNCHANGED = (
@@ -48,22 +54,22 @@ _BY_EXAMPLES = "wait_for cannot tell the weight of a node without a reply: leave
 
 
 @dataclass(frozen=True, slots=True)
-class _Wave:
-    """The messages of one order: each for another node, and all with the same model."""
+class _Batch:
+    """The messages of one cohort: each goes to a different node, and all have the same model."""
 
     model: ModelRef
     places: dict[int, int]
-    """Node -> the place of its message among all that were sent."""
+    """Node -> the index of its message in ``sent``."""
 
     def order(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Cohort:
-        """Return the order for these messages; ``slots`` is by their places, for a training."""
-        own = records_of({node: sent[place] for node, place in self.places.items()})
-        by_node = {node: slots.get(place, 0) for node, place in self.places.items()}
-        return Cohort(self.model, by_node, replace(own, timeout_s=timeout_s))
+        """Return the cohort for these messages. For training, ``slots`` maps index -> slot."""
+        records = records_of({node: sent[index] for node, index in self.places.items()})
+        by_node = {node: slots.get(index, 0) for node, index in self.places.items()}
+        return Cohort(self.model, by_node, replace(records, timeout_s=timeout_s))
 
 
 class DirectedRounds(Rounds):
-    """See :class:`.Rounds`; ``initial`` is the content of the initial model."""
+    """Runs each batch of train or evaluate messages; ``initial`` is the initial model's content."""
 
     def __init__(
         self, strategy: ProjectStrategy, loop: SegmentLoop, refusals: Refusals, initial: Any
@@ -84,14 +90,15 @@ class DirectedRounds(Rounds):
         self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
         self._means: _Means = WeakValueDictionary()  # of the latest round
         self._has_begun = False
-        self._start: ArrayRecord | None = None  # of the latest round, while steps are watched
-        may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers  # or advise it
+        self._start: ArrayRecord | None = None  # the latest round's start, while watching for steps
+        # If transfers take time, the run may advise a codec even though it has none.
+        may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers
         self._watches_steps = may_compress and not run.spec.has_optimizer
         self._summed = SummedModels(self._store)
-        self._held = initial  # the model with which the strategy goes on
+        self._held = initial  # the model with which the strategy continues
         self._replaced = None  # after a resume, the initial model, until the loop has another one
-        # Flower's loop passes its model to the run. A project's own loop does not, so the model
-        # that it has sent or averaged last is taken at the end of the round.
+        # Flower's loop passes its model to the run, but a user's loop does not. In that case, the
+        # model sent or averaged last becomes the current model at the end of the round.
         self._last_used: Any = None
         if run.state.current is not None:
             self._held = self._known.content(self._store.add(run.state.current), self._is_old)
@@ -99,16 +106,16 @@ class DirectedRounds(Rounds):
 
     @property
     def fetched(self) -> set[int]:
-        """The rounds after which the ServerApp has got a model."""
+        """The rounds after which the ServerApp has fetched a model."""
         return self._store.fetched
 
     @property
     def current_content(self) -> Any:
-        """The content with which the loop goes on."""
+        """The model with which the loop continues."""
         return self._held
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
-        """Let exactly these nodes train, each as often as it was asked."""
+        """Have the addressed nodes train, once per message, and return each message's reply."""
         run = self._run
         if self._trained:
             self._trained.close()
@@ -116,27 +123,27 @@ class DirectedRounds(Rounds):
         if sent and not self._strategy.optimizer:
             self._known.follow_first(sent[0].model)
         self._let_in(sent, timeout_s, trains=True)
-        waves = self._waves(sent, round, trains=True)
+        batches = self._waves(sent, round, trains=True)
         if sent:
             self._last_used = sent[0].model
-        if waves and self._watches_steps:
-            self._watch_step(waves[0].model, round)
-        self._known.begin_round([wave.model for wave in waves])
-        turn = sorted((node, place) for wave in waves for node, place in wave.places.items())
-        nodes = [node for node, _ in turn]
-        slots = {place: slot for slot, (_, place) in enumerate(turn)}
+        if batches and self._watches_steps:
+            self._watch_step(batches[0].model, round)
+        self._known.begin_round([batch.model for batch in batches])
+        assignments = sorted((node, i) for batch in batches for node, i in batch.places.items())
+        nodes = [node for node, _ in assignments]
+        slots = {index: slot for slot, (_, index) in enumerate(assignments)}
 
-        if len(waves) > 1 and self._steps.closes_early:
-            deed = "sends different models, or several messages to a node,"
-            self._refusals.refuse(deed, round, _ONE_MODEL)
-        if waves and self._steps.reuses_updates:
-            self._check_unchanged(waves[0].model, round)
+        if len(batches) > 1 and self._steps.closes_early:
+            action = "sends different models, or several messages to a node,"
+            self._refusals.refuse(action, round, _ONE_MODEL)
+        if batches and self._steps.reuses_updates:
+            self._check_unchanged(batches[0].model, round)
         self._is_complete = False
-        orders = [wave.order(sent, timeout_s, slots) for wave in waves]
-        replied, silent = self._steps.train(round, nodes, orders)
+        cohorts = [batch.order(sent, timeout_s, slots) for batch in batches]
+        replied, silent = self._steps.train(round, nodes, cohorts)
         if (summed := run.state.result.secure_sums.get(round)) and not summed.skipped:
-            self._summed.add(waves[0].model)
-        forms = {slot: one.form for slot, one in replied.items() if one.form}
+            self._summed.add(batches[0].model)
+        forms = {slot: reply.form for slot, reply in replied.items() if reply.form}
         trained = {slot: replied[slot].records for slot in forms}
         self._strategy.add_round(round, trained)
         self._steps.end_training()
@@ -145,37 +152,37 @@ class DirectedRounds(Rounds):
         order_mean = partial(self._order_mean, round, run.state.names, self._means)
         models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
         return [
-            Reply.of(trained[slots[place]], models, slots[place])
-            if slots.get(place) in trained
-            else self._without_result(one, silent)
-            for place, one in enumerate(sent)
+            Reply.of(trained[slots[index]], models, slots[index])
+            if slots.get(index) in trained
+            else self._without_result(message, silent)
+            for index, message in enumerate(sent)
         ]
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
-        """Let exactly these nodes evaluate."""
+        """Have the addressed nodes evaluate, and return each message's reply."""
         run, round = self._run, self._run.state.last
         self._let_in(sent, timeout_s, trains=False)
         records: dict[int, RecordDict] = {}
         silent = Silent(set(), set())
-        everyone = Evaluated(round, {}, {})
-        for wave in self._waves(sent, round, trains=False):
-            evaluated, of_wave = self._steps.evaluate(wave.order(sent, timeout_s, {}))
+        combined = Evaluated(round, {}, {})
+        for batch in self._waves(sent, round, trains=False):
+            evaluated, batch_silent = self._steps.evaluate(batch.order(sent, timeout_s, {}))
             for node, reported in run.answers.reports.items():
                 if not reported.report.failure:
-                    records[wave.places[node]] = evaluated.replies[node].content
-            silent = silent.union(of_wave)
-            everyone.replies.update(evaluated.replies)
-            everyone.metrics.update(evaluated.metrics)
-        if everyone.replies:
-            add_evaluation(self._strategy, run, everyone)
+                    records[batch.places[node]] = evaluated.replies[node].content
+            silent = silent.union(batch_silent)
+            combined.replies.update(evaluated.replies)
+            combined.metrics.update(evaluated.metrics)
+        if combined.replies:
+            add_evaluation(self._strategy, run, combined)
         run.roster.check_alive()
         return [
-            Reply.of(records[place]) if place in records else self._without_result(one, silent)
-            for place, one in enumerate(sent)
+            Reply.of(records[index]) if index in records else self._without_result(message, silent)
+            for index, message in enumerate(sent)
         ]
 
     def for_project(self, model: Any) -> Any:
-        """Return the loop's own model, so that changes in place count as with a server."""
+        """Return the loop's model itself, so that in-place changes count as with a server."""
         return self._held if model is self._replaced else model
 
     def for_loop(self, model: Any) -> Any:
@@ -183,14 +190,14 @@ class DirectedRounds(Rounds):
         return model
 
     def aggregated(self, model: Any | None) -> Any | None:
-        """Note the model that the loop goes on with, which may be any."""
+        """Adopt the strategy's result, which may be any model, as the current model."""
         self._last_used = None
         if model is not None:
             self._held, self._replaced = model, None
         return model
 
     def complete(self, is_done: bool = False) -> None:
-        """Have the round logged and saved, unless that was done; perhaps end the run."""
+        """Log and checkpoint the round, unless that was done. With ``is_done``, end the run."""
         state = self._run.state
         if self._is_complete and (state.is_over or not is_done):
             return
@@ -198,15 +205,17 @@ class DirectedRounds(Rounds):
         self._hold_last_used()
         self._steps.end_round()
         is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
-        has_one = len(self._means) <= 1 and not any(map(self._store.diverged, self._means.values()))
-        if state.last and is_measured and has_one:  # all go on from one model
+        is_single = len(self._means) <= 1 and not any(
+            map(self._store.diverged, self._means.values())
+        )
+        if state.last and is_measured and is_single:  # all nodes continue from one model
             self._run.apply(MixingChange(consensus_distance={state.last: 0.0}))
         if self._run.checkpointer.is_saving:
             self._steps.secure(self._ref_of(self._held, state.last))
         if state.is_over:
             self.finish()
         elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
-            with suppress(ModelError):  # it may get the nodes' form only when it is sent
+            with suppress(ModelError):  # the model may fit the nodes only once it is sent
                 ref = self._known.ref_of(self._held)
                 state.show(record_with(self._known.content(ref, is_old=False)))
         self._loop.complete(is_done)
@@ -227,12 +236,12 @@ class DirectedRounds(Rounds):
         self._fetch_kept()
 
     def save_models(self) -> None:
-        """Fetch the models that are still needed, except for a single site's own."""
-        with suppress(PeerError):  # one that is lost says so when it is used
+        """Fetch the models that are still needed, except means of a single site's model."""
+        with suppress(PeerError):  # a lost model raises an error when it is used
             self._store.fetch_kept(without=self._store.single_replies())
 
     def rescue(self) -> None:
-        """Fetch the models that code of the project has kept, before its error ends the run."""
+        """Fetch the models that user code still refers to, before its error ends the run."""
         self._fetch_kept()
         if self._run.state.last:
             self._hold_last_used()
@@ -243,7 +252,7 @@ class DirectedRounds(Rounds):
             self._held, self._last_used = self._last_used, None
 
     def _without_result(self, sent: Sent, silent: Silent) -> Reply | None:
-        """Return the failure of a message; None if ``wait_for`` has closed its order before."""
+        """Return a failure reply, or None if ``wait_for`` closed the order without the node."""
         roster = self._run.roster
         if self._steps.closes_early and roster.node_of(sent.node_id) in silent.unawaited:
             return None
@@ -255,14 +264,14 @@ class DirectedRounds(Rounds):
         self._store.fetch_kept(without=())
 
     def _let_in(self, sent: Sequence[Sent], timeout_s: float, trains: bool) -> None:
-        """Update the members if messages are for a node that has just come, or that was absent.
+        """Update the roster if messages address a new node (-1) or an absent one.
 
-        With Flower, a ClientApp that crashes costs one reply, since each message starts a new one.
-        So the order waits for the absent nodes that it is for. It also waits for an absent node
-        whose peer has the only copy of a model, since the others can fetch it only from there.
+        In Flower, a ClientApp's crash costs only one reply, since each message starts a new
+        ClientApp. So the order waits for its absent recipients. It also waits for an absent node
+        whose peer has the only copy of a model.
         """
         run = self._run
-        nodes = {run.roster.node_of(one.node_id) for one in sent}
+        nodes = {run.roster.node_of(message.node_id) for message in sent}
         wait_s = min(timeout_s, run.spec.settings.join_timeout)
         has_returned = run.planner.arrivals.wait_for(
             (nodes - {-1}) | self._store.absent_holders(), wait_s
@@ -273,28 +282,28 @@ class DirectedRounds(Rounds):
         elif has_returned or run.state.is_over:  # a removed node must not get the final model
             readmit(run)
 
-    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Wave]:
+    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Batch]:
         """Divide the messages for live nodes into as few orders as possible."""
         roster = self._run.roster
-        contents = {id(one.model): one.model for one in sent}
+        contents = {id(message.model): message.model for message in sent}
         refs = {key: self._ref_of(content, round) for key, content in contents.items()}
         if trains and refs and self._strategy.optimizer:
             self._check_steps(set(refs.values()), round)
         settings = self._run.spec.settings
         if settings.secure if trains else settings.pools_metrics:
             self._check_summable(set(refs.values()), round, trains)
-        waves: dict[Hashable, list[_Wave]] = {}
-        for node, place in sorted((roster.node_of(one.node_id), p) for p, one in enumerate(sent)):
+        batches: dict[Hashable, list[_Batch]] = {}
+        for node, index in sorted((roster.node_of(m.node_id), i) for i, m in enumerate(sent)):
             if node in roster.live:
-                ref = refs[id(sent[place].model)]
-                alike = waves.setdefault((ref, sent[place].keys), [])
-                if all(node in wave.places for wave in alike):
-                    alike.append(_Wave(ref, {}))
-                next(wave for wave in alike if node not in wave.places).places[node] = place
-        return [wave for alike in waves.values() for wave in alike]
+                ref = refs[id(sent[index].model)]
+                group = batches.setdefault((ref, sent[index].keys), [])
+                if all(node in batch.places for batch in group):
+                    group.append(_Batch(ref, {}))
+                next(b for b in group if node not in b.places).places[node] = index
+        return [batch for group in batches.values() for batch in group]
 
     def _watch_step(self, sent: ModelRef, round: int) -> None:
-        """Recognize a project's own optimizer by the model that it has made of the last mean."""
+        """Detect a custom server optimizer by comparing the ``sent`` model with the last mean."""
         run, records = self._run, self._store.records
         # Only the record is kept: a reference to the model would make the ServerApp fetch it.
         start, self._start = self._start, records.get(sent)
@@ -308,22 +317,22 @@ class DirectedRounds(Rounds):
             comment_on_codec(name, run.spec.settings, may_be_adaptive=True, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:
-        """Stop unless the training goes on from the optimizer's one step, whose moments it gets."""
+        """Refuse unless training continues from the optimizer's single step, with its moments."""
         stepped, self._stepped = self._stepped, []
         is_followed = len(sent) == 1 and stepped in ([], list(sent))
         if not (is_followed and all(map(self._store.is_at_nodes, sent))):
             self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
 
     def _check_summable(self, sent: set[ModelRef], round: int, trains: bool) -> None:
-        """Stop unless the nodes of a secure sum get one model, and for a training a new one."""
+        """Refuse unless all nodes of a secure sum get the same model, a new one for training."""
         if len(sent) > 1:
-            deed, remedy = unequal("models", evaluating=not trains)
-            self._refusals.refuse(deed, round, remedy)
+            action, remedy = unequal("models", evaluating=not trains)
+            self._refusals.refuse(action, round, remedy)
         if trains and any(ref in self._summed for ref in sent):
             self._refusals.refuse("lets the nodes train a model a second time", round, _ONCE)
 
     def _check_unchanged(self, sent: ModelRef, round: int) -> None:
-        """Stop unless a training goes on from a mean, or from a model that was trained before."""
+        """Refuse unless training continues from a mean, or from a previously trained model."""
         if self._has_begun and sent not in self._unchanged:
             self._refusals.refuse("changes or replaces the averaged model", round, _UNCHANGED)
         self._has_begun = True
@@ -333,18 +342,19 @@ class DirectedRounds(Rounds):
         try:
             return self._known.ref_of(content)
         except ModelError as error:
-            deed = "goes on with a model that the nodes cannot take"
-            self._refusals.refuse(deed, round, f"The reason: {str(error).rstrip('.')}.")
+            action = "goes on with a model that the nodes cannot take"
+            self._refusals.refuse(action, round, f"The reason: {str(error).rstrip('.')}.")
 
     def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
+        """Return a lazy mean of the round's models; called when the strategy averages replies."""
         if self._strategy.optimizer:
             check_stepped(self._refusals, round)
-        ordered = self._steps.mean(round, weights, names)
-        if ordered is None:
-            deed = "gives the replies other weights than their examples"
-            self._refusals.refuse(deed, round, _BY_EXAMPLES)
+        at_nodes = self._steps.mean(round, weights, names)
+        if at_nodes is None:
+            action = "gives the replies other weights than their examples"
+            self._refusals.refuse(action, round, _BY_EXAMPLES)
         key = shares_of(weights)
-        ref = means[key] = means.get(key) or self._store.add_mean(ordered)
+        ref = means[key] = means.get(key) or self._store.add_mean(at_nodes)
         self._unchanged.add(ref)
         if self._strategy.optimizer:
             self._stepped.append(ref)

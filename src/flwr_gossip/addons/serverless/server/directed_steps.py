@@ -1,4 +1,9 @@
-"""The steps of a round that is ordered one by one: train, average, evaluate."""
+"""The steps of a server-directed round, in which the ServerApp orders training and evaluation.
+
+``serverless`` and Gossip with ``wait_for`` call these steps. The models stay at the nodes, and a
+:class:`.ModelStore` tracks them. With ``wait_for``, an order closes once enough nodes have replied,
+and a straggler's stale update may replace its model in the mean.
+"""
 
 from __future__ import annotations
 
@@ -54,34 +59,34 @@ class Cohort:
 
 
 class TrainedReply(NamedTuple):
-    """The records of a node's reply to a training, and the form of its model if it tells that."""
+    """A node's train reply: its records, and the form of its model if reported."""
 
     records: RecordDict
     form: ReplyForm | None
 
 
 class Silent(NamedTuple):
-    """The nodes without a reply: those that have missed the timeout, and those not waited for."""
+    """Nodes without a reply: ``overdue`` ones timed out, ``unawaited`` ones were not waited for."""
 
     overdue: set[int]
     unawaited: set[int]
 
     def union(self, other: Silent) -> Silent:
-        """Return the nodes of both."""
+        """Merge the two results."""
         return Silent(self.overdue | other.overdue, self.unawaited | other.unawaited)
 
 
 class RoundReplies(NamedTuple):
-    """Slot -> its training, and the nodes without a reply."""
+    """The train replies of a round by slot, and the nodes without a reply."""
 
     by_slot: dict[int, TrainedReply]
     silent: Silent
 
 
 class DirectedSteps:
-    """Has the steps of one run carried out; ``name`` is that of the strategy.
+    """Sends the orders for each step of one run; ``name`` is the strategy's name.
 
-    With ``wait_for``, late nodes are left out unless it ``reuses`` their updates.
+    With ``wait_for``, ``reuses`` says whether late nodes contribute stale updates or are left out.
     """
 
     def __init__(self, loop: SegmentLoop, name: str, reuses: bool) -> None:
@@ -91,11 +96,11 @@ class DirectedSteps:
         self._late = LateSites(loop.run, reuses)
         self._attendance: Attendance | None = None  # of the latest round, if it could close early
         self._start: ModelAtNodes | None = None
-        self._averaged: frozenset[int] = frozenset()  # the slots in its latest mean
+        self._averaged: frozenset[int] = frozenset()  # the slots in the round's latest mean
 
     @property
     def closes_early(self) -> bool:
-        """True if orders need not wait for all their nodes. A training has then only one wave."""
+        """True if orders need not wait for all their nodes. A round then has only one cohort."""
         return self._late.share < 1
 
     @property
@@ -103,29 +108,30 @@ class DirectedSteps:
         """True if the updates of late nodes are added to the models of later rounds."""
         return self.closes_early and self._late.reuses
 
-    def train(self, round: int, nodes: Sequence[int], waves: Sequence[Cohort]) -> RoundReplies:
-        """Let the waves train; ``nodes`` has the node of each slot."""
+    def train(self, round: int, nodes: Sequence[int], cohorts: Sequence[Cohort]) -> RoundReplies:
+        """Have the cohorts train, one after another; ``nodes`` has the node of each slot."""
         run, store = self._run, self.store
-        is_one_order = len(waves) == 1 and self._late.working.busy.isdisjoint(nodes)
-        fused = [store.make_ready(w.model, nodes if is_one_order else (), True) for w in waves]
+        is_one_order = len(cohorts) == 1 and self._late.working.busy.isdisjoint(nodes)
+        # The averagers of each cohort, if averaging and training fit into one order.
+        fused = [store.make_ready(c.model, nodes if is_one_order else (), True) for c in cohorts]
         run.apply(ProgressChange(plan=with_turn(run.state.plan, round, nodes)))
         order = run.planner.next_order(run.spec, run.state, self._loop.policy)
         self._attendance, self._averaged = None, frozenset()
         trained: dict[int, TrainedReply] = {}
         silent = Silent(set(), set())
-        for wave, averagers in zip(waves, fused, strict=True):
-            answers = self._train_wave(order, wave, averagers, nodes)
+        for cohort, averagers in zip(cohorts, fused, strict=True):
+            answers = self._train_wave(order, cohort, averagers, nodes)
             # These may include trainings that began in an earlier round.
             ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
             for node, records in ended.items():
                 form = answers.reports[node].report.model.form
-                trained[wave.slots[node]] = TrainedReply(records, form)
-            silent = silent.union(_silent(wave, answers))
-        if waves:
+                trained[cohort.slots[node]] = TrainedReply(records, form)
+            silent = silent.union(_silent(cohort, answers))
+        if cohorts:
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
             store.add_round(round, averagers, frozenset(silent.overdue))
-            store.add_start(round, [wave.model for wave in waves])
+            store.add_start(round, [cohort.model for cohort in cohorts])
         else:
             self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
         if silent.unawaited and self.closes_early:
@@ -133,60 +139,62 @@ class DirectedSteps:
         return RoundReplies(dict(sorted(trained.items())), silent)
 
     def end_training(self) -> None:
-        """Tell the records that the round has its metrics; raise if the run is hopeless."""
+        """Notify the run's records that the metrics are complete; raise if the run cannot go on."""
         self._loop.check_nodes()
         self._loop.end_training()
         self._loop.check_exchange()
 
     def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
-        """Return the mean of the latest round's replies with these weights, by slot.
+        """Describe the mean of the latest round's replies with ``weights`` by slot.
 
-        It is None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
+        Returns None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
         """
-        attendance, chosen = self._attendance, {slot: float(one) for slot, one in weights.items()}
-        complete = attendance.completed(chosen) if attendance else chosen
-        if complete is None:
+        attendance, requested = self._attendance, {slot: float(w) for slot, w in weights.items()}
+        all_weights = attendance.completed(requested) if attendance else requested
+        if all_weights is None:
             return None
-        self._averaged = frozenset(complete)
-        self._run.apply(NodeChange(contributions=(Contributions(weights={round: complete}),)))
-        mean = ModelAtNodes(round=round, weights=complete, names=names)
+        self._averaged = frozenset(all_weights)
+        self._run.apply(NodeChange(contributions=(Contributions(weights={round: all_weights}),)))
+        mean = ModelAtNodes(round=round, weights=all_weights, names=names)
         if attendance and attendance.stand_ins:
             return structs.replace(
                 mean,
                 stand_ins=attendance.stand_ins,
                 start=self._start,
-                catch_up=attendance.catch_up(complete),
+                catch_up=attendance.catch_up(all_weights),
             )
         return mean
 
-    def evaluate(self, wave: Cohort) -> tuple[Evaluated, Silent]:
-        """Return the evaluations of a wave's nodes, and the nodes without a reply."""
+    def evaluate(self, cohort: Cohort) -> tuple[Evaluated, Silent]:
+        """Have a cohort evaluate. Return its results, and the nodes without a reply."""
         run, store = self._run, self.store
-        closing = self._late.for_evaluation()
-        busy = self._late.working.busy if closing else frozenset()
-        nodes = self._free_first([node for node in wave.slots if node not in busy])
-        model = store.order(wave.model, nodes, False, store.make_ready(wave.model, nodes, False))
-        sender = store.sender_of(wave.model, nodes)
+        cutoff = self._late.for_evaluation()
+        busy = self._late.working.busy if cutoff else frozenset()
+        nodes = self._free_first([node for node in cohort.slots if node not in busy])
+        model = store.order(
+            cohort.model, nodes, False, store.make_ready(cohort.model, nodes, False)
+        )
+        sender = store.sender_of(cohort.model, nodes)
         model = store.with_sender(model, sender)
         tasks = {node: EvaluationTask(slot=0, collect=node == sender) for node in nodes}
         order = EvaluationOrder(round=run.state.last, tasks=tasks, model=model)
-        records = replace(wave.records, late=store.last.late, early_cutoff=closing)
+        records = replace(cohort.records, late=store.last.late, early_cutoff=cutoff)
         evaluated = evaluate_at_nodes(run, order, records)
-        store.add_answers(wave.model, model, run.answers, is_evaluation=True)
-        silent = _silent(wave, run.answers)
-        if closing:
+        store.add_answers(cohort.model, model, run.answers, is_evaluation=True)
+        silent = _silent(cohort, run.answers)
+        if cutoff:
             self._note_working(run.answers)
             self._late.warn_of_evaluation(order.round, silent.unawaited)
         return evaluated, silent
 
     def end_round(self) -> None:
-        """Record which updates have stood in for late nodes, and which may do so from now on."""
+        """Record which stale updates this round has used, and which later rounds may use."""
         attendance, self._attendance = self._attendance, None
         if attendance:
             self._run.apply(*attendance.outcome(self._averaged))
 
     def secure(self, ref: ModelRef) -> None:
-        """Let a resumed run go on with this model."""
+        """Make this the model from which a resumed run continues."""
         self._run.apply(ModelOrderChange(current=self.store.secured(ref)))
 
     def serve(self, ref: ModelRef) -> None:
@@ -212,25 +220,25 @@ class DirectedSteps:
         readmit(run)
         self.serve(ref)
         self._loop.check_exchange()
-        # Only now: the peers must not take a late node for absent while its update is read.
+        # Not earlier: the peers must not treat a late node as absent while its update is read.
         self._check_late()
-        lacking = self._save_at_nodes(ref) | self.store.diverged(ref)
+        unsaved = self._save_at_nodes(ref) | self.store.diverged(ref)
         self._check_late()  # a late site has saved only after its training has ended
         self._late.finish()
-        lacking |= self._late.working.busy - roster.live
-        run.apply(ModelOrderChange(without_final_model=frozenset(lacking - roster.removed)))
+        unsaved |= self._late.working.busy - roster.live
+        run.apply(ModelOrderChange(without_final_model=frozenset(unsaved - roster.removed)))
 
     def _save_at_nodes(self, ref: ModelRef) -> set[int]:
-        """Let the sites that keep final models save this one; return those that lack it."""
+        """Have the sites that keep final models save ``ref``; return the sites that did not."""
         run, roster = self._run, self._run.roster
-        keeping = {node for node, one in enumerate(roster.members) if one.join_reply.saves}
-        if not (run.spec.has_final_model and keeping):
+        savers = {node for node, member in enumerate(roster.members) if member.join_reply.saves}
+        if not (run.spec.has_final_model and savers):
             return set()
         # Sites that are absent now get it later from any node that has taken part in this order.
         nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
         model = self.store.order(ref, nodes, False, self.store.make_ready(ref, nodes, False))
         tasks = dict.fromkeys(nodes, EvaluationTask(slot=0, evaluate=False))
-        # Copies may differ in their counters and last bits. All must save the one of the result.
+        # Copies may differ in counters and last bits, so all sites save the ServerApp's copy.
         if run.runtime.deployed and (sender := self.store.sent_by(ref)) in tasks:
             with_source = EvaluationTask(slot=0, evaluate=False, holders=[sender])
             tasks |= dict.fromkeys(tasks.keys() - {sender}, with_source)
@@ -244,7 +252,7 @@ class DirectedSteps:
         )
         evaluate_at_nodes(run, order, UserRecords(ConfigRecord()))
         self.store.add_answers(ref, model, run.answers, is_evaluation=True)
-        return keeping - {n for n, one in run.answers.reports.items() if not one.report.failure}
+        return savers - {n for n, r in run.answers.reports.items() if not r.report.failure}
 
     def _check_late(self) -> None:
         run = self._run
@@ -255,30 +263,34 @@ class DirectedSteps:
             run.apply(NodeChange(failures=failures), NewEvents(events))
 
     def _train_wave(
-        self, order: SegmentOrder, wave: Cohort, averagers: tuple[int, ...], turn: Sequence[int]
+        self,
+        order: SegmentOrder,
+        cohort: Cohort,
+        averagers: tuple[int, ...],
+        slot_nodes: Sequence[int],
     ) -> Answers:
         store, late = self.store, self._late
-        closing = late.for_training(wave.slots, store.is_initial(wave.model))
-        nodes = [node for node in wave.slots if node not in late.working.training]
-        model = store.order(wave.model, self._free_first(nodes), True, averagers)
-        places = late.take_buffers(nodes) if closing else {}
-        model = structs.replace(model, update_places=places)
+        cutoff = late.for_training(cohort.slots, store.is_initial(cohort.model))
+        nodes = [node for node in cohort.slots if node not in late.working.training]
+        model = store.order(cohort.model, self._free_first(nodes), True, averagers)
+        buffers = late.take_buffers(nodes) if cutoff else {}
+        model = structs.replace(model, update_places=buffers)
         if self._run.runtime.deployed and not model.is_initial:
             # Each node needs the model again, to add a late node's update to it.
-            model = structs.replace(model, keepers=model.keepers.union(places))
-        tasks = {node: Task(trains_slot=wave.slots[node]) for node in nodes}
-        own = structs.replace(order, tasks=tasks, model=model)
-        answers = self._loop.carry_out(own, replace(wave.records, early_cutoff=closing))
-        store.add_answers(wave.model, model, _timely(answers))
-        if closing:
+            model = structs.replace(model, keepers=model.keepers.union(buffers))
+        tasks = {node: Task(trains_slot=cohort.slots[node]) for node in nodes}
+        cohort_order = structs.replace(order, tasks=tasks, model=model)
+        answers = self._loop.carry_out(cohort_order, replace(cohort.records, early_cutoff=cutoff))
+        store.add_answers(cohort.model, model, _timely(answers))
+        if cutoff:
             self._note_working(answers)
-            self._attendance = late.attendance(order.first, turn, answers)
+            self._attendance = late.attendance(order.first, slot_nodes, answers)
             late.note_left_out(self._attendance)
-            self._start = store.as_start(wave.model)
+            self._start = store.as_start(cohort.model)
         return answers
 
     def _free_first(self, nodes: Sequence[int]) -> list[int]:
-        """Return the nodes in an order in which no busy one has to pass a model on."""
+        """Sort busy nodes last in the broadcast tree, so that they need not forward a model."""
         busy = self._late.working.busy
         return sorted(nodes, key=busy.__contains__)
 
@@ -289,12 +301,12 @@ class DirectedSteps:
 
 def _timely(answers: Answers) -> Answers:
     """Return the answers without the reports on earlier orders."""
-    asked = set(answers.recipients)
-    return replace(answers, reports={n: one for n, one in answers.reports.items() if n in asked})
+    recipients = set(answers.recipients)
+    return replace(answers, reports={n: r for n, r in answers.reports.items() if n in recipients})
 
 
-def _silent(wave: Cohort, answers: Answers) -> Silent:
-    """Return the wave's nodes without a reply. One that was not asked is at an older order."""
-    silent, working = wave.slots.keys() - answers.replies.keys(), answers.working
+def _silent(cohort: Cohort, answers: Answers) -> Silent:
+    """Return the cohort's nodes without a reply. Non-recipients still work on an older order."""
+    silent, working = cohort.slots.keys() - answers.replies.keys(), answers.working
     overdue = silent.intersection(answers.recipients) - working.late - working.busy
     return Silent(overdue, silent - overdue)

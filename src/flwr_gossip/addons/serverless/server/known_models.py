@@ -1,4 +1,9 @@
-"""Tells which model a strategy means by the arrays that it sends or returns."""
+"""Identifies the model behind the arrays that a user's strategy sends or returns.
+
+Under ``serverless``, the strategy handles *contents* (the arrays of a Flower record, often loaded
+lazily), while orders need a :class:`.ModelRef`. Recognizing a model that the nodes already have
+saves uploading it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ from .uploads import shared_form
 
 @dataclass
 class KnownModels:
-    """Translates between contents and the models of a store."""
+    """Translates between contents and the references of a :class:`.ModelStore`."""
 
     store: ModelStore
     _recent: list[ModelRef] = field(default_factory=list)  # a content may be a copy of these
@@ -35,9 +40,9 @@ class KnownModels:
         self._initial = self._new_initial()
 
     def follow_first(self, content: Any) -> None:
-        """Let the run take its arrays from the first model to train, if the initial one lacks some.
+        """Restart from the first model sent for training, if the initial model lacks its arrays.
 
-        A strategy may send further arrays with each model, such as control variates. A resumed run
+        A strategy may send extra arrays with each model, such as control variates. A resumed run
         could not know them, so this needs a run without a checkpoint.
         """
         run = self.store.run
@@ -54,17 +59,17 @@ class KnownModels:
             self._recent = []
 
     def content(self, ref: ModelRef, is_old: bool) -> Any:
-        """Return a model for code of the project."""
+        """Return a lazily loaded content for user code, in Flower's old API if ``is_old``."""
         return deferred(ref, partial(self._load, ref, is_old), is_old)
 
     def ref_of(self, content: Any) -> ModelRef:
-        """Return the model in a content; raises ``ModelError`` if the nodes cannot have it."""
-        own = content.model if isinstance(content, Deferred) else None
-        if isinstance(own, ModelRef) and is_unread(content):
-            return own
+        """Find or register a content's model; raise ``ModelError`` if it does not fit the nodes."""
+        origin = content.model if isinstance(content, Deferred) else None
+        if isinstance(origin, ModelRef) and is_unread(content):
+            return origin
         run, records = self.store.run, self.store.records
         record = record_of(content)
-        for ref in [own, *reversed(self._recent), self._initial]:
+        for ref in [origin, *reversed(self._recent), self._initial]:
             if (
                 isinstance(ref, ModelRef)
                 and ref in records
@@ -76,14 +81,14 @@ class KnownModels:
         return self._recent[-1]
 
     def begin_round(self, sent: Sequence[ModelRef]) -> None:
-        """Forget all but the models that are trained now, and fetch those that code has kept."""
+        """Forget all but the ``sent`` models, and fetch the others if user code has kept them."""
         self._recent = list(sent)
         self.store.fetch_kept(without=sent)
         self._recent = [ref for ref in sent if ref in self.store.records]
 
     def _new_initial(self) -> ModelRef:
-        whole = content_of(self.store.run.spec.initial.full_model)
-        return self.store.add(ModelAtNodes(), record_of(whole))
+        content = content_of(self.store.run.spec.initial.full_model)
+        return self.store.add(ModelAtNodes(), record_of(content))
 
     def _load(self, ref: ModelRef, is_old: bool) -> Any:
         self._recent.append(ref)

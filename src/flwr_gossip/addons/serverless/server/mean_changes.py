@@ -1,8 +1,9 @@
-"""Lets the ServerApp get a mean in compressed form, in a run with an update codec.
+"""Delta compression of the mean that the ServerApp fetches, in a run with an update codec.
 
-The nodes compute such a mean as their round's start plus compressed averages. If the ServerApp has
-that start, a node sends it only the averages; see :mod:`.compression.changes`. Otherwise, as after
-a resume or a mean that nobody has read, the whole model travels.
+The nodes compute such a mean as the round's starting model plus compressed averages, the *change*.
+If the ServerApp has that starting model, a node sends only the change; see
+:mod:`.compression.changes`. Otherwise, as after a resume or an unread mean, it sends the full
+model.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ _UNUSABLE = "The compressed mean of round %d cannot be used, so the server fetch
 def has_mean_changes(spec: RunSpec) -> bool:
     """Return whether each mean of a run is its round's start plus compressed averages."""
     settings = spec.settings
-    is_plain = not (settings.secure or settings.method.steps_after_mixing)
-    return is_plain and Codec(settings.codec).sends_updates
+    is_plain_mean = not (settings.secure or settings.method.steps_after_mixing)
+    return is_plain_mean and Codec(settings.codec).sends_updates
 
 
 @dataclass(slots=True)
 class MeanChanges:
-    """Keeps the model to which the next change is added, which takes the memory of one model."""
+    """Caches the base model for the next change, which takes the memory of one model."""
 
     _latest: dict[int, Model] = field(default_factory=dict)  # by number; at most one
     _start: dict[int, Model] = field(default_factory=dict)  # by round; at most one
@@ -50,11 +51,11 @@ class MeanChanges:
         self._latest = {}
 
     def can_rebuild(self, mean: ModelAtNodes) -> bool:
-        """Return whether a change is enough for this mean."""
+        """Return whether this mean can be rebuilt from a change."""
         return bool(mean.weights) and not mean.stand_ins and mean.round in self._start
 
     def rebuild(self, spec: RunSpec, mean: ModelAtNodes, change: memoryview | None) -> Model | None:
-        """Return the mean for a node's change. After an invalid one, it has to be sent whole."""
+        """Rebuild the mean from a node's change. None means that the full model is needed."""
         if change is None or mean.round not in self._start:
             return None
         try:

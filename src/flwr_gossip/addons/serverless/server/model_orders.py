@@ -1,4 +1,8 @@
-"""Decides which nodes compute, keep and pass on a model that a strategy has chosen."""
+"""Decides which nodes compute, replicate and forward a model in a server-directed run.
+
+:class:`.ModelStore` builds its orders with these functions. *Averagers* share the work of computing
+a mean, ``keepers`` store a replica, and ``parents`` form a broadcast tree.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,11 @@ class LastRound:
 
     round: int = 0
     previous: int = 0
-    """The one before it."""
+    """The trained round before ``round``."""
     averagers: tuple[int, ...] = ()
     """Slot -> its node, or ``VACANT`` if it has failed; empty once the parts have been averaged."""
     late: frozenset[int] = frozenset()
-    """The nodes that have missed its timeout."""
+    """The nodes that timed out in this round."""
     busy: frozenset[int] = frozenset()
     """The nodes that still work on an order which was closed without them."""
 
@@ -47,18 +51,21 @@ def fittest(
     last: LastRound,
     preferred: Collection[int],
     tried: Collection[int] = (),
-    most: int = 1,
+    limit: int = 1,
 ) -> frozenset[int]:
-    """Return the nodes that are asked next to store or send a model, if there are any."""
-    able = run.planner.averagers(run.roster.live.difference(tried))
-    timely = [node for node in able if node not in last.late | last.busy]
-    others = set(timely).difference(preferred)
-    timely.sort(key=lambda node: node in others)
-    return frozenset((timely or able)[:most])
+    """Return up to ``limit`` untried live nodes to store or send a model.
+
+    Late and busy nodes are a last resort. Among the others, the ``preferred`` come first.
+    """
+    candidates = run.planner.averagers(run.roster.live.difference(tried))
+    timely = [node for node in candidates if node not in last.late | last.busy]
+    unpreferred = set(timely).difference(preferred)
+    timely.sort(key=lambda node: node in unpreferred)
+    return frozenset((timely or candidates)[:limit])
 
 
 def averagers_of(run: TrainingRun, model: ModelAtNodes, last: LastRound) -> tuple[int, ...]:
-    """Return slot -> the node that averages its part; nothing if one node is to do it all."""
+    """Return slot -> the node that averages its part; empty if one node computes the whole mean."""
     is_newest = model.weights and model.round == last.round and not model.holders
     if not (is_newest and is_concurrent(run) and run.spec.allows_parts):
         return ()
@@ -76,22 +83,24 @@ def order_for(
     averagers: tuple[int, ...] = (),
 ) -> ModelOrder:
     """Return the order by which ``nodes`` get a model from its holders, or from the averagers."""
-    have = set(averagers or model.holders) - {VACANT}
+    sources = set(averagers or model.holders) - {VACANT}
     parents: dict[int, int] = {}
     if is_concurrent(run):
-        others = [node for node in nodes if node not in have]
-        parents = passing_tree(sorted(have), others, has_it=not averagers)
-    keepers = {*parents.values(), *averagers} - {VACANT}  # any of the averages may win the vote
+        receivers = [node for node in nodes if node not in sources]
+        parents = passing_tree(sorted(sources), receivers, has_it=not averagers)
+    replicas = {*parents.values(), *averagers} - {VACANT}  # any average may win the vote
     if trains:
-        keepers.update(nodes[:NUM_REPLICAS])
-    elif run.runtime.deployed:  # most will train it next
-        keepers.update(node for node in nodes if node not in model.holders)
-    return ModelOrder(model=model, averagers=averagers, parents=parents, keepers=frozenset(keepers))
+        replicas.update(nodes[:NUM_REPLICAS])
+    elif run.runtime.deployed:  # most of them will train this model next
+        replicas.update(node for node in nodes if node not in model.holders)
+    return ModelOrder(
+        model=model, averagers=averagers, parents=parents, keepers=frozenset(replicas)
+    )
 
 
 def with_replicas(model: ModelAtNodes, keepers: Collection[int], round: int) -> ModelAtNodes:
-    """Return the model after ``keepers`` have stored it under a round."""
+    """Return the model with ``keepers`` as holders, which have stored it under ``round``."""
     if not keepers:
         return model
-    earlier = model.holders if model.stored == round else ()
-    return replace(model, holders=tuple(sorted({*earlier, *keepers})), stored=round)
+    old_holders = model.holders if model.stored == round else ()
+    return replace(model, holders=tuple(sorted({*old_holders, *keepers})), stored=round)

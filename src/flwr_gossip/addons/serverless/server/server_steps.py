@@ -1,7 +1,8 @@
-"""The steps of Flower's server optimizers, if the nodes take them.
+"""Moves the steps of Flower's server optimizers (FedAdam etc.) from the ServerApp to the nodes.
 
-If the ServerApp takes the step, the nodes pass its result on uncompressed: the optimizer would take
-any rounding of it for a part of the next update.
+Under ``serverless``, the strategy is then patched to only average, and may not read its optimizer's
+state. If the ServerApp takes the step instead, the nodes forward its result uncompressed, since the
+optimizer would mistake rounding errors for part of the next update.
 """
 
 from __future__ import annotations
@@ -40,53 +41,53 @@ STEPS_AT_NODES = (
 )
 
 
-def server_optimizer(traits: StrategyInfo) -> Algorithm | None:
-    """Return the algorithm for the strategy's present attributes, or None if it only averages."""
-    if not traits.has_optimizer:
+def server_optimizer(info: StrategyInfo) -> Algorithm | None:
+    """Return the algorithm that matches the strategy's current hyperparameters, or None."""
+    if not info.has_optimizer:
         return None
-    strategy, kind = traits.strategy, _BY_NAME[traits.base.__name__]
-    found: Algorithm = kind(*(float(getattr(strategy, one.name)) for one in fields(kind)))
-    return found
+    strategy, kind = info.strategy, _BY_NAME[info.base.__name__]
+    optimizer: Algorithm = kind(*(float(getattr(strategy, field.name)) for field in fields(kind)))
+    return optimizer
 
 
-def check_no_moments(traits: StrategyInfo) -> None:
+def check_no_moments(info: StrategyInfo) -> None:
     """Raise ``PlanError`` if the strategy's optimizer has taken steps before."""
     for name in _MOMENTS:
-        moments = vars(traits.strategy).get(name)
+        moments = vars(info.strategy).get(name)
         if not is_unread(moments) and moments:
             raise PlanError(
-                f"this {traits.name} has moments in {name} already, but the nodes begin with zero. "
+                f"this {info.name} has moments in {name} already, but the nodes begin with zero. "
                 "Pass a new strategy object; to continue a run, use checkpoint= and resume=."
             )
 
 
 def check_stepped(refusals: Refusals, round: int) -> None:
-    """Stop unless the optimizer's own method asks for a mean, since the nodes step every mean."""
+    """Refuse a mean requested outside the optimizer, since the nodes take a step on every mean."""
     if not _is_in_optimizer.get():
         refusals.refuse("averages replies without its optimizer", round, STEPS_AT_NODES)
 
 
 @contextmanager
-def without_steps(traits: StrategyInfo, refusals: Refusals) -> Iterator[None]:
-    """Let the strategy only average during the block, and stop code that reads its state."""
+def without_steps(info: StrategyInfo, refusals: Refusals) -> Iterator[None]:
+    """Patch the strategy to only average within the block, and refuse reads of its state."""
     names = (
         ("configure_fit", "aggregate_fit")
-        if traits.is_old
+        if info.is_old
         else ("configure_train", "aggregate_train")
     )
-    methods = {(traits.base, name): partial(_average, traits, name) for name in names}
+    methods = {(info.base, name): partial(_average, info, name) for name in names}
     with ExitStack() as stack:
-        stack.enter_context(own_methods(traits.strategy, methods))
-        for name in vars(traits.strategy).keys() & _STATE:
-            sealed = deferred(None, partial(_refuse, refusals, name), traits.is_old)
-            stack.enter_context(patch.object(traits.strategy, name, sealed))
+        stack.enter_context(own_methods(info.strategy, methods))
+        for name in vars(info.strategy).keys() & _STATE:
+            sealed = deferred(None, partial(_refuse, refusals, name), info.is_old)
+            stack.enter_context(patch.object(info.strategy, name, sealed))
         yield
 
 
-def _average(traits: StrategyInfo, name: str, _: object, *args: Any, **kwargs: Any) -> Any:
+def _average(info: StrategyInfo, name: str, _: object, *args: Any, **kwargs: Any) -> Any:
     token = _is_in_optimizer.set(True)
     try:
-        return getattr(traits.averaging, name)(*args, **kwargs)
+        return getattr(info.averaging, name)(*args, **kwargs)
     finally:
         _is_in_optimizer.reset(token)
 

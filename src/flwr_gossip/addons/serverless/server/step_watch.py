@@ -1,4 +1,4 @@
-"""Keeps a codec from spoiling the steps of a server optimizer that runs in the ServerApp.
+"""Detects a server optimizer that runs in the ServerApp, and warns if the codec would spoil it.
 
 An optimizer subtracts the model from the mean of the replies, and scales or accumulates that
 update. If a codec has rounded whole models, the optimizer takes the rounding errors for updates.
@@ -35,13 +35,13 @@ _STEPS_AT_SERVER = (
     "take the steps, and the codec saves more."
 )
 
-_SAMPLE = 1024
+_SAMPLE_SIZE = 1024
 _SHORT = 64  # the codecs hardly round shorter arrays
 _TOLERANCE = 0.05
 
 
 def comment_on_codec(name: str, settings: Settings, may_be_adaptive: bool, may_move: bool) -> None:
-    """Say what the codec does to the optimizer of the strategy ``name``.
+    """Log how the codec affects the optimizer of the strategy ``name``.
 
     ``may_move`` is True if the nodes could take the optimizer's steps.
     """
@@ -57,14 +57,14 @@ def comment_on_codec(name: str, settings: Settings, may_be_adaptive: bool, may_m
 
 
 def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord) -> bool:
-    """Return whether a strategy has made a step of its own out of the mean of trained weights.
+    """Return whether ``result`` looks like an optimizer's step from ``start`` towards ``mean``.
 
-    That is not so if it goes on from the mean, or if the replies are changes or gradients.
+    It does not if the strategy continues from the mean, or if the replies are deltas or gradients.
     """
     models = [from_record(record) for record in (start, mean, result)]
-    # Each array counts by itself, since statistics that are only averaged may be far larger.
+    # Test each array separately, since statistics that are only averaged may be far larger.
     return any(
-        _is_stepped(*(model[name].ravel()[:: array.size // _SAMPLE | 1] for model in models))
+        _is_stepped(*(model[name].ravel()[:: array.size // _SAMPLE_SIZE | 1] for model in models))
         for name, array in models[0].items()
         if array.dtype.kind == "f"
         and array.size > _SHORT
@@ -73,12 +73,12 @@ def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
 
 
 def _is_stepped(*samples: Array) -> bool:
-    before, mean, after = np.nan_to_num(np.array(samples, float), posinf=0, neginf=0)
-    update, step, norm = mean - before, after - before, np.linalg.norm
+    start, mean, result = np.nan_to_num(np.array(samples, float), posinf=0, neginf=0)
+    update, step, norm = mean - start, result - start, np.linalg.norm
     # Pruning or clamping the mean is no step, and leaves most of the other numbers as they are. The
     # second term allows for a strategy that adds the update to the model in float32.
-    is_moved = np.abs(after - mean) > _TOLERANCE * np.abs(update) + 1e-6 * np.abs(before)
-    is_judged = (after != 0) & (update != 0)
+    is_moved = np.abs(result - mean) > _TOLERANCE * np.abs(update) + 1e-6 * np.abs(start)
+    is_judged = (result != 0) & (update != 0)
     # A sum of changes that began at zero is still close to the next change, as weights would be.
     adds_mean = abs(step @ mean) >= (1 - 1e-6) * norm(step) * norm(mean)
     are_weights = norm(update) < norm(mean) / 2 and not adds_mean

@@ -1,4 +1,9 @@
-"""The plan and the options with which ``serverless`` runs a project's strategy."""
+"""Chooses how ``serverless`` runs a user's Flower strategy, and checks the options.
+
+A run is either *server-directed*, with an order for each step that the strategy takes, or
+*planned*: it follows a plan of Gossip or Teleportation, for example with a sparse topology. The
+nodes may also take over the strategy's server optimizer and its central differential privacy.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,7 @@ _SPARSE = "base-graph:3"
 
 
 class Serverless(ProjectStrategy):
-    """One run of a project's strategy, whose result is that of a run with a server.
+    """The decentralized strategy that runs a user's strategy in place of a server.
 
     Attributes
     ----------
@@ -65,15 +70,15 @@ class Serverless(ProjectStrategy):
                 "serverless(...) got average_every, which is an option of Gossip(strategy=...) and "
                 "Teleportation(strategy=...): use one of these, or leave it out."
             )
-        traits = StrategyInfo.of(unwrapped(project), setting)
-        self.central_dp = CentralDp.of(project, traits) if is_central_dp(project) else None
+        info = StrategyInfo.of(unwrapped(project), setting)
+        self.central_dp = CentralDp.of(project, info) if is_central_dp(project) else None
         if self.central_dp:
             options = self.central_dp.options(options)
             self._noise = self.central_dp.noise
-        optimizer = server_optimizer(traits)
+        optimizer = server_optimizer(info)
         for name in options.keys() & {"algorithm", "momentum"} if optimizer else ():
             raise PlanError(
-                f"serverless(...) got {name}, but {traits.name} has an optimizer of its own: "
+                f"serverless(...) got {name}, but {info.name} has an optimizer of its own: "
                 f"leave {name} out, or use FedAvg."
             )
         # A node that may lie about its model may also lie about its examples.
@@ -81,20 +86,20 @@ class Serverless(ProjectStrategy):
         weighting = EQUAL if has_rule and not optimizer else EXAMPLES
         # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
         keeps_arrays = isinstance(optimizer, FedAdagrad)
-        given = self._completed(traits, {"weighting": weighting, **options}, keeps_arrays)
-        settings = Settings.of(given)
+        all_options = self._completed(info, {"weighting": weighting, **options}, keeps_arrays)
+        settings = Settings.of(all_options)
         self.planned_by = _why_planned(topology, settings)
         is_planned = _why_planned(topology, replace(settings, rehearsal=False))
-        _check_wait_for(settings, traits, is_planned, bool(optimizer))
-        self._orders_each_step = not is_planned and _decides(traits, given)
+        _check_wait_for(settings, info, is_planned, bool(optimizer))
+        self._orders_each_step = not is_planned and _is_unpredictable(info, all_options)
         # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
         needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
-        self.optimizer = optimizer if needs_nodes or not traits.overridden else None
+        self.optimizer = optimizer if needs_nodes or not info.overridden else None
         if self.optimizer:
-            check_no_moments(traits)
-            given["algorithm"] = self.optimizer
-        super().__init__(traits, given)
-        self._planner = Gossip(topology, **given)
+            check_no_moments(info)
+            all_options["algorithm"] = self.optimizer
+        super().__init__(info, all_options)
+        self._planner = Gossip(topology, **all_options)
         self.topology = self._planner.topology
         self._earlier: Plan | None = None
 
@@ -104,7 +109,7 @@ class Serverless(ProjectStrategy):
         return _is_seeded(self._options)
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return a plan of chosen nodes, or that of Gossip or Teleportation if it is known."""
+        """Return a plan whose nodes the strategy chooses, or a Gossip or Teleportation plan."""
         if self._is_ordered():
             slots = min(max(1, self.strategy_info.num_trained(num_nodes)), num_nodes)
             schedule = Chosen(num_nodes, slots)
@@ -121,21 +126,21 @@ class Serverless(ProjectStrategy):
         return plan
 
     def orders_models(self, plan: Plan) -> bool:
-        """Return whether the nodes do exactly what the strategy does in a run with this plan."""
+        """Return whether a run with this plan is server-directed."""
         return isinstance(plan.schedule, Chosen) and not self.planned_by
 
     def directed_rounds(self, loop: SegmentLoop, refusals: Refusals, initial: Any) -> Rounds | None:
-        """Return the rounds of such a run; None if a plan says how the models are mixed."""
+        """Return the rounds of a server-directed run, or None for a planned run."""
         if not loop.run.spec.orders_models:
             return None
         return DirectedRounds(self, loop, refusals, initial)
 
     def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
-        """Return a block in which the strategy only averages, if the nodes take its steps."""
+        """Return a context in which the strategy only averages, if the nodes take its steps."""
         return without_steps(self.strategy_info, refusals) if self.optimizer else nullcontext()
 
     def check_round(self, refusals: Refusals, round: int) -> None:
-        """Stop if the project has changed its optimizer or its differential privacy."""
+        """Refuse if user code has changed its optimizer or its differential privacy."""
         if self.optimizer and server_optimizer(self.strategy_info) != self.optimizer:
             refusals.refuse("changes the settings of its optimizer", round, STEPS_AT_NODES)
         if self.central_dp and self.central_dp.has_changed:
@@ -143,7 +148,7 @@ class Serverless(ProjectStrategy):
             refusals.refuse("changes its differential privacy settings", round, remedy)
 
     def check_mean(self, refusals: Refusals, round: int) -> None:
-        """Stop if code asks for a mean without the step that the nodes take on each."""
+        """Refuse if user code asks for a mean without the optimizer step that the nodes apply."""
         if self.optimizer:
             check_stepped(refusals, round)
 
@@ -161,7 +166,7 @@ class Serverless(ProjectStrategy):
         return f"{name} without a server, topology: {self.topology}"
 
     def log_plan(self, plan: Plan) -> None:
-        """Say how the nodes work, and with many of them what a sparser topology would save."""
+        """Log how the nodes work, and in a large run what a sparser topology would save."""
         count = plan.num_nodes
         if self.orders_models(plan):
             log(INFO, "The nodes do what %s decides in each round.", self.strategy_info.name)
@@ -177,7 +182,7 @@ class Serverless(ProjectStrategy):
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.strategy_info.name)
         if not self.optimizer and (inner := self.strategy_info.optimizers):
-            is_adaptive = any(isinstance(server_optimizer(one), FedAdagrad) for one in inner)
+            is_adaptive = any(isinstance(server_optimizer(info), FedAdagrad) for info in inner)
             comment_on_codec(
                 self.strategy_info.name,
                 self.settings,
@@ -190,32 +195,34 @@ class Serverless(ProjectStrategy):
         if is_dense and count > _MANY_NODES and not (self.optimizer or self.settings.secure):
             sparse = from_spec(_SPARSE, count)
             rounds = range(1, (sparse.period or 1) + 1)
-            most = max(len(sparse.weights(node, t)) - 1 for t in rounds for node in range(count))
+            max_degree = max(
+                len(sparse.weights(node, t)) - 1 for t in rounds for node in range(count)
+            )
             text = (
                 "Each node exchanges with %d others in every round. With serverless(strategy, "
                 "topology=%r) these are at most %d, which saves %.0f %% of the transfers; the "
                 "result is then no longer exactly that of %s."
             )
-            saved = 100 * (1 - most / (count - 1))
-            log(INFO, text, count - 1, _SPARSE, most, int(saved), self.strategy_info.name)
+            saved = 100 * (1 - max_degree / (count - 1))
+            log(INFO, text, count - 1, _SPARSE, max_degree, int(saved), self.strategy_info.name)
 
-    def _follow(self, earlier: Plan) -> None:
-        self._earlier = earlier
-        if not isinstance(earlier.schedule, Chosen):
+    def _follow(self, previous: Plan) -> None:
+        self._earlier = previous
+        if not isinstance(previous.schedule, Chosen):
             self.planned_by = self.planned_by or "a checkpoint of a run with a fixed plan"
             _check_wait_for(self.settings, self.strategy_info, self.planned_by, has_steps=False)
 
     def _is_ordered(self) -> bool:
-        """Return whether the strategy gives an order for each step, and no plan does."""
+        """Return whether the run is server-directed."""
         if self.planned_by or self._earlier:
             return not self.planned_by
-        return _decides(self.strategy_info, self._options)
+        return _is_unpredictable(self.strategy_info, self._options)
 
     def _inner(self, num_nodes: int) -> Decentralized:
         """Return the strategy that plans the run.
 
-        Nobody can know in advance which nodes the project's own code selects. So all nodes hold
-        the model then, and those that it leaves out do not train. A secure run refuses such code.
+        Nobody can know in advance which nodes user code selects. In that case all nodes hold the
+        model, and the unselected nodes do not train. A secure run refuses such code.
         """
         num_active = self.strategy_info.num_trained(num_nodes)
         if self.settings.secure and self.strategy_info.samples and num_nodes >= SMALLEST_GROUP:
@@ -242,21 +249,21 @@ def _is_seeded(options: Options) -> bool:
     return "seed" in options or options.get("secure", False)
 
 
-def _decides(traits: StrategyInfo, options: Options) -> bool:
+def _is_unpredictable(info: StrategyInfo, options: Options) -> bool:
     """Return whether the rounds of a strategy cannot be known in advance."""
-    is_drawn_anew = traits.samples and not (_is_seeded(options) and traits.num_trained(1 << 30))
-    has_code = traits.steers_training or traits.steers_evaluation
-    return has_code or is_drawn_anew or traits.may_discard or options.get("wait_for", 1) < 1
+    is_drawn_anew = info.samples and not (_is_seeded(options) and info.num_trained(1 << 30))
+    has_code = info.steers_training or info.steers_evaluation
+    return has_code or is_drawn_anew or info.may_discard or options.get("wait_for", 1) < 1
 
 
 def _check_wait_for(
-    settings: Settings, traits: StrategyInfo, planned_by: str, has_steps: bool
+    settings: Settings, info: StrategyInfo, planned_by: str, has_steps: bool
 ) -> None:
     """Raise ``PlanError`` if ``wait_for`` cannot work with the strategy, or with a plan."""
     option = f"wait_for is {settings.wait_for!r}"
     if settings.wait_for < 1 and has_steps:
         raise PlanError(
-            f"{option}, but the momentum of {traits.name} makes the old updates of late nodes "
+            f"{option}, but the momentum of {info.name} makes the old updates of late nodes "
             "unstable: leave wait_for out, or use FedAvg."
         )
     if settings.wait_for < 1 and planned_by:
@@ -264,7 +271,7 @@ def _check_wait_for(
 
 
 def _why_planned(topology: str | Topology, settings: Settings) -> str:
-    """Return what gives the nodes other models than a mean that all have; "" if nothing does."""
+    """Return the setting that forces a planned run, for messages; "" if there is none."""
     spec = topology if isinstance(topology, str) else topology.spec
     causes = {
         f"the topology {spec!r}": spec != _COMPLETE,

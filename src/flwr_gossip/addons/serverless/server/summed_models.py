@@ -1,4 +1,7 @@
-"""The models from which the nodes of a secure run have opened a sum. None is trained again."""
+"""Remembers the starting models of a run's secure sums, so that none is trained twice.
+
+Two sums from the same model could reveal a single node's update.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from .model_store import ModelRef, ModelStore
 
 @dataclass
 class SummedModels:
-    """Recognizes those models, and the strategy's copies of them.
+    """The set of these models. It recognizes the strategy's copies by their digests.
 
     Only the sites' ledgers know the models of the rounds before a resume.
     """
@@ -24,16 +27,16 @@ class SummedModels:
     _digests: set[str] = field(default_factory=set)
 
     def add(self, ref: ModelRef) -> None:
-        """Take note of a model whose training has gone into a sum."""
+        """Add a model whose updates have gone into a secure sum."""
         self._refs.add(ref)
         self._undigested.add(ref)
 
     def __contains__(self, ref: ModelRef) -> bool:
         store = self.store
         # The strategy can only have copies of models that the ServerApp has fetched.
-        for one in [one for one in self._undigested if one in store.records]:
-            self._undigested.remove(one)
-            self._digests.add(self._digest(one))
+        for fetched in [r for r in self._undigested if r in store.records]:
+            self._undigested.remove(fetched)
+            self._digests.add(self._digest(fetched))
         if ref in self._refs:
             return True
         # A new mean may well equal an older model, if no node has changed anything.

@@ -1,4 +1,7 @@
-"""Turns a model that a strategy has changed into the form in which the nodes exchange it."""
+"""Validates a model that a user's strategy has changed, and converts it for upload to the nodes.
+
+The nodes exchange models with the array names and dtypes of the run's initial model.
+"""
 
 from __future__ import annotations
 
@@ -16,34 +19,40 @@ from flwr_gossip.strategies.values.initial import InitialModel
 
 
 class Shared(NamedTuple):
-    """A model with the signature of the run, and the names under which the nodes hand it out."""
+    """A model with the run's signature, and the array names under which user code gets it."""
 
     model: Model
     names: Names
 
 
 def shared_form(record: ArrayRecord, initial: InitialModel, names: Names) -> Shared:
-    """Return a record for the nodes; ``names`` are those of the latest replies.
+    """Convert a record for the nodes; ``names`` maps the latest replies' names to the run's.
 
-    It may lack arrays, which the nodes then do not hand out. Raises ``ModelError`` if it has others
-    than the run's model, or invalid numbers.
+    The record may omit arrays, which user code then does not get. Raises ``ModelError`` if it has
+    arrays that the run's model lacks, or invalid numbers.
     """
     model = from_record(initial.shared)
     private = from_record(initial.private)
-    given = from_record(record)
-    places = dict(names) if given.keys() <= dict(names).keys() else {name: name for name in model}
-    for outer, array in given.items():
-        if outer not in places:
-            raise ModelError(f"it has an array {sanitize(outer)!r}, which the nodes' models lack")
-        name = places[outer]
-        like = private.get(name, model[name])
-        if array.shape != like.shape and name not in initial.roles.growing:
-            raise ModelError(f"{sanitize(outer)!r} has the shape {array.shape}, not {like.shape}")
-        if name not in private:  # each node keeps its own
-            is_rounded = like.dtype.kind in "biu" and array.dtype.kind == "f"
-            model[name] = np.asarray(np.rint(array) if is_rounded else array, like.dtype)
-    if not given:
+    arrays = from_record(record)
+    run_names = (
+        dict(names) if arrays.keys() <= dict(names).keys() else {name: name for name in model}
+    )
+    for user_name, array in arrays.items():
+        if user_name not in run_names:
+            raise ModelError(
+                f"it has an array {sanitize(user_name)!r}, which the nodes' models lack"
+            )
+        name = run_names[user_name]
+        template = private.get(name, model[name])
+        if array.shape != template.shape and name not in initial.roles.growing:
+            raise ModelError(
+                f"{sanitize(user_name)!r} has the shape {array.shape}, not {template.shape}"
+            )
+        if name not in private:  # each node keeps its private arrays
+            is_rounded = template.dtype.kind in "biu" and array.dtype.kind == "f"
+            model[name] = np.asarray(np.rint(array) if is_rounded else array, template.dtype)
+    if not arrays:
         raise ModelError("it has no arrays")
     initial.roles.check_values(model, "it")
-    pairs = tuple((outer, places[outer]) for outer in given)
+    pairs = tuple((key, run_names[key]) for key in arrays)
     return Shared(model, () if pairs == tuple((name, name) for name in model) else pairs)
