@@ -1,11 +1,12 @@
-"""The process of a peer for ``gossip-peer="auto"``; :mod:`..client.auto` starts it.
+"""The background process of a peer for ``gossip-peer="auto"``; :mod:`..client.auto` starts it.
 
-Its key, its port and its models are kept in its folder, so a successor can take its place in a run.
-The final models of its runs go to a folder that outlasts it.
+The peer keeps its key, port and models in its folder, so a new process can replace it during a run.
+Final models are saved in a separate folder that outlives the peer.
 
-It listens on loopback only, and has the SuperNode's proxy variables. It ends after an idle hour, or
-a day if it has not seen the end of a run. To end it sooner, delete ``ready`` in its folder. The
-next message replaces a peer that has ended, or that has another version or other proxy variables.
+The peer listens on loopback only, and inherits the SuperNode's proxy variables. It exits after an
+idle hour, or an idle day if it has not seen a run end. To stop it sooner, delete the file ``ready``
+in its folder. The node's next message replaces a peer that has exited, or that has another version
+or other proxy variables.
 """
 
 from __future__ import annotations
@@ -34,11 +35,13 @@ from .store import Store
 from .trainings import MAX_AGE_S, Trainings
 
 IDLE_S = 3600.0
-"""Idle time after which the peer ends. Until then, nodes that were absent can get a final model."""
+"""Idle time after which the peer exits. Until then, absent nodes can fetch a final model."""
 
 IDLE_IN_RUN_S = 24 * 3600.0
-"""The same for a run whose end the peer has not seen. A node that Teleportation leaves idle gets no
-message, so it cannot tell that from a run that was aborted."""
+"""The idle time if the peer has not seen a run end.
+
+A node that Teleportation leaves idle gets no messages, so to its peer the run looks aborted.
+"""
 
 CHECK_S = 0.5
 PORT = "port"
@@ -56,12 +59,12 @@ def main() -> None:
         import_module(module.name)
     import_module("safetensors.numpy")
     folder, stop = Path.cwd(), threading.Event()
-    FolderLock(folder)  # until this process ends
+    FolderLock(folder)  # held until this process exits
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     allow_more_files()
     _delete_abandoned(folder.parent)
-    store, models = Store(folder / "store"), default_models_folder(folder.name)
-    host = PeerHost(_listen(folder), store=store, save_models=models, own_key=True)
+    store, models_folder = Store(folder / "store"), default_models_folder(folder.name)
+    host = PeerHost(_listen(folder), store=store, save_models=models_folder, own_key=True)
     with without_repeats(), host:
         write_atomic(folder / PORT, [host.address.rpartition(":")[2].encode()])
         write_atomic(folder / READY, [f"{stamp()} {host.local_address}".encode()])
@@ -73,22 +76,27 @@ def main() -> None:
 
 
 def end_if_idle(folder: Path, trainings: Trainings) -> None:
-    """Delete the file ``READY`` if no run needs this peer, and no client has asked for it."""
+    """Delete the file ``READY``, which stops the peer, if no run or client has used it recently.
+
+    Clients update the file's modification time whenever they look up the peer. They hold the lock
+    of the folder ``GATE`` meanwhile, so the time is checked again under that lock.
+    """
     with trainings.lock:
-        ends = [
+        idle_deadlines = [
             trainings.last_used(name) + (IDLE_S if state.finished else IDLE_IN_RUN_S)
             for name, state in trainings.states.items()
         ]
-    if math.inf in ends:  # a client is at work
+    if math.inf in idle_deadlines:  # a client is at work
         return
-    # The peer uses an aborted run itself, whenever it asks for its final model.
-    most_s = IDLE_S if all(end < time.monotonic() for end in ends) else IDLE_IN_RUN_S
-    with suppress(OSError):  # a client is at the gate, or the folder was deleted
-        if _unused_s(folder / READY) <= most_s:
+    # The peer itself touches an aborted run whenever it asks for the run's final model. So idle
+    # time is measured on the file, and the deadlines only select the limit.
+    max_idle_s = IDLE_S if all(t < time.monotonic() for t in idle_deadlines) else IDLE_IN_RUN_S
+    with suppress(OSError):  # a client holds the lock, or the folder was deleted
+        if _unused_s(folder / READY) <= max_idle_s:
             return
         gate = FolderLock(folder / GATE)
         try:
-            if _unused_s(folder / READY) > most_s:
+            if _unused_s(folder / READY) > max_idle_s:
                 (folder / READY).unlink()
         finally:
             gate.release()
@@ -99,7 +107,7 @@ def _unused_s(path: Path) -> float:
 
 
 def _listen(folder: Path) -> str:
-    """Return the address of the previous peer, which a run may know; any port if it is taken."""
+    """Return the previous peer's address, which a run may know, or port 0 if it is unusable."""
     with suppress(OSError, ValueError, OverflowError, PeerError):
         address = HostPort("127.0.0.1", int((folder / PORT).read_text("utf-8")))
         check_can_listen(address, "listen")
@@ -108,10 +116,10 @@ def _listen(folder: Path) -> str:
 
 
 def _delete_abandoned(parent: Path) -> None:
-    """Delete the folders of peers that ended a week ago."""
+    """Delete the folders of peers that exited more than a week ago."""
     for folder in parent.iterdir():
         with suppress(OSError):
-            # A peer that a power failure has ended left its folder as it was at its start.
+            # After a power failure, a peer's folder still has the modification time of its start.
             unused_s = min(map(_unused_s, [folder, *folder.glob(READY)]))
             if unused_s > MAX_AGE_S and not is_running(folder):
                 delete_folder(folder)

@@ -1,4 +1,8 @@
-"""The part of a peer host that does not depend on its transport."""
+"""The transport-independent base class of the gRPC peer and the in-process peer.
+
+A peer host owns a *mailbox*, which stores models by training, and serves them to readers. A
+*training* is a run together with the runs that resume it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The certificate that a peer serves and those that it trusts; both change while it runs."""
+"""The TLS credentials of a peer's network server, which are reloaded without a restart.
+
+A peer presents either a certificate that a CA has issued, or a *self-made* (self-signed) one. In
+the second case it trusts the certificates in its runs' member lists instead of a CA. Both its own
+certificate and the trusted ones can change while the peer runs.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +31,10 @@ from flwr_gossip.server_free.support.logs import log
 
 @dataclass(frozen=True, slots=True)
 class Served:
-    """The checked content of a peer's files.
+    """The validated contents of a peer's TLS files.
 
-    ``certificate`` is "" unless it is self-made, and ``ends`` is a Unix time or 0 for never.
+    ``certificate`` is "" unless it is self-made. ``expires_at`` is a Unix time, or 0 for never.
+    ``authority`` is the issuing CA's certificate under mutual TLS.
     """
 
     key: bytes
@@ -40,7 +46,7 @@ class Served:
 
 
 class ServerCredentials:
-    """Reads a peer's files again for each new connection, so that a renewal needs no restart.
+    """Rereads a peer's TLS files for each new connection, so that a renewal needs no restart.
 
     Parameters
     ----------
@@ -51,7 +57,7 @@ class ServerCredentials:
     members : Callable[[], Collection[str]]
         Returns the self-made certificates of the members of all trainings.
     servers : Callable[[], Collection[str]]
-        Returns those of the ServerApps, which are trusted beside a CA too.
+        Returns the ServerApps' self-made certificates, which are trusted even with a CA.
     """
 
     def __init__(
@@ -69,12 +75,12 @@ class ServerCredentials:
         self._configured: tuple[Served, bytes] | None = None
 
     def served(self) -> Served:
-        """Return the content of the files, or the last good one while they cannot be used."""
+        """Return the files' contents, or the last valid contents while the files are unusable."""
         with self._lock:
-            old = self._served
+            cached = self._served
             with suppress(OSError):
-                if read_files(self.files) == (old.key, old.chain, old.roots):
-                    return old
+                if read_files(self.files) == (cached.key, cached.chain, cached.roots):
+                    return cached
             try:
                 self._served, self._problem = self._load(), ""
             except ValueError as error:  # perhaps only one of the files is renewed so far
@@ -93,27 +99,27 @@ class ServerCredentials:
     def _load(self, is_checked: bool = False) -> Served:
         files = self.files
         if files.self_made:
-            own_files(Path(files.keyfile).parent)  # deleting the file asks for a new key
+            own_files(Path(files.keyfile).parent)  # generates a new key if the file was deleted
         try:
             content = read_files(files)
             if files.self_made:
                 served = Served(*content, certificate=own_certificate(files))
             else:
-                if not is_checked:  # else its warnings would be logged twice
+                if not is_checked:  # checking again would log the warnings twice
                     check_files(files, self._address)
-                ends = valid_until(files).timestamp()
-                served = Served(*content, ends=ends, authority=authority_of(files))
+                expires_at = valid_until(files).timestamp()
+                served = Served(*content, ends=expires_at, authority=authority_of(files))
             if read_files(files) == content:
                 return served
         except OSError as error:
             raise ValueError(f"{error.filename!r} cannot be read: {error.strerror}") from None
-        return self._load()  # they were replaced while they were checked
+        return self._load()  # the files were replaced during the check
 
     def _configuration(self) -> grpc.ServerCertificateConfiguration | None:
         """Return what gRPC uses for the next handshake, or None if that has not changed."""
         served = self.served()
         roots = current_roots(served.roots)
-        if self.files.self_made:  # with the own certificate, since gRPC needs at least one
+        if self.files.self_made:  # include this peer's certificate: gRPC needs at least one
             roots = "".join(sorted({served.certificate, *self._members()})).encode()
         if self.files.is_mutual:  # a self-made certificate is no CA, so it admits nobody else
             roots += b"\n" + "".join(sorted(self._servers())).encode()

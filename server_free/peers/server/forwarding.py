@@ -1,10 +1,12 @@
-"""The relay: fetches models for a reader that cannot connect to their holder.
+"""A peer's proxy service, which fetches models for a reader that cannot reach their holder.
 
-The relay forwards the reader's request unchanged. So the token still proves to the holder who the
-reader is, and the holder refuses a replayed request. The answer passes through as bytes, one frame
-at a time, so a relay never has a whole model in memory. A relay calls the holder's Peer service and
-never another relay, so there are no chains and no loops. It serves only the pairs of nodes that the
-ServerApp has assigned to it.
+The relaying peer forwards the reader's request unchanged. So the request's token (:mod:`..auth`)
+still authenticates the reader to the holder, and the holder refuses a replayed request. The answer
+is streamed through one frame at a time, so the relay never has a whole model in memory. A relay
+calls the holder's Peer service and never another relay, so there are no chains and no loops. It
+serves only the pairs of nodes that the ServerApp has assigned to it.
+
+This is ``unreachable="forward"``, not the relay server of :mod:`..tunnel`.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ from .limits import Refusal
 from .network_service import Admission, NetworkService
 
 MAX_RELAYED = 64
-"""Models that one peer relays at the same time."""
+"""The maximum number of models that a peer relays at the same time."""
 READ_TIMEOUT_S = 60.0
 """How long the holder's peer may send nothing. A live one sends a heartbeat every second."""
 MAX_RELAY_S = 3600.0
-"""Limit for one relayed request, whatever deadline the reader has set. The reader may ask again."""
+"""Time limit of one relayed request, whatever deadline the reader has set. The reader may retry."""
 
 
 class RelayService(RelayServicer):
@@ -84,12 +86,12 @@ class RelayService(RelayServicer):
 
 
 class _RelayedFetch(Admission):
-    """A request for a model of another peer."""
+    """One request for another peer's model, which this peer authorizes and then forwards."""
 
-    _waiting: asyncio.Timeout | None = None  # the timer of the wait for the next heartbeat
+    _waiting: asyncio.Timeout | None = None  # set while waiting for a heartbeat
 
     async def wait_until_allowed(self) -> None:
-        """Send heartbeats until the run and the pair are registered here."""
+        """Send heartbeats until the run and the reader-holder pair are registered here."""
         if not self._request.HasField("via"):
             raise Refusal(
                 grpc.StatusCode.INVALID_ARGUMENT, "the request does not name the node that forwards"
@@ -115,28 +117,30 @@ class _RelayedFetch(Admission):
         members = self._mailbox.trainings.members(request.training)
         target = Target(address, members.certificate_of(request.id.node))
         try:
-            with channel_to(target).use(4 * self._heartbeat_s, self._interrupt) as line:
-                return await self._copy(line, timeout_s)
+            with channel_to(target).use(4 * self._heartbeat_s, self._interrupt) as channel:
+                return await self._copy(channel, timeout_s)
         except TimeoutError:
-            if line.is_replaced:  # a token is valid only once, so the reader has to ask again
+            if channel.is_replaced:  # a token is valid only once, so the reader has to retry
                 reason = f"{prefix} nothing from {address}, and has connected anew"
                 raise Refusal(grpc.StatusCode.UNAVAILABLE, reason) from None
             reason = f"{prefix} nothing from {address} for {READ_TIMEOUT_S:g} s"
             raise Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, reason) from None
         except grpc.aio.AioRpcError as error:
             reason = f"{prefix} from {address}: {error.details()}"
-            if await awaits_members(error, target, self._service.tls):  # the reader waits then
+            # The holder's peer may not know this peer's key yet. ABORTED makes the reader wait.
+            if await awaits_members(error, target, self._service.tls):
                 raise Refusal(grpc.StatusCode.ABORTED, reason) from None
             raise Refusal(error.code(), reason) from None
 
-    async def _copy(self, line: PeerChannel, timeout_s: float) -> int:
-        """Send the request on ``line``, pass its answers on, and return their size in bytes."""
-        call = line.fetch(self._request, timeout=timeout_s)
+    async def _copy(self, channel: PeerChannel, timeout_s: float) -> int:
+        """Send the request on ``channel``, forward the frames, and return their size in bytes."""
+        call = channel.fetch(self._request, timeout=timeout_s)
         nbytes, is_transfer = 0, False
         try:
             while True:
                 async with asyncio.timeout(READ_TIMEOUT_S) as timer:
-                    # A transfer may be merely slow. If it is not, its reader asks again.
+                    # Only a wait for a heartbeat may be interrupted, since a transfer may be merely
+                    # slow. If the transfer is stuck, its reader retries.
                     self._waiting = None if is_transfer else timer
                     try:
                         frame = await call.read()
@@ -144,7 +148,7 @@ class _RelayedFetch(Admission):
                         self._waiting = None
                 if frame is grpc.aio.EOF:
                     return nbytes
-                line.hear()
+                channel.hear()
                 is_transfer = is_transfer or not _is_heartbeat(frame)
                 await self.write_to_member(frame)
                 nbytes += len(frame)
@@ -152,14 +156,14 @@ class _RelayedFetch(Admission):
             call.cancel()  # if the reader has gone, the holder's peer must not go on sending
 
     def _interrupt(self) -> None:
-        """Stop waiting for a heartbeat on a line that was replaced."""
+        """Stop waiting for a heartbeat, because the channel was replaced."""
         if self._waiting is not None:
             expire(self._waiting)
 
     def _check_token(self, key: bytes) -> None:
         """Check that the reader has the key of the run.
 
-        The challenge in the token is the holder's, so only the holder can check it, and the nonce.
+        The token's challenge is the holder's, so only the holder can check challenge and nonce.
         """
         self._check_signature(key)
 
@@ -171,5 +175,5 @@ class _RelayedFetch(Admission):
 def _is_heartbeat(frame: bytes) -> bool:
     try:
         return bool(parse(pb.FetchFrame, frame).HasField("not_ready"))
-    except WireError:  # the reader reports that
+    except WireError:  # the reader reports malformed frames
         return False

@@ -1,9 +1,9 @@
-"""Access to a peer for ClientApps that run under another user, through a Unix group.
+"""Shares a peer with ClientApps that run as another user, through a Unix group (``--group``).
 
-The group gets the socket (mode 660) and, beside it until the peer ends, copies of the key and the
-certificates (640), since clients connect to other peers themselves. Clients write large models to
-files (620) in a folder in ``/dev/shm`` that the group can enter but not list. The original key and
-the store stay private.
+The group gets access to the peer's local socket (mode 660). Clients connect to other peers
+themselves, so it also gets copies of the TLS key and certificates (640), which lie beside the
+socket until the peer exits. Clients write large models to files (620) in a folder in ``/dev/shm``
+that the group can enter but not list. The original key and the peer's model store stay private.
 
 In separate containers, mount the folder of the socket at the same path in both. Without a common
 ``/dev/shm``, models go through the socket, which is slower.
@@ -26,7 +26,8 @@ _FILES = ("certfile", "keyfile", "ca_certfile")
 class ClientGroup:
     """Shares the unix socket ``local``, and the files that clients need, with the group ``name``.
 
-    Raises ``ValueError`` if this user is no member, or if others could replace the socket.
+    Raises ``ValueError`` if this user is not in the group, or if other users could replace the
+    socket.
     """
 
     def __init__(self, name: str, local: str | None) -> None:
@@ -49,25 +50,25 @@ class ClientGroup:
             )
 
     def share(self, path: str | Path, mode: int) -> None:
-        """Give a private file to the group, and only then the permissions ``mode``."""
+        """Assign a private file to the group, and only then widen its permissions to ``mode``."""
         os.chown(path, -1, self.id)
         os.chmod(path, mode)
 
     def with_copies(self, info: PeerInfo) -> PeerInfo:
-        """Return ``info`` with current copies of its files, so the originals can stay private."""
+        """Return ``info`` pointing to current copies of its files; the originals stay private."""
         files = info.tls_files
         for field in _FILES:
             if files is not None and (original := getattr(files, field)):
                 copy, content = Path(f"{self._socket}.{field}"), Path(original).read_bytes()
                 if not copy.exists() or copy.read_bytes() != content:
-                    # Clients must never find the new copy before they may read it.
-                    write_atomic(new := Path(f"{copy}.new"), [content])
-                    self.share(new, 0o640)
-                    new.replace(copy)
+                    # Share before renaming, so that clients never see an unreadable copy.
+                    write_atomic(temporary := Path(f"{copy}.new"), [content])
+                    self.share(temporary, 0o640)
+                    temporary.replace(copy)
                 files = replace(files, **{field: str(copy)})  # type: ignore[arg-type]
         return replace(info, tls_files=files)
 
     def delete_copies(self) -> None:
-        """Delete the copies, also those of a peer that was killed."""
+        """Delete the copies of the TLS files, including any that a killed peer has left."""
         for field in _FILES:
             Path(f"{self._socket}.{field}").unlink(missing_ok=True)

@@ -1,7 +1,7 @@
-"""Protection of the network server: limits for connections and requests, and error handling.
+"""Protects a peer's gRPC network server from denial of service, and handles request errors.
 
-Anyone who can reach the port can send anything. The limits bound what that costs a peer;
-tests/security_claims.md lists them.
+Anyone who can reach the port can send anything. Limits on connections, requests and message sizes
+bound what that costs the peer; tests/security_claims.md lists them.
 """
 
 from __future__ import annotations
@@ -25,17 +25,21 @@ MAX_REQUESTS = 8192
 MAX_STREAMS = 1024
 """Concurrent requests on one connection. Further ones wait at the sender."""
 MAX_PENDING = 256
-"""Requests that wait for the event loop. From half of this on, gRPC cancels some of the new ones,
-and their senders retry. In its own queue of 3,000 they would wait so long, behind a flood and on a
-busy machine, that this peer would be taken for dead."""
+"""Requests that wait for the event loop.
+
+Above half of this limit, gRPC cancels some new requests, and their senders retry. In gRPC's default
+queue of 3,000, a flood on a busy machine would delay requests until this peer is considered dead.
+"""
 MAX_REQUEST_BYTES = 64 << 10
 BUFFERED_BYTES = 65_535
 """Bytes that gRPC buffers for a request; the least that HTTP/2 allows, since requests are small."""
 MESSAGE_TIMEOUT_S = 10.0
-"""A request whose message has not arrived by then is ended. gRPC counts it from its headers on."""
+"""Timeout for a request's message. gRPC counts a request as soon as its headers arrive."""
 MAX_SILENT = 1024
-"""Requests that wait for their message; one more ends the oldest. Otherwise a stranger could occupy
-all ``MAX_REQUESTS`` with them. The message of an honest client follows at once."""
+"""Requests whose message has not arrived yet; one more evicts the oldest.
+
+Otherwise a stranger could occupy all ``MAX_REQUESTS``. An honest client sends its message at once.
+"""
 HANDSHAKE_MS = 20_000
 """TLS and HTTP/2 take three round trips, each of which may take seconds on a full uplink."""
 IDLE_MS = 120_000
@@ -48,7 +52,7 @@ many."""
 def max_connections() -> int:
     """Return the connection limit: at most half of the file descriptors that this process may open.
 
-    Without the reserve, many connections would leave none for models in files and for the store.
+    Without the reserve, connections could leave no descriptors for model files and the store.
     """
     import resource  # not at the top: Windows lacks it, and in-process runs import this module
 
@@ -56,22 +60,22 @@ def max_connections() -> int:
     return MAX_CONNECTIONS if soft < 0 else min(MAX_CONNECTIONS, max(1, soft // 2))
 
 
-def allow_more_files(most: int = MAX_FILES) -> None:
-    """Let this process open more files, if the system allows it, for more connections.
+def allow_more_files(max_files: int = MAX_FILES) -> None:
+    """Raise this process's limit on open files toward ``max_files``, as far as the system allows.
 
-    Many systems give a process 1024 at first. A few hundred idle connections of a stranger would
-    then keep the members of a run out.
+    Many systems start a process with a limit of 1024. A few hundred idle connections from a
+    stranger would then lock out the members of a run.
     """
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = most if hard == resource.RLIM_INFINITY else min(most, hard)
-    while soft != resource.RLIM_INFINITY and soft < wanted:
+    target = max_files if hard == resource.RLIM_INFINITY else min(max_files, hard)
+    while soft != resource.RLIM_INFINITY and soft < target:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
             return
         except (ValueError, OSError):  # macOS reports no hard limit, but may allow only 10,240
-            wanted //= 2
+            target //= 2
 
 
 def network_options() -> tuple[tuple[str, int], ...]:
@@ -98,7 +102,7 @@ ERRORS: dict[type[Exception], grpc.StatusCode] = {WireError: grpc.StatusCode.INV
 
 
 class Refusal(Exception):
-    """The request is refused, with a gRPC status code and the reason."""
+    """Raised by a handler to refuse a request, with a gRPC status code and the reason."""
 
     def __init__(self, code: grpc.StatusCode, reason: str) -> None:
         super().__init__(reason)
@@ -117,8 +121,8 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         The expected errors, whose text the client may see. The first match counts, so subclasses
         come before their base classes.
     message_timeout_s : float | None (default: None)
-        How long a request may take to send its first message. None: forever,
-        and without the limit ``MAX_SILENT``.
+        How long a request may take to send its first message. None disables both this timeout and
+        the limit ``MAX_SILENT``.
     """
 
     def __init__(
@@ -133,27 +137,27 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def intercept_service(self, continuation: Any, details: grpc.HandlerCallDetails) -> Any:
         """Return the method's handler with error handling around it; cached for each method."""
-        if (known := self._handlers.get(details.method)) is not None:
-            return known
+        if (cached := self._handlers.get(details.method)) is not None:
+            return cached
         handler = await continuation(details)
-        if handler is None:  # not cached: anyone can ask for endless names of unknown methods
+        if handler is None:  # not cached: a caller can invent any number of method names
             return None
-        # Every method takes a stream of bytes, which for a client is the same. For a method with a
-        # single request, gRPC would wait for its message without a limit. It would also parse
-        # outside the handler, where no error could be caught.
-        sides = (handler.request_streaming, handler.response_streaming)
-        kind = "_".join("stream" if streaming else "unary" for streaming in sides)
+        # Register every method as taking a stream of raw bytes, which looks the same to a client.
+        # For a unary request, gRPC would wait for the message without a timeout. It would also
+        # parse outside the handler, where no error could be caught.
+        streaming_flags = (handler.request_streaming, handler.response_streaming)
+        kind = "_".join("stream" if streaming else "unary" for streaming in streaming_flags)
         guarded = self._guarded(getattr(handler, kind), handler, details.method)
         responses = "stream" if handler.response_streaming else "unary"
-        make = getattr(grpc, f"stream_{responses}_rpc_method_handler")
-        made = make(guarded, response_serializer=handler.response_serializer)
-        self._handlers[details.method] = made
-        return made
+        make_handler = getattr(grpc, f"stream_{responses}_rpc_method_handler")
+        wrapped = make_handler(guarded, response_serializer=handler.response_serializer)
+        self._handlers[details.method] = wrapped
+        return wrapped
 
     def _guarded(self, behaviour: Behaviour, handler: Any, method: str) -> Behaviour:
         parse = handler.request_deserializer or bytes
 
-        # gRPC's iterator of the messages is not used: one that is left unfinished costs a task.
+        # Do not use gRPC's message iterator: leaving it unfinished costs an asyncio task.
         async def guarded(_: AsyncIterator[bytes], context: Any) -> Any:
             try:
                 if handler.request_streaming:
@@ -182,7 +186,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             yield parse(await self._first(context))
         while (message := await context.read()) is not grpc.aio.EOF:
             yield parse(message)
-            del message  # on a lasting stream, a model would stay in memory until the next one
+            del message  # or a persistent stream would keep a model in memory until the next one
 
     async def _first(self, context: Any) -> bytes:
         """Return the first message of a request."""

@@ -1,7 +1,8 @@
 """A peer in a child process, for simulations whose clients run in several processes.
 
-The ServerApp starts it and all clients share it. It does not run inside the ServerApp's process,
-because that process may fork, and the threads of a gRPC server do not survive a fork.
+The ServerApp starts the peer, and all clients share it. The peer does not run inside the
+ServerApp's process, because that process may fork, and the threads of a gRPC server do not survive
+a fork. A *training* is a run together with the runs that resume it.
 """
 
 from __future__ import annotations
@@ -85,8 +86,8 @@ class PeerProcess:
         """Store ``model`` as the initial arrays of a registered training."""
         if training not in self._runs:
             raise PeerError(f"training {training!r} is not registered with this peer")
-        with connect(self.local_address, self._runs[training]) as link:
-            link.publish(INITIAL, model, readers=[])
+        with connect(self.local_address, self._runs[training]) as peer_client:
+            peer_client.publish(INITIAL, model, readers=[])
 
     def start(self) -> Self:
         """Start the process and wait until it serves.

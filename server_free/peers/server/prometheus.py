@@ -1,7 +1,8 @@
-"""Events of a peer, for its log and for Prometheus.
+"""Logs a peer's failed fetch requests, and exports its metrics to Prometheus.
 
-The servers report each request to the :class:`Monitor`. It writes failures to the log, and
-:class:`PeerMetrics` counts everything for Prometheus.
+The peer's gRPC services report each fetch to the :class:`Monitor`, which logs failures. With
+``--metrics``, :class:`PeerMetrics` also counts fetches and bytes, and reports the size of the
+*mailbox*, the peer's storage of models.
 """
 
 from __future__ import annotations
@@ -96,7 +97,8 @@ class Monitor:
             if self.metrics:
                 self.metrics.fetched(event)
             if event.reason:
-                # If a model is only absent, its reader reports that, and the ServerApp tells it.
+                # An absent model is logged only at debug level: its reader reports it to the
+                # ServerApp, which informs the user.
                 log = self._log if event.outcome == "refused" else self._details
                 log.warning(
                     f"gossip peer: {event.outcome} training={sanitize(request.training)} "
@@ -155,16 +157,16 @@ class PeerMetrics:
         self._waiting = Gauge(
             f"{PREFIX}waiting_fetches", "Requests in progress.", registry=registry
         )
-        about = "Time until a request had an answer."
-        self._waits = Histogram(f"{PREFIX}wait_seconds", about, buckets=WAITS_S, registry=registry)
-        registry.register(self)  # it calls collect for each request
+        doc = "Time until a request had an answer."
+        self._waits = Histogram(f"{PREFIX}wait_seconds", doc, buckets=WAITS_S, registry=registry)
+        registry.register(self)  # the registry calls collect for each scrape
         self._server: Any = None
         self._thread: Any = None
 
     # ----- events
 
     def begun(self) -> None:
-        """Count a request."""
+        """Count a request as in progress."""
         self._waiting.inc()
 
     def fetched(self, event: FetchEvent) -> None:

@@ -1,12 +1,14 @@
-"""Ends a segment early on the ServerApp's order, which cannot reach a busy SuperNode via Flower.
+"""A peer's side of the two-phase protocol with which the ServerApp ends a segment early.
 
-A client asks its peer before it trains a round. The ServerApp first *holds* all clients there and
-learns how far they are. Then it names a last round that none of them has begun.
+Flower's messages cannot reach a busy SuperNode, so the ServerApp calls the peers. Each client
+announces a round to its peer before it trains. In the first phase, the ServerApp *holds* (blocks)
+all clients at that call, and learns how far they are. In the second, it ends the segment with a
+round that no client has begun yet.
 
-An average in parts saves that call: its publication asks. The parts of all models are there by
-then, so no node is still in the previous training. The publication of a half-step model asks only
-after a quick round: a fast node then counts as being ahead of a slow one, so that a stop may take a
-round longer.
+A client can save the call by piggybacking the announcement on a publication. In an all-reduce it
+uses the average: the parts of all models have arrived by then, so no node is still training the
+previous round. It uses a half-step model only after a quick round, because a fast node then counts
+as being ahead of a slow one, and a stop may take a round longer.
 """
 
 from __future__ import annotations
@@ -26,6 +28,7 @@ MAX_SEGMENTS = 4096
 
 @dataclass(slots=True)
 class _Progress:
+    # The newest round that the node has begun, and the early last round (0 if there is none).
     begun: int = 0
     last: int = 0
     held_until: float = 0.0  # monotonic time
@@ -37,28 +40,28 @@ class _Progress:
 
 
 class Stops:
-    """The progress of this peer's clients. All methods belong to one event loop."""
+    """Tracks the rounds of this peer's clients, and holds them. Use from one event loop only."""
 
     def __init__(self) -> None:
         self._segments: defaultdict[tuple[str, str, int], _Progress] = defaultdict(_Progress)
 
     async def begin(self, request: pb.BeginRequest) -> pb.BeginReply:
-        """Note that a client begins a round, after a hold has ended or lapsed."""
+        """Wait until any hold has ended or expired, then record that a client begins a round."""
         progress = self._progress(request)
-        if request.round and (left_s := progress.held_until - time.monotonic()) > 0:
+        if request.round and (remaining_s := progress.held_until - time.monotonic()) > 0:
             with suppress(TimeoutError):
-                await asyncio.wait_for(progress.decided.wait(), left_s)
+                await asyncio.wait_for(progress.decided.wait(), remaining_s)
         return progress.begin(request.round)
 
     def begin_unless_held(self, request: pb.BeginRequest) -> pb.BeginReply | None:
-        """Do :meth:`begin` if that need not wait; else note nothing, and return None."""
+        """Do :meth:`begin` if that would not block; otherwise record nothing and return None."""
         progress = self._progress(request)
         if progress.held_until > time.monotonic() and not progress.last:
             return None
         return progress.begin(request.round)
 
     def obey(self, order: pb.StopRequest) -> pb.StopReply:
-        """Carry out an order whose signature was checked. A replay of it changes nothing."""
+        """Apply a hold or a last round, whose signature the caller has checked. Idempotent."""
         progress = self._progress(order)
         if order.hold_s and not progress.held_until:
             progress.held_until = time.monotonic() + min(order.hold_s, MAX_HOLD_S)

@@ -1,7 +1,12 @@
-"""The state of each training in a peer: its models, their readers, and the nodes' clients.
+"""A peer's in-memory state of one training: its models, their readers, and the local clients.
 
-This file decides when a model is deleted, and what a reader is told while it waits. Locks and the
-disk are the mailbox's task.
+A *training* is a run together with the runs that resume it. This module garbage-collects models
+that no reader needs, and decides whether a reader gets a model, should wait, or should give up. The
+caller, :class:`.Mailbox`, does the locking and the disk access.
+
+A client is *attached* while it works on an order. In an all-reduce, nodes publish *parts* of their
+models, and *sums*: the partial sums and averages of these parts. A *kept* model was published with
+``keep``, and stays for two segments unless it is released earlier.
 """
 
 from __future__ import annotations
@@ -48,20 +53,20 @@ RETRY_BYTES = 64 << 20
 """Limits for delivered models that are kept only because a reader may ask for them again.
 In a directed graph, a holder gets many rounds ahead of a reader that has to redial."""
 AFTER_PAUSE_S = 120.0
-"""Seconds for which they stay after a pause here, since not all connections come back at once."""
+"""How long these models stay after a local client's pause, since connections return gradually."""
 
-_OF_ONE_RUN = (Kind.FINAL, Kind.MASKED)
+_DROPPED_ON_RESUME = (Kind.FINAL, Kind.MASKED)
 
-_REPLACED = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE, Kind.INITIAL_PART)
-"""The kinds that a client publishes again and again under the same ids."""
+_REPLACEABLE = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE, Kind.INITIAL_PART)
+"""The kinds that a client overwrites by publishing under the same id again."""
 
 
 @dataclass(slots=True)
-class _Held:
+class _Entry:
     """A stored model, and the readers for which it is kept."""
 
     model: ModelBuffer
-    readers: set[int]  # those that have not read it yet
+    readers: set[int]  # the readers that have not fetched it yet
     segment_no: int
     keep: bool
     of_this_run: bool = True  # a model of an earlier run may be replaced
@@ -70,7 +75,7 @@ class _Held:
     freed_in: str | None = None  # the segment in which a sum was emptied; "" outside one
 
     def is_freed_for(self, segment: str) -> bool:
-        """Return whether a reader must do without it. In a later segment it is published again."""
+        """Return whether the model is gone for a reader in ``segment``; later ones republish it."""
         if self.freed_in is None:
             return False
         return not segment or self.freed_in in ("", segment)
@@ -88,18 +93,18 @@ class FailedClient:
 class _Node:
     """The state of one node, as its clients have reported it to this peer."""
 
-    attachments: dict[int, int] = field(default_factory=dict)  # number -> last round it works on
-    segment: str = ""  # its latest one
+    attachments: dict[int, int] = field(default_factory=dict)  # number -> its last round
+    segment: str = ""  # the node's latest segment
     first: int = 0  # first round of its latest segment; nothing older will be published
     newest: int = 0  # newest round it has published
     gone: FailedClient | None = None
-    failed_reader: FailedClient | None = None  # its latest client, if that had no segment
+    failed_reader: FailedClient | None = None  # if its latest client only read, and failed
     waiting: set[int] = field(default_factory=set)  # attachments whose clients wait for models
-    paused: set[int] = field(default_factory=set)  # and those that wait for their connections
+    paused: set[int] = field(default_factory=set)  # attachments whose clients have lost connections
     last_heard: float = 0.0  # monotonic time of the last call by one of its clients
 
     def state(self, known_missing: Mapping[int, str]) -> NotReady:
-        """Return what a reader is told while it waits for this node."""
+        """Return the status for the heartbeats of a reader that waits for this node."""
         started = bool(self.attachments)
         waiting = started and self.waiting >= self.attachments.keys()
         working_s = time.monotonic() - self.last_heard if started and not waiting else 0.0
@@ -110,16 +115,16 @@ class _Node:
 class MissingReports:
     """The nodes that this peer considers missing in one training; its only record of them.
 
-    A node is missing from the moment when a client of this peer reports it. It is missing until
-    something is heard of it: its client attaches here, publishes or asks for a model, or a client
-    of this peer hears from the node's own peer that it is at work.
+    A node is missing from the moment when a client of this peer reports it, until it shows a sign
+    of life: its client attaches here, publishes or requests a model, or a client of this peer
+    learns from the node's own peer that it is at work.
 
-    - Everybody who waits here for a model of the same segment is told, with the next heartbeat. So
-      a dead node costs one deadline, and not one for each of its neighbours.
+    - The next heartbeat notifies all readers that wait here for a model of the same segment. So a
+      dead node costs one timeout instead of one for each of its neighbours.
     - Models are not kept for a missing reader.
 
     A new segment starts with no missing nodes, since the ServerApp asks them to join again. The
-    reports of the segment before remain until the one after the next, for readers that are late.
+    previous segment's reports remain for one more segment, for readers that are late.
     """
 
     def __init__(self) -> None:
@@ -133,14 +138,14 @@ class MissingReports:
         self._not_reading.update(missing)
 
     def mark_reachable(self, nodes: Iterable[int]) -> None:
-        """Remove nodes that were heard of."""
+        """Withdraw the reports about nodes that have shown a sign of life."""
         for node in nodes:
             self._not_reading.discard(node)
             for missing in self._reasons.values():
                 missing.pop(node, None)
 
     def begin_segment(self, recent: Collection[str]) -> None:
-        """Forget all reports but those about the ``recent`` segments."""
+        """Expect all nodes to read again, and keep only the reports of the ``recent`` segments."""
         self._not_reading.clear()
         self._reasons = {name: self._reasons[name] for name in recent if name in self._reasons}
 
@@ -172,7 +177,7 @@ class TrainingState:
     resumed: int = 0
     run_no: int = 0
     checkpoint: int = -1
-    num_slots: int = 0  # of the first run that stated them; see :meth:`.Store.models`
+    num_slots: int = 0  # from the first run that stated it; see :meth:`.Store.models`
     tickets: tuple[bytes, ...] = field(default=(), repr=False)  # for the relays
     is_loaded: bool = True
     segment_no: int = 0
@@ -181,23 +186,23 @@ class TrainingState:
     missing: MissingReports = field(default_factory=MissingReports)
     passed_over: dict[int, int] = field(default_factory=dict)
     """Node -> the version of the member list under which it last counted as missing."""
-    _rounds: dict[int, dict[ModelId, _Held]] = field(default_factory=dict)
-    _pinned: dict[ModelId, _Held] = field(default_factory=dict)
+    _rounds: dict[int, dict[ModelId, _Entry]] = field(default_factory=dict)
+    _pinned: dict[ModelId, _Entry] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
     _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
-    _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its latest part here
+    _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its last part
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
-    _retries_until: float = 0.0  # monotonic time; before it, no reader's time for a retry ends
+    _retries_until: float = 0.0  # monotonic time before which no retry window closes
 
     def rekey(self, key: bytes, resumed: int, run_no: int, adopted: int = 0) -> list[ModelId]:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
 
-        Models of later rounds than this and ``adopted`` are dropped, because the new run trains
-        these rounds again. The others stay readable, and the new run may replace them. All that is
-        known about clients, readers and missing nodes belongs to the old run and is cleared.
+        Models of rounds after both ``resumed`` and ``adopted`` are dropped, because the new run
+        trains these rounds again. The other models stay readable, and the new run may replace them.
+        The state of clients, readers and missing nodes belongs to the old run and is cleared.
 
-        Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint. It would drop
-        the models that the newest checkpoint needs.
+        Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint, since it
+        would drop the models that the newest checkpoint needs.
         """
         if resumed < self.checkpoint:
             raise PeerError(
@@ -206,16 +211,18 @@ class TrainingState:
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         self.members = NO_MEMBERS  # the new run counts its versions from the start
-        dropped = self.drop(lambda id: id.round > max(resumed, adopted) or id.kind in _OF_ONE_RUN)
+        dropped = self.drop(
+            lambda id: id.round > max(resumed, adopted) or id.kind in _DROPPED_ON_RESUME
+        )
         dropped += self.drop(lambda id: self._rounds[id.round][id].freed_in is not None)
-        for round, of_round in self._rounds.items():
-            for held in of_round.values() if round > resumed else ():
-                held.keep = True  # any reader may have died before it was done with the model
-        for held in self._all():
-            held.of_this_run = False
-            held.readers.clear()
-            held.retry_until.clear()
-            held.segment_no = self.segment_no
+        for round, entries in self._rounds.items():
+            for entry in entries.values() if round > resumed else ():
+                entry.keep = True  # any reader may have died before it was done with the model
+        for entry in self._all():
+            entry.of_this_run = False
+            entry.readers.clear()
+            entry.retry_until.clear()
+            entry.segment_no = self.segment_no
         for node in self._nodes.values():
             node.gone, node.first, node.newest = None, 0, 0
             node.failed_reader = None
@@ -245,9 +252,9 @@ class TrainingState:
     def attach(self, node: int, segment: str, attachment: int, first: int, last: int) -> bool:
         """Record that ``node``'s client works on ``segment``, so the node is not gone any more.
 
-        Returns True if it is the first client here that works on this segment. A client that only
-        reads, as in an evaluation, has no segment. Its run waits for it only in a secure sum, and
-        other runs have to wait until its SuperNode is free again.
+        Returns True if this is the first client here that works on this segment. A client that only
+        reads, as in an evaluation, has no segment. Its own run waits for such a client only in a
+        secure sum, but other runs have to wait until its SuperNode is free again.
         """
         state = self._nodes[node]
         state.failed_reader = None
@@ -268,18 +275,18 @@ class TrainingState:
         self.drop(lambda id: id.kind == Kind.INITIAL_PART)
         # Readers of segments before the last two have moved on or are dead. Without this, a dead
         # reader that nobody has reported would keep models here forever.
-        for held in self._all():
-            if held.segment_no <= self.segment_no - KEPT_SEGMENTS:
-                held.readers.clear()
-                held.keep = False
+        for entry in self._all():
+            if entry.segment_no <= self.segment_no - KEPT_SEGMENTS:
+                entry.readers.clear()
+                entry.keep = False
         return True
 
     def detach(self, node: int, attachment: int, failure: str | None) -> None:
         """Record that a client has ended, and with a ``failure`` that its node is gone.
 
-        It is gone only for the rounds of this segment, because it may be back in a later one. It is
-        not gone if another of its clients is attached: a new client may have started before the end
-        of the old one was noticed.
+        The node is gone only for the rounds of this segment, because it may be back in a later one.
+        It is not gone if another of its clients is attached: a new client may have started before
+        the old client's end was noticed.
         """
         state = self._nodes[node]
         if self._only_reading.pop(attachment, None) is not None and failure is not None:
@@ -293,8 +300,8 @@ class TrainingState:
     def wait(self, node: int, attachment: int, waiting: bool, for_network: bool = False) -> None:
         """Record that a client waits for other nodes' models, or has stopped waiting.
 
-        A wait ``for_network`` is a pause. Models that were sent into the silence are kept during
-        it, since their readers will ask again.
+        A wait ``for_network`` is a pause after lost connections. Delivered models are kept during a
+        pause, since they may not have arrived and their readers will retry.
         """
         state = self._nodes[node]
         if not for_network:
@@ -316,17 +323,17 @@ class TrainingState:
 
     def size(self, id: ModelId) -> int:
         """Return the size of the model ``id`` in bytes, 0 if it is not here."""
-        held = self._find(id)
-        return held.model.nbytes if held else 0
+        entry = self._find(id)
+        return entry.model.nbytes if entry else 0
 
     def is_news(self, id: ModelId, model: ModelBuffer) -> bool:
-        """Return False if this very model is here already, as after a repeated publication.
+        """Return False if this exact model is already here, as after a repeated publication.
 
         Raises ``PeerError`` if this run has published ``id`` with other content. Some readers may
-        have that already, and nodes would then mix different models.
+        already have that content, and nodes would then mix different models.
         """
         old = self._find(id)
-        if old is None or not old.of_this_run or id.kind in _REPLACED:
+        if old is None or not old.of_this_run or id.kind in _REPLACEABLE:
             return True
         if old.model.encoded().same_bytes(model.encoded()):
             return False
@@ -340,7 +347,7 @@ class TrainingState:
         keep: bool,
         segment_no: int | None = None,
     ) -> None:
-        """Store ``model`` if it is new; see :meth:`is_news`.
+        """Store ``model`` if it is new; see :meth:`is_new`.
 
         ``segment_no`` is the segment for which it is kept, by default the current one.
         """
@@ -348,9 +355,10 @@ class TrainingState:
             return
         self.nbytes += model.nbytes - self.size(id)
         segment_no = self.segment_no if segment_no is None else segment_no
-        # A kept model stays as long as readers are waited for, and a dense graph has n^2 of them.
-        waited_for = set(() if keep else readers)
-        self._rounds.setdefault(id.round, {})[id] = _Held(model, waited_for, segment_no, keep)
+        # Do not track a kept model's readers: it stays as long as they would be waited for, and a
+        # dense graph has n^2 of them.
+        pending_readers = set(() if keep else readers)
+        self._rounds.setdefault(id.round, {})[id] = _Entry(model, pending_readers, segment_no, keep)
         node = self._nodes[id.node]
         node.newest, node.last_heard = max(node.newest, id.round), time.monotonic()
         self.missing.mark_reachable([id.node])
@@ -366,44 +374,47 @@ class TrainingState:
     ) -> Answer:
         """Return the model, or why it is not here and if it may still come.
 
-        With ``oldest``, the newest model of the same slot replaces one that is not here, if it is
-        of this round or a later one.
+        If ``id`` is not here and ``oldest`` is set, return the slot's newest model of round
+        ``oldest`` or later instead (bounded staleness).
 
-        A node publishes its rounds in order. So a model that is not here, but older than the newest
-        one published, will not come any more.
+        A node publishes its rounds in order. So a model that is not here, but older than the node's
+        newest one, will not come any more.
 
-        The reader's ``segment`` begins with round ``first``. A client that has failed may not have
-        heard that its own segment ended before that, so its failure says nothing about this one.
+        ``first`` is the first round of the reader's ``segment``. A failed client may not have
+        learned that its own segment ended before that round, so its failure says nothing about the
+        reader's segment.
         """
-        # A reader that asks for a round no longer needs older ones: see drop_read.
+        # A reader that asks for a round no longer needs older ones: see drop_unneeded.
         self._asked[reader] = max(self._asked.get(reader, 0), id.round)
         if id.kind == Kind.PART:
             self._in_parts[reader] = id.round
         state = self._nodes.get(id.node) or _Node()
         if id.kind == Kind.INVENTORY:
             return Ready(encode(to_inventory(self.ids(), id.node)), state.state({}))
-        held = self._find(id)
-        if held is None and id.kind in _REPLACED:
+        entry = self._find(id)
+        if entry is None and id.kind in _REPLACEABLE:
             return NotComing("dropped", "its client has saved nothing there")
-        if held is None and oldest:
+        if entry is None and oldest:
             newest_first = sorted((t for t in self._rounds if t >= oldest), reverse=True)
-            others = (self._find(replace(id, round=round)) for round in newest_first)
-            held = next(filter(None, others), None)
-        if held is not None and held.is_freed_for(segment):
+            alternatives = (self._find(replace(id, round=round)) for round in newest_first)
+            entry = next(filter(None, alternatives), None)
+        if entry is not None and entry.is_freed_for(segment):
             return NotComing("dropped", "it has freed this message of an average")
-        if held is not None and held.freed_in is None:
-            return Ready(held.model, state.state(self.missing.reasons(segment)))
-        # The sum of the last evaluation also waits for the nodes that pass on the final model.
+        if entry is not None and entry.freed_in is None:
+            return Ready(entry.model, state.state(self.missing.reasons(segment)))
+        # Outside a segment, readers wait for clients that only read: for their messages of a secure
+        # sum and, in the last evaluation's sum, also for the final model that they pass on.
         if id.kind in (Kind.MASKED, Kind.FINAL) and not segment:
             is_reading = id.node in self._only_reading.values()
             if is_reading and id.kind == Kind.MASKED:
                 return NotReady(True, state.newest, {})  # it is evaluating
             if not is_reading and state.failed_reader and id.round <= state.failed_reader.until:
                 return NotComing("gone", state.failed_reader.reason)
-        # Between two segments, nodes mix the last round once more. That may be the round of a
-        # resume, and they may have published sums under the next round before they have the mean.
-        results = (Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE)
-        may_follow = not segment and id.kind in (*results, *SUM_KINDS)
+        # Between two segments, nodes mix the last round once more, so its results may still come.
+        # That round may be the one after which the run was resumed, and nodes may publish sums
+        # under the next round before they have the mean. So allow one round of slack.
+        result_kinds = (Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE)
+        may_follow = not segment and id.kind in (*result_kinds, *SUM_KINDS)
         if 0 < id.round < state.newest - may_follow:
             return NotComing(
                 "dropped", f"it has published round {state.newest} and no longer has it"
@@ -421,30 +432,32 @@ class TrainingState:
 
     def delivered(self, id: ModelId, reader: int, retry_s: float = 0.0) -> None:
         """Record that ``reader`` was sent the model, and may ask again for ``retry_s`` seconds."""
-        if (held := self._find(id)) is not None:
-            held.readers.discard(reader)
-            held.was_read = True
+        if (entry := self._find(id)) is not None:
+            entry.readers.discard(reader)
+            entry.was_read = True
             if retry_s > 0.0:
-                held.retry_until[reader] = time.monotonic() + retry_s
+                entry.retry_until[reader] = time.monotonic() + retry_s
 
     def release(self, node: int, round: int, readers: Collection[int]) -> list[ModelId]:
         """Keep ``node``'s models of ``round``, the end of a segment, only for these ``readers``.
 
-        The next segment names them, and the models are then like any other, unless several nodes
-        share this peer. Mixed models, means and the kept sums of an average serve only between two
-        segments, so they are dropped; returns their ids. An average from which the segment starts
-        was not published as kept, and stays for its reader.
+        The next segment names the readers, and the models then lose ``keep``, unless several nodes
+        share this peer. Mixed models, means and the kept sums of an all-reduce are needed only
+        between two segments, so they are dropped; returns their ids. An average from which the
+        segment starts was not published with ``keep``, and stays for its reader.
         """
-        # The rounds of faster nodes on this peer would push them out before their node reads them.
-        is_shared = any(one.newest for other, one in self._nodes.items() if other != node)
-        between = {id for id in self.ids() if self._is_between(id, round)}
-        for id, held in self._rounds.get(round, {}).items():
-            # If the strategy discards the next round, the nodes need an ordered model again.
-            is_ordered = id.kind in (Kind.ORDERED, Kind.BESIDE)
-            if id.node == node and held.keep and not (is_shared or is_ordered):
-                held.keep = False
-                held.readers = set(readers) - {node}
-        return self.drop(lambda id: id.node == node and id.round <= round and id in between)
+        # On a shared peer, faster nodes' rounds would evict the models before their own node has
+        # read them.
+        is_shared = any(state.newest for other, state in self._nodes.items() if other != node)
+        obsolete = {id for id in self.ids() if self._is_between(id, round)}
+        for id, entry in self._rounds.get(round, {}).items():
+            # If the strategy discards the next round, the nodes again need the models to which the
+            # ServerApp's orders refer.
+            is_server_directed = id.kind in (Kind.ORDERED, Kind.BESIDE)
+            if id.node == node and entry.keep and not (is_shared or is_server_directed):
+                entry.keep = False
+                entry.readers = set(readers) - {node}
+        return self.drop(lambda id: id.node == node and id.round <= round and id in obsolete)
 
     def _is_between(self, id: ModelId, last: int) -> bool:
         """Return whether a model has served its purpose when the segment after ``last`` begins."""
@@ -454,126 +467,132 @@ class TrainingState:
         return id.kind == Kind.AVERAGE and is_kept
 
     def free(self, ids: Iterable[ModelId], new: ModelId) -> list[ModelId]:
-        """Free the parts and sums that ``new`` replaces; return the ids of those that are dropped.
+        """Free the parts and sums that ``new`` replaces; return the ids of the dropped models.
 
-        In a tree, nodes that have never asked here may do the work of one that fails. So only the
-        own client can tell, from the sums that it has got, when nobody needs them any more.
+        In a tree all-reduce, nodes that have never fetched from here may take over a failed node's
+        work. So only the local client can tell, from the sums that it has received, when nobody
+        needs these models any more.
 
-        Parts stay for a checkpoint, or if they are kept. Sums can be computed again from them, so
-        they only wait for their readers.
+        Parts stay if they are kept or belong to the checkpoint. Sums can be recomputed from the
+        parts, so they stay only for their pending readers.
         """
         dropped = []
         for id in ids:
-            held = self._rounds.get(id.round, {}).get(id)
-            if held is None or id.kind not in (Kind.PART, Kind.AVERAGE, Kind.MASKED):
+            entry = self._rounds.get(id.round, {}).get(id)
+            if entry is None or id.kind not in (Kind.PART, Kind.AVERAGE, Kind.MASKED):
                 continue
             if id.kind == Kind.PART:
-                is_needed = held.keep or id.round == self.checkpoint
+                is_needed = entry.keep or id.round == self.checkpoint
             else:
-                is_needed = bool(held.readers)
+                is_needed = bool(entry.readers)
             if is_needed:
                 continue
             if id.round < new.round:
                 self._discard(id)
                 dropped.append(id)
             else:
-                self._empty(id, held)
+                self._empty(id, entry)
         return dropped
 
-    def _empty(self, id: ModelId, held: _Held) -> None:
-        """Free the arrays of a model of the newest round, for which a reader would otherwise wait.
+    def _empty(self, id: ModelId, entry: _Entry) -> None:
+        """Replace a model of the newest round with a tombstone, so that readers do not wait for it.
 
-        Its file stays as long as this entry, so that nobody waits after a restart either.
+        The model's file stays as long as the tombstone, so that nobody waits after a restart
+        either.
         """
         node = self._nodes[id.node]
         segment = node.segment if node.attachments else ""
-        empty = replace(held, model=encode({}), of_this_run=False, retry_until={}, freed_in=segment)
-        self._rounds[id.round][id] = empty
-        self.nbytes += empty.model.nbytes - held.model.nbytes
+        tombstone = replace(
+            entry, model=encode({}), of_this_run=False, retry_until={}, freed_in=segment
+        )
+        self._rounds[id.round][id] = tombstone
+        self.nbytes += tombstone.model.nbytes - entry.model.nbytes
 
     def drop_read(self, incoming: int = 0, *, low_memory: bool = False) -> list[ModelId]:
-        """Drop models that no reader needs, except those of the newest two rounds.
+        """Drop the models that no reader needs, except in the newest two rounds; return their ids.
 
-        Parts of models and their averages go as soon as all nodes have come to the next round.
+        Parts and their averages are dropped as soon as all nodes have reached the next round.
         Delivered models are kept a little longer, within ``RETRY_ROUNDS`` and ``RETRY_BYTES``, for
-        readers whose connection broke. With ``low_memory`` they are not, nor are the sums of a
-        mean, which needs their room. ``incoming`` is the round of a model that is about to be
-        stored; it counts as one of the newest two rounds. Returns the ids of the dropped models.
+        readers whose connection broke. ``low_memory`` disables that, and also drops the delivered
+        partial sums of a mean, which needs their memory. ``incoming`` is the round of a model that
+        is about to be stored; it counts as one of the newest two rounds.
         """
         has_only_newest = 0 in self._rounds and len(self._rounds) <= 1 + KEPT_ROUNDS
         if has_only_newest and not (low_memory or incoming or self._in_parts):
-            return []  # the usual case, which each read and each publication meets
-        # A sum does not begin a round here: it may come before other nodes have ended the last one.
+            return []  # the fast path, which most reads and publications take
+        # A sum does not begin a round here: it may arrive before other nodes finish the last round.
         begun = {
-            t for t, held in self._rounds.items() if any(id.kind not in SUM_KINDS for id in held)
+            t
+            for t, entries in self._rounds.items()
+            if any(id.kind not in SUM_KINDS for id in entries)
         }
-        kept = sorted({*begun, incoming} if incoming else begun)[-KEPT_ROUNDS:]
-        rounds = [round for round in self._rounds if round < min(kept, default=0)]
-        # A node that only evaluates begins no round, and would keep its secure sums for good.
+        kept_rounds = sorted({*begun, incoming} if incoming else begun)[-KEPT_ROUNDS:]
+        old_rounds = [round for round in self._rounds if round < min(kept_rounds, default=0)]
+        # A node that only evaluates begins no round, and would keep its secure sums forever.
         older = sorted(self._rounds)[: -KEPT_ROUNDS - 1]
-        rounds += [t for t in older if all(id.kind == Kind.MASKED for id in self._rounds[t])]
-        # A node may need any part of a round until it publishes or requests one of the next round.
-        # The id of their average has that next round.
+        old_rounds += [t for t in older if all(id.kind == Kind.MASKED for id in self._rounds[t])]
+        # A node may need any part of a round until it publishes or requests a part of the next
+        # round. The parts' average is stored under that next round.
         finished = min(self._in_parts.values(), default=0)
-        # In a tree, those that have asked here are not all who may need them; see free.
+        # In a tree, nodes that have never fetched from here may need the parts too; see free.
         if any(id.kind == Kind.NEXT_STEP for id in self._rounds.get(finished, ())):
             finished -= 1
         last_unneeded = {Kind.PART: finished - 1, Kind.AVERAGE: finished}
-        early = {round for round in self._rounds if round <= finished}.difference(rounds)
+        early_rounds = {round for round in self._rounds if round <= finished}.difference(old_rounds)
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
         # With a checkpoint, a reader may die and need the model again much later.
-        waits_on = self.checkpointed or now < self._retries_until
+        extends_retries = self.checkpointed or now < self._retries_until
         # Newest first: they are the likeliest to be asked for.
-        for round in sorted({*rounds, *early}, reverse=True):
+        for round in sorted({*old_rounds, *early_rounds}, reverse=True):
             if round in (0, self.checkpoint):
                 continue
-            for id, held in list(self._rounds.get(round, {}).items()):
-                if held.keep or (round in early and round > last_unneeded.get(id.kind, 0)):
+            for id, entry in list(self._rounds.get(round, {}).items()):
+                if entry.keep or (round in early_rounds and round > last_unneeded.get(id.kind, 0)):
                     continue
                 # A reader that has asked for a later round has gone on without this model.
-                readers = (r for r in held.readers if self._asked.get(r, 0) <= round)
+                readers = (r for r in entry.readers if self._asked.get(r, 0) <= round)
                 if any(map(self.missing.may_still_read, readers)):
                     continue
                 may_retry = any(
-                    (until > now or waits_on) and self._asked.get(reader, 0) <= round
-                    for reader, until in held.retry_until.items()
+                    (until > now or extends_retries) and self._asked.get(reader, 0) <= round
+                    for reader, until in entry.retry_until.items()
                     if reader != id.node  # its own client is on this machine, and has gone on
                 )
-                if may_retry and round > oldest and held.model.nbytes <= budget:
-                    budget -= held.model.nbytes
+                if may_retry and round > oldest and entry.model.nbytes <= budget:
+                    budget -= entry.model.nbytes
                 else:
                     self._discard(id)
                     dropped.append(id)
         return dropped + (self.drop(self._is_read_sum) if low_memory else [])
 
     def _is_read_sum(self, id: ModelId) -> bool:
-        """Return whether this is a delivered sum for a mean. That mean itself has number 0."""
+        """Return whether this is a delivered partial sum of a mean. The mean itself has slot 0."""
         return id.kind == Kind.MEAN and id.slot > 0 and self._rounds[id.round][id].was_read
 
-    def drop(self, is_dropped: Callable[[ModelId], bool]) -> list[ModelId]:
+    def drop(self, should_drop: Callable[[ModelId], bool]) -> list[ModelId]:
         """Drop the selected models, and return their ids."""
-        dropped = list(filter(is_dropped, self.ids()))
+        dropped = list(filter(should_drop, self.ids()))
         for id in dropped:
             self._discard(id)
         return dropped
 
     def pin(self, ids: Iterable[ModelId]) -> None:
         """Serve these models until the next call, even after they were dropped."""
-        self._pinned = {id: held for id in ids if (held := self._find(id))}
+        self._pinned = {id: entry for id in ids if (entry := self._find(id))}
 
     def _discard(self, id: ModelId) -> None:
-        of_round = self._rounds[id.round]
-        self.nbytes -= of_round.pop(id).model.nbytes
-        if not of_round:
+        entries = self._rounds[id.round]
+        self.nbytes -= entries.pop(id).model.nbytes
+        if not entries:
             del self._rounds[id.round]
 
     def ids(self) -> list[ModelId]:
         """Return the ids of all stored models, in order."""
-        return sorted(id for held in self._rounds.values() for id in held)
+        return sorted(id for entries in self._rounds.values() for id in entries)
 
-    def _find(self, id: ModelId) -> _Held | None:
+    def _find(self, id: ModelId) -> _Entry | None:
         return self._rounds.get(id.round, {}).get(id) or self._pinned.get(id)
 
-    def _all(self) -> list[_Held]:
-        return [held for of_round in self._rounds.values() for held in of_round.values()]
+    def _all(self) -> list[_Entry]:
+        return [entry for entries in self._rounds.values() for entry in entries.values()]

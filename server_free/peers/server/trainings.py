@@ -1,4 +1,9 @@
-"""The trainings that are registered with a peer: their states, members and folders."""
+"""The registry of a peer's trainings: looks up their state and members, and deletes old ones.
+
+A *training* is a run together with the runs that resume it. Its models are in memory, and also on
+disk if the peer has a *store*. Its *accounts*, the nodes' records of their privacy budgets and
+secure sums, are stored like models but outlive them.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +30,14 @@ from .store import NoStore, Store
 from .training_state import TrainingState
 
 MAX_AGE_S = 7 * 24 * 3600.0
-"""A training without a checkpoint, which nobody can resume, leaves a store after this idle time."""
+"""Idle time after which a store deletes a training that has no checkpoint to resume from."""
 
 
 class Trainings:
     """The trainings of a :class:`.Mailbox` by name, in memory and in its ``store``.
 
-    ``on_close`` is called with the name of each training that is deleted. Callers hold ``lock``,
-    except for the methods that take it themselves.
+    ``on_close`` is called with the name of each training that is deleted. Callers must hold
+    ``lock``, except for the methods that take it themselves.
     """
 
     def __init__(self, store: Store | None, on_close: Callable[[str], None]) -> None:
@@ -77,23 +82,24 @@ class Trainings:
     def certificates(self) -> set[str]:
         """Return the self-made certificates of the members of all trainings."""
         with self.lock:
-            lists = [state.members for state in self.states.values()]
+            member_lists = [state.members for state in self.states.values()]
         return {
             certificate
-            for members in lists
+            for members in member_lists
             for node, certificate in enumerate(members.certificates)
             if node not in members.removed
         }
 
     def server_certificates(self) -> set[str]:
-        """Return those of their ServerApps, which pass TLS but cannot read a model."""
+        """Return the ServerApps' certificates, which pass TLS but cannot read models."""
         with self.lock:
             return {state.members.server for state in self.states.values()}
 
     def offering_final_models(self) -> list[tuple[str, tuple[bytes, ...]]]:
-        """Return the trainings with relays whose final model is here, and their tickets.
+        """Return the name and relay tickets of each training with relays whose final model is here.
 
-        Right after the store was loaded, which begins with the newest, the oldest comes first.
+        Right after the store was loaded, the oldest training comes first, since loading begins with
+        the newest.
         """
         with self.lock:
             return [
@@ -134,10 +140,10 @@ class Trainings:
         with self.lock:
             return sum(len(state.ids()) for state in self.states.values())
 
-    def newest_rounds(self, most: int) -> dict[str, int]:
-        """Return training -> newest stored round, for the ``most`` most recently used trainings."""
+    def newest_rounds(self, count: int) -> dict[str, int]:
+        """Return training -> newest stored round, for the ``count`` last used trainings."""
         with self.lock:
-            recent = sorted(self.states.items(), key=lambda pair: pair[1].used_at)[-most:]
+            recent = sorted(self.states.items(), key=lambda pair: pair[1].used_at)[-count:]
             return {
                 name: max((id.round for id in state.ids()), default=0) for name, state in recent
             }
@@ -150,14 +156,17 @@ class Trainings:
             self._on_close(training)
 
     def release(self, training: str, node: int, mark: int) -> None:
-        """Delete the models of a node whose run has finished; see ``RELEASED`` and ``CLEARED``."""
-        lasting = (Kind.ACCOUNT, Kind.FINAL)
-        kept = (Kind.ACCOUNT,) if mark == CLEARED else lasting
+        """Delete the models of a node whose run has finished, except for its accounts.
+
+        The final model also stays if ``mark`` is ``RELEASED``, but not if it is ``CLEARED``.
+        """
+        lasting_kinds = (Kind.ACCOUNT, Kind.FINAL)
+        kept_kinds = (Kind.ACCOUNT,) if mark == CLEARED else lasting_kinds
         with self.lock:
             state = self.state(training)
-            dropped = state.drop(lambda id: id.node == node and id.kind not in kept)
+            dropped = state.drop(lambda id: id.node == node and id.kind not in kept_kinds)
             # Another node on this peer may have failed to save its final model.
-            if all(id.kind in lasting or id == INITIAL for id in state.ids()):
+            if all(id.kind in lasting_kinds or id == INITIAL for id in state.ids()):
                 dropped += state.drop(lambda id: id == INITIAL)
                 state.checkpoint = -1
                 self.disk.note(training, state)
@@ -185,9 +194,10 @@ class Trainings:
     def remove_orphan(self, training: str, id: ModelId) -> None:
         """Delete the file of ``id`` if the model was written in vain.
 
-        While it was written without the lock, the training may have been closed, which deleted its
-        folder, and the file created it again. Or another run resumed the training. If that run has
-        published the same ``id``, the file may be of either run and stays.
+        The file was written outside the lock. Meanwhile the training may have been closed, in which
+        case the write has recreated its deleted folder. Or another run may have resumed the
+        training. If that run has published the same ``id``, the file may belong to either run, and
+        stays.
         """
         state = self.states.get(training)
         if state is None:

@@ -1,12 +1,13 @@
-"""Keeps a peer registered at the relays of its runs, also while no client is at work.
+"""Keeps a peer registered at the relays of its runs, even while no client is at work.
 
-A peer registers with its node's first message of a run, and its readers wait two minutes for that.
-It stays registered for a day after the last message. After a restart, it registers again with the
-next one.
+A relay is a server through which other nodes reach a site without an open port. A *ticket* admits
+one node of one run to it. A peer registers when its node gets the first message of a run, and
+readers wait two minutes for that. The peer stays registered for a day after the last message. After
+a restart, it registers again with the next message.
 
-A run that has ended sends no further message, but a node that was absent may ask for its final
-model for a week. So the latest four of them stay registered until their tickets expire, or until
-all nodes have the model. A peer with a store keeps the tickets, and registers when it starts.
+A run that has ended sends no further messages, but a node that was absent may request its final
+model for a week. So the latest four ended runs stay registered until their tickets expire, or until
+all nodes have the model. A peer with a store saves the tickets, and registers when it starts.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ MAX_ENDED = 4
 
 
 class Tunnels:
-    """Decides for how long a peer's ``site`` stays in each run."""
+    """Decides how long ``site``, the peer's end of the tunnels, stays registered for each run."""
 
     def __init__(self, site: Site, has_tls: bool) -> None:
         self.site = site
@@ -37,7 +38,7 @@ class Tunnels:
         self._ended: list[str] = []  # oldest first
 
     async def join(self, training: str, tickets: Sequence[bytes], final: bool) -> str:
-        """Register a training at the relays of its tickets, and return the gateway's URL."""
+        """Register a training at its tickets' relays; return the local tunnel gateway's URL."""
         if not self._has_tls:
             raise PeerError("the run uses a relay, so this peer needs TLS: leave out --insecure")
         decoded = [Ticket.decode(ticket) for ticket in tickets]
@@ -51,7 +52,7 @@ class Tunnels:
     async def diagnose(
         self, training: str, node: int, tickets: Sequence[bytes], direct: bool
     ) -> str | None:
-        """Return why no relay leads to ``node``, or why none admits one of ``tickets`` if given."""
+        """Return why no relay reaches ``node``, or accepts ``tickets`` if given; else None."""
         if tickets:
             return await try_relays([Hold(Ticket.decode(ticket)) for ticket in tickets], direct)
         return await self.site.diagnose(training, node)
@@ -63,14 +64,14 @@ class Tunnels:
         await self.site.close()
 
     def leave(self, training: str, after_s: float = 0.0) -> None:
-        """Set when a training's registration ends, and give up its place among the ended ones."""
-        self._ended = [one for one in self._ended if one != training]
+        """Unregister a training in ``after_s`` seconds, and remove it from the ended runs now."""
+        self._ended = [name for name in self._ended if name != training]
 
         async def leave() -> None:
             await asyncio.sleep(after_s)
             del self._leaving[training]
             await self.site.leave(training)
 
-        if earlier := self._leaving.get(training):
-            earlier.cancel()
+        if pending := self._leaving.get(training):
+            pending.cancel()
         self._leaving[training] = asyncio.create_task(leave())
