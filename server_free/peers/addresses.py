@@ -1,4 +1,7 @@
-"""Parses and checks addresses: ``host:port``, ``[ipv6]:port`` and ``unix:/path``."""
+"""Parses and checks the network addresses of peers and relays, before they listen or are dialled.
+
+An address is ``host:port``, ``[ipv6]:port`` or ``unix:/path``.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ if TYPE_CHECKING:
     from flwr_gossip.server_free.messages import JoinReply
 
 MAX_UNIX_PATH_BYTES = 107 if sys.platform == "linux" else 103
-"""Linux has room for 108 bytes, macOS and the BSDs for 104, including the terminating zero."""
+"""Linux allows 108 bytes, macOS and the BSDs 104, including the terminating zero."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +34,7 @@ class HostPort:
 
     @property
     def is_wildcard(self) -> bool:
-        """True if it stands for all interfaces: good for listening, not for connecting."""
+        """True if the host means all interfaces: usable for listening, not for connecting."""
         try:
             return ipaddress.ip_address(self.host).is_unspecified
         except ValueError:
@@ -46,14 +49,17 @@ class HostPort:
             return self.host == "localhost"
 
     def for_listening(self) -> HostPort:
-        """Return the address to listen on. Behind a NAT, this machine does not have this one."""
+        """Return the wildcard address to bind, since a machine behind NAT lacks its public address.
+
+        A loopback address is returned unchanged.
+        """
         if self.is_loopback:
             return self
         return HostPort("::" if ":" in self.host else "0.0.0.0", self.port)
 
 
 def parse_host_port(text: str, field: str) -> HostPort:
-    """Parse ``text``; a ``ValueError`` names ``field``, the value and what is allowed."""
+    """Parse ``text``, or raise a ``ValueError`` that names ``field``, the option it came from."""
     host, colon, port = text.rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -67,7 +73,7 @@ def parse_host_port(text: str, field: str) -> HostPort:
 
 
 def is_on_loopback(address: str) -> bool:
-    """Return whether this is a ``host:port`` that only this machine can reach."""
+    """Return whether ``address`` is a ``host:port`` that only this machine can reach."""
     try:
         return parse_host_port(address, "the address").is_loopback
     except ValueError:
@@ -75,7 +81,7 @@ def is_on_loopback(address: str) -> bool:
 
 
 def is_local(address: str) -> bool:
-    """Return whether a ``host:port`` leads each caller to its own machine, or its own link."""
+    """Return whether a ``host:port`` is a loopback, link-local or wildcard address."""
     try:
         ip = ipaddress.ip_address(parse_host_port(address, "the address").host)
     except ValueError:
@@ -85,7 +91,10 @@ def is_local(address: str) -> bool:
 
 
 def is_closed_to(host: str, reply: JoinReply) -> bool:
-    """Return whether the machine ``host`` does not dial a node's peer, in a run with a relay."""
+    """Return whether the machine ``host`` must use the relay for the node that sent ``reply``.
+
+    It must if that node's peer has no public port, or has a local address on another machine.
+    """
     return reply.closed or (host != reply.host and is_local(reply.peer))
 
 
@@ -103,13 +112,13 @@ def check_can_listen(address: HostPort, field: str) -> None:
     gRPC itself would only report that it failed.
     """
     try:
-        family, kind, protocol, _, target = socket.getaddrinfo(
+        family, socket_type, protocol, _, sockaddr = socket.getaddrinfo(
             address.host, address.port, type=socket.SOCK_STREAM
         )[0]
-        with socket.socket(family, kind, protocol) as probe:
+        with socket.socket(family, socket_type, protocol) as probe:
             # As gRPC does: connections that were closed a moment ago do not block the port.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(target)
+            probe.bind(sockaddr)
     except OSError as error:
         raise PeerError(
             f"{field} is {str(address)!r}, which cannot be listened on: {error.strerror}. Choose "
@@ -118,7 +127,7 @@ def check_can_listen(address: HostPort, field: str) -> None:
 
 
 def grpc_target(address: str) -> str:
-    """Return ``address`` for gRPC, which reads a path as a URI: "%", "?" and "#" need escapes."""
+    """Escape ``address`` for gRPC, which parses a path as a URI with special "%", "?" and "#"."""
     path = address.removeprefix("unix:")
     return address if path == address else f"unix:{quote(os.fsencode(path))}"
 
@@ -133,12 +142,12 @@ def check_unix_path(address: str, field: str) -> str:
         )
     if not os.path.isdir(os.path.dirname(path)):
         raise ValueError(f"{field} is {address!r}: there is no folder {os.path.dirname(path)!r}")
-    if _somebody_listens(path):
+    if _has_listener(path):
         raise PeerError(f"{field} is {address!r}: another process listens there already")
     return path
 
 
-def _somebody_listens(path: str) -> bool:
+def _has_listener(path: str) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.settimeout(1.0)
         try:

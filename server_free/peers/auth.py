@@ -1,12 +1,13 @@
-"""Access control for models: tokens that are signed with the key of the run and work only once.
+"""Challenge-response authentication of requests for models, with single-use HMAC tokens.
 
-A token is bound to one model, one requester, a random nonce and the *challenge* of the peer that is
-asked. The peer refuses a nonce that it has seen before, so a recorded request cannot be replayed.
-No clock is involved, so it does not matter if the clocks of the nodes differ.
+A client signs each request with the run's shared key, and the serving peer verifies the token. A
+token is bound to one model, one requester, a random nonce and that peer's current *challenge*. The
+peer refuses a nonce that it has seen before, so a recorded request cannot be replayed. No
+timestamps are involved, so clock skew between nodes does not matter.
 
-A peer can only remember so many nonces. When its memory is full, and when it starts, it chooses a
-new challenge. That makes all older tokens invalid, so their nonces can be forgotten safely. A
-client that asks with an old challenge, or with none, is told the new one and asks again.
+A peer remembers a limited number of nonces. At that limit, and when it starts, it chooses a new
+challenge. That invalidates all older tokens, so their nonces can be forgotten safely. A client that
+sends an old challenge, or none, receives the new one and retries.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 NONCE_BYTES = 16
 FINGERPRINT_BYTES = 8
 REMEMBERED_NONCES = 1 << 15
-"""Takes about 4 MB, for all runs together."""
+"""How many nonces a peer remembers, for all runs together. They take about 4 MB."""
 
 
 def fingerprint(key: bytes) -> bytes:
@@ -46,9 +47,9 @@ def make_token(
     Every field has a fixed size or is preceded by its length, so no two requests sign the same
     bytes.
     """
-    texts = (training.encode(), id.kind.encode(), nonce, challenge)
-    numbers = (id.round, id.slot, id.node, requester, *map(len, texts))
-    return hmac.digest(key, struct.pack(">qqqqIIII", *numbers) + b"".join(texts), "sha256")
+    strings = (training.encode(), id.kind.encode(), nonce, challenge)
+    numbers = (id.round, id.slot, id.node, requester, *map(len, strings))
+    return hmac.digest(key, struct.pack(">qqqqIIII", *numbers) + b"".join(strings), "sha256")
 
 
 def token_is_good(
@@ -65,7 +66,10 @@ def token_is_good(
 
 
 def stop_text(order: StopRequest) -> bytes:
-    """Return what the ServerApp signs, since all members have the key of the run."""
+    """Return the bytes that the ServerApp signs to end a segment early.
+
+    A token would not prove who sent the order, since all members have the run's key.
+    """
     return ascii((order.training, order.segment, order.node, order.hold_s, order.last)).encode()
 
 
@@ -88,10 +92,10 @@ class Challenge:
 
     def use(self, key: bytes, nonce: bytes) -> bool:
         """Mark ``nonce`` as used; return whether it was valid, that is, new for this key."""
-        used = fingerprint(key) + nonce
-        if len(nonce) != NONCE_BYTES or used in self._seen:
+        scoped_nonce = fingerprint(key) + nonce
+        if len(nonce) != NONCE_BYTES or scoped_nonce in self._seen:
             return False
-        self._seen.add(used)
+        self._seen.add(scoped_nonce)
         if len(self._seen) >= self._remembered:
             self._renew()
         return True

@@ -1,9 +1,9 @@
-"""The event loop that clients and peers of a process share, and its safety during forks.
+"""Runs the background asyncio loop that a process's peers and peer clients share for gRPC.
 
-The loop runs in a thread of its own. A fork copies only the forking thread, so neither this thread
-nor those of gRPC exist in the child, and gRPC may crash if a fork happens while it is at work.
-Training code does fork, for example in a PyTorch ``DataLoader`` with workers. Clients therefore
-use the loop through a :class:`ForkSafeLoop`.
+The loop has its own thread. A fork copies only the forking thread, so neither the loop's thread nor
+gRPC's threads exist in the child, and gRPC may crash if it is active during a fork. Training code
+does fork, for example in a PyTorch ``DataLoader`` with workers. Peer clients therefore use a
+:class:`ForkSafeLoop`, which disconnects before a fork and reconnects afterwards.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class LoopThread:
         return self._thread.is_alive()
 
     def run(self, call: Coroutine[Any, Any, T], timeout_s: float | None = None) -> T:
-        """Run ``call`` in the loop and return its result; cancel it if there is none in time.
+        """Run ``call`` in the loop and block until it returns; cancel it on a timeout.
 
         Raises
         ------
@@ -93,15 +93,15 @@ class LoopThread:
 
 
 class ForkSafeLoop:
-    """One client's use of the shared loop, which it gives up during a fork.
+    """A peer client's handle on the shared loop, which is released during a fork.
 
     Pass it to :func:`suspend_during_forks`. Any thread may call its methods.
 
     Parameters
     ----------
     disconnect : Callable[[], Coroutine]
-        Drops everything that belongs to gRPC. The thread of ``grpc.aio`` ends only when its last
-        object is gone, and it must not run during a fork.
+        Drops all gRPC objects. The thread of ``grpc.aio`` must not run during a fork, and ends only
+        when its last object is gone.
     reconnect : Callable[[], None]
         Called in the loop after a fork, in the parent process.
     disconnect_s : float
@@ -117,7 +117,7 @@ class ForkSafeLoop:
         self._disconnect = disconnect
         self._reconnect = reconnect
         self._disconnect_s = disconnect_s
-        # Guards the rest: a fork must not suspend the client while another thread calls it.
+        # Guards the fields below: a fork must not suspend the client during another thread's call.
         self._lock = threading.Lock()
         self.is_closed = False
         self._thread: LoopThread | None = LoopThread.acquire()  # None while suspended
@@ -171,7 +171,7 @@ class ForkSafeLoop:
                 self._thread.loop.call_soon_threadsafe(self._reconnect)
 
     def abandon(self) -> None:
-        """Close the copy in the child process without telling the peer, which serves the parent."""
+        """Mark the child's copy as closed. The peer is not notified: it still serves the parent."""
         self.is_closed = True
 
     def _release(self, disconnect: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -197,14 +197,13 @@ def suspend_during_forks(suspendable: ForkSafeLoop) -> None:
         _suspendables.add(suspendable)
         if _anchor is not None or not hasattr(os, "register_at_fork"):
             return
-        # A channel that nobody uses. Closing the last channel makes gRPC shut down in the
-        # background, and a fork during that shutdown crashes (seen in gRPC 1.70). While this
-        # channel exists, no shutdown begins.
+        # Keep an unused channel open. Closing the last channel makes gRPC shut down in the
+        # background, and a fork during that shutdown crashes (seen in gRPC 1.70).
         _anchor = grpc.insecure_channel("unix:/nowhere")
         os.register_at_fork(
-            before=lambda: _for_all(lambda one: one.suspend()),
-            after_in_parent=lambda: _for_all(lambda one: one.resume()),
-            after_in_child=lambda: _for_all(lambda one: one.abandon()),
+            before=lambda: _for_all(lambda loop: loop.suspend()),
+            after_in_parent=lambda: _for_all(lambda loop: loop.resume()),
+            after_in_child=lambda: _for_all(lambda loop: loop.abandon()),
         )
 
 
@@ -214,7 +213,7 @@ def _for_all(call: Callable[[ForkSafeLoop], None]) -> None:
 
 
 class Tasks:
-    """Tasks in the background. The loop keeps only weak references, so they could vanish."""
+    """Strong references to background tasks, which the event loop itself holds only weakly."""
 
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
@@ -224,17 +223,17 @@ class Tasks:
         return len(self._running)
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run ``work`` as a task, and keep that until it ends."""
+        """Run ``work`` as a task, and hold a reference to the task until it ends."""
         task = asyncio.create_task(work)
         self._running.add(task)
         task.add_done_callback(self._running.discard)
         return task
 
     async def finish(self, timeout_s: float) -> None:
-        """Wait for the tasks, and cancel those that take longer."""
+        """Wait up to ``timeout_s`` for the tasks, then cancel the unfinished ones."""
         if self._running:
-            _, late = await asyncio.wait(self._running, timeout=timeout_s)
-            for task in late:
+            _, pending = await asyncio.wait(self._running, timeout=timeout_s)
+            for task in pending:
                 task.cancel()
 
     async def cancel(self) -> None:

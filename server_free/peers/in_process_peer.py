@@ -1,8 +1,8 @@
-"""A peer and its clients within one process, for simulations and tests.
+"""An in-memory replacement for the peers and gRPC transfers, for simulations and tests.
 
-One host holds the models of all nodes, and the clients read and write its mailbox directly. There
-is no network that could fail, so a client keeps no record of missing nodes of its own: the mailbox
-has the only one.
+One *host* acts as the peer of all nodes. Clients read and write its *mailbox*, the container of
+published models, directly. There is no network that could fail, so only the mailbox tracks missing
+nodes; the clients keep no record of their own.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ LIMIT_HINT = (
 )
 
 _traffic = lru_cache(maxsize=64)(Traffic)
-"""A round reads its counters several times, and most nodes have the same ones."""
+"""Caches ``Traffic`` objects: a round reads its counters repeatedly, and most nodes' are equal."""
 
 _hosts: dict[str, InProcessPeer] = {}
 _hosts_lock = threading.Lock()
 
 
 def new_address() -> str:
-    """Return an address for an :class:`InProcessPeer` that no other one has."""
+    """Return a unique address for an :class:`InProcessPeer`."""
     return f"memory:{uuid.uuid4().hex}"
 
 
@@ -69,7 +69,7 @@ class InProcessPeer(BaseHost):
     store : Store, optional
         Keeps the models on disk as well.
     mailbox : Mailbox, optional
-        Is served instead of a new one with ``max_bytes`` and ``store``.
+        An existing mailbox to serve, instead of a new one with ``max_bytes`` and ``store``.
     address : str, optional
         The result of :func:`new_address`, for hosts in several processes that act as one.
     """
@@ -116,7 +116,7 @@ class InProcessPeer(BaseHost):
         self.mailbox.trainings.disk.close()
 
     def pin(self, training: str, ids: Collection[ModelId]) -> None:
-        """Keep these models until the next call: a simulated network delivers old ones too."""
+        """Retain these models until the next call, as a simulated network delivers old ones too."""
         with self.mailbox.trainings.lock:
             self.mailbox.trainings.state(training).pin(ids)
 
@@ -138,10 +138,10 @@ def find_host(address: str) -> InProcessPeer:
 
 
 class InProcessPeerClient(PeerClient):
-    """A client that reads and writes the mailbox of its host; see :class:`.connect.PeerClient`.
+    """A :class:`.PeerClient` that reads and writes the mailbox of the host at ``local``.
 
-    If clients run one after another, every model that can come is there when it is asked for. Only
-    clients that run at the same time, in threads, wait for each other.
+    If clients run sequentially, a requested model is either there already or will never come. Only
+    clients that run concurrently, in threads, wait for each other.
     """
 
     def __init__(self, local: str, context: RunContext) -> None:
@@ -183,7 +183,7 @@ class InProcessPeerClient(PeerClient):
         *,
         keep: bool = False,
     ) -> None:
-        """Store a copy of ``model`` in the mailbox; later changes to the arrays do not matter."""
+        """Store a copy of ``model`` in the mailbox, so the caller may change its arrays later."""
         self._check_open()
         find_host(self._host.address)  # raises PeerUnreachable if the host was stopped
         shared = SharedModel.of(model)
@@ -199,75 +199,76 @@ class InProcessPeerClient(PeerClient):
         oldest: int = 0,
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
-        """Read all ``wants`` from the mailbox, and wait for those that may still come.
+        """Read the models ``wants`` from the mailbox, and wait for any that may still come.
 
-        The models are shared, so they need no extra memory. Runs in one process set no ``oldest``.
+        The models are shared, so they need no extra memory. ``oldest``, the staleness bound, is
+        ignored, since in-process runs never set it.
         """
         self._check_open()
-        found: dict[int, Model | Missing] = {}
-        for place, id in enumerate(wants):
+        answers: dict[int, Model | Missing] = {}
+        for index, id in enumerate(wants):
             if isinstance(answer := self._read(id), Ready):
-                found[place] = self._received(id, answer)
-        if len(found) < len(wants):
-            address, began = self._host.address, time.monotonic()
-            found |= self._wait(
+                answers[index] = self._received(id, answer)
+        if len(answers) < len(wants):
+            address, started_at = self._host.address, time.monotonic()
+            answers |= self._wait(
                 {
-                    place: FetchDeadline(id, address, timeouts, began)
-                    for place, id in enumerate(wants)
-                    if place not in found
+                    index: FetchDeadline(id, address, timeouts, started_at)
+                    for index, id in enumerate(wants)
+                    if index not in answers
                 }
             )
-        return (found[place] for place in range(len(wants)))
+        return (answers[index] for index in range(len(wants)))
 
     def _read(self, id: ModelId) -> Answer:
-        mine = self.context
-        return self._mailbox.get(mine.training, mine.key, id, mine.node, mine.segment, mine.first)
+        ctx = self.context
+        return self._mailbox.get(ctx.training, ctx.key, id, ctx.node, ctx.segment, ctx.first)
 
     def _received(self, id: ModelId, answer: Ready) -> Model:
-        """Count a model and return it."""
+        """Return the decoded model, and count it as traffic if it comes from another node."""
         if not self.context.is_own(id):
             self._bytes_fetched += answer.model.nbytes
             self._fetches += 1
         return answer.model.decoded()
 
     def _wait(self, pending: dict[int, FetchDeadline]) -> dict[int, Model | Missing]:
-        """Wait until each model is there, will not come, or is overdue.
+        """Block until each model has arrived, will not come, or has timed out; keys are indices.
 
-        It follows all holders at the same time. One after the other, it would not see that a later
-        one waits for other nodes, and would count that time against it.
+        All holders are watched at once. Waiting for them in turn would miss that a later holder is
+        itself blocked on other nodes, and would count that time toward its timeout.
         """
-        found: dict[int, Model | Missing] = {}
+        answers: dict[int, Model | Missing] = {}
         give_up_at: dict[int, float] = {}
-        changed: SimpleQueue[int] = SimpleQueue()  # nodes to look at
+        changed: SimpleQueue[int] = SimpleQueue()  # nodes whose models to poll
         self._set_waiting(True)
         try:
             with ExitStack() as stack:
                 for node in {deadline.id.node for deadline in pending.values()}:
                     wake = partial(changed.put, node)
                     stack.enter_context(self._mailbox.watch(self.context.training, node, wake))
-                    wake()  # only now: a change between a look and the subscription would be lost
+                    wake()  # poll after subscribing, so that no change is missed
                 while pending:
                     soonest = min(give_up_at.values(), default=0.0)
                     try:
                         nodes = {changed.get(timeout=max(0.0, soonest - time.monotonic()))}
                     except Empty:
                         nodes = {deadline.id.node for deadline in pending.values()}
-                    for place, deadline in list(pending.items()):
+                    for index, deadline in list(pending.items()):
                         if deadline.id.node not in nodes:
                             continue
                         answer = self._look(deadline)
                         if isinstance(answer, float):
-                            give_up_at[place] = answer
+                            give_up_at[index] = answer
                         else:
-                            found[place] = answer
-                            del pending[place]
-                            give_up_at.pop(place, None)
-            return found
+                            answers[index] = answer
+                            del pending[index]
+                            give_up_at.pop(index, None)
+            return answers
         finally:
             self._set_waiting(False)
 
     def _look(self, deadline: FetchDeadline) -> Model | Missing | float:
-        """Return the model, why it is missing, or until when to wait for it."""
+        """Return the model, why it is missing, or the monotonic time until which to wait."""
         id, answer = deadline.id, self._read(deadline.id)
         if isinstance(answer, Ready):
             return self._received(id, answer)
@@ -283,15 +284,15 @@ class InProcessPeerClient(PeerClient):
         return deadline.overdue(answer, now) or deadline.give_up_at(answer)
 
     def _set_waiting(self, waiting: bool) -> None:
-        """Tell the readers of this node, so that they do not count the time against it."""
+        """Report whether this node is blocked on others, so that its readers allow it more time."""
         if self._attachment is not None:
             self._mailbox.wait(self._attachment, waiting)
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
-        """Report missing nodes to the mailbox, which tells all clients."""
+        """Record missing nodes in the mailbox, where all clients see them."""
         self._check_open()
-        mine = self.context
-        self._mailbox.report_missing(mine.training, mine.segment, missing, run=self._run)
+        ctx = self.context
+        self._mailbox.report_missing(ctx.training, ctx.segment, missing, run=self._run)
 
     def begin(self, round: int) -> None:
         """Do nothing: only the segments of a deployment end early."""
@@ -303,8 +304,8 @@ class InProcessPeerClient(PeerClient):
     @property
     def known_missing(self) -> Mapping[int, str]:
         """Node -> reason: the nodes that the mailbox or the ServerApp considers missing."""
-        found = self._mailbox.known_missing(self.context.training, self.context.segment)
-        return {**self._not_awaited, **found}
+        reported = self._mailbox.known_missing(self.context.training, self.context.segment)
+        return {**self._not_awaited, **reported}
 
     @property
     def traffic(self) -> Traffic:

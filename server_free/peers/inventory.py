@@ -1,6 +1,7 @@
-"""The list of the models that a peer holds for a node, in the form of a model.
+"""Encodes the list of models that a peer holds for a node, so that it can be fetched like a model.
 
-A client thus learns what has survived a death without reading any of these models.
+A client that resumes after a crash fetches this *inventory* from its local peer, to learn which
+models and saved states have survived without reading any of them.
 """
 
 from __future__ import annotations
@@ -15,12 +16,15 @@ from .types import Kind, ModelId
 
 
 def inventory_id(node: int) -> ModelId:
-    """Return the id under which a client asks its own peer for the list."""
+    """Return the id under which a client fetches the inventory from its local peer."""
     return ModelId(0, 0, node, Kind.INVENTORY)
 
 
 def to_inventory(ids: Iterable[ModelId], node: int) -> Model:
-    """Return for each kind an array with the round and the slot of ``node``'s models and states."""
+    """Return one array of (round, slot) rows for each kind of ``node``'s models.
+
+    Ids with round 0 are omitted, except for saved states.
+    """
     rows: dict[str, list[tuple[int, int]]] = {}
     for id in ids:
         if id.node == node and (id.round > 0 or id.kind == Kind.STATE):

@@ -1,26 +1,26 @@
-"""The final model for nodes that were absent when a run ended.
+"""Fetches the final model from other peers for a node that was absent when its run ended.
 
-After the last round, the ServerApp asks the nodes to save the final model. An absent node gets
-no such message, and Flower delivers none of a run that has ended. So its peer gets the model from
-the others:
+After the last round, the ServerApp asks the nodes to save the final model. An absent node misses
+that message, and Flower delivers none after a run has ended. So its peer polls the other peers:
 
-1. While a client takes part in a run, the folder for its final models has an :class:`AwaitedModel`.
-   The client deletes it when it has saved the model.
-2. The nodes that have the final model offer it under :func:`.types.final_id`.
-3. A thread of the peer, :class:`LateModels`, asks for the models that are still awaited when no
-   client is at work on their run any more.
-4. If the ServerApp has released the stores, the nodes offer its signature for that too. The peer
-   then releases its own store, unless that has private layers which the saved model lacks.
+1. While a client takes part in a run, its folder for final models has a marker file,
+   :class:`AwaitedModel`. The client deletes the marker once it has saved the model.
+2. The nodes that have the final model publish it under :func:`.types.final_id`.
+3. Once no client works on a marker's run, a thread of the peer (:class:`LateModels`) polls for the
+   model, with exponential backoff.
+4. If the ServerApp has *released* the stores (the peers' on-disk checkpoints) for deletion, the
+   nodes also publish its signed release. The peer then releases its own store, unless the store has
+   private layers that the saved model lacks.
 
-The ServerApp signs the final model, so no other node can replace it. Peers keep it in memory until
-they need the room for other runs, and over a restart only with a store. A site that cannot fetch it
-in the run saves the mixed model of its slot, until it gets the final one in this way.
+The ServerApp signs the final model, so no node can forge it. Peers keep it in memory until other
+runs need the space, and across a restart only with a store. A site that cannot fetch it during the
+run saves its slot's mixed model, until polling yields the final one.
 
-The peer asks at once after a restart, otherwise within an hour, and for up to a week. An automatic
-peer does so while it runs, and the site's next run starts it. The site must have trained in the run
-since its last resume. The file lacks private layers and metrics.
+The peer polls at once after a restart, otherwise within an hour, and for up to a week. A peer with
+``gossip-peer="auto"`` polls while it runs, and the site's next run starts it. The site must have
+trained in the run since its last resume. The saved model lacks private layers and metrics.
 
-Sites without an open port offer the models of up to four such runs, also after a restart.
+Sites without an open port serve the models of up to four such runs, even after a restart.
 """
 
 from __future__ import annotations
@@ -57,29 +57,29 @@ from .types import RELEASED, FetchTimeouts, Kind, Missing, ModelId, RunContext, 
 
 SUFFIX = ".awaited"
 FIRST_S = 5.0
-"""Pause after the start of a peer, in which clients that are at work connect to it again."""
+"""The interval between scans for markers. The first wait lets running clients reconnect."""
 IDLE_S = 300.0
-"""How long no client must have been at work on a run before its final model is asked for."""
+"""How long a run must have had no working client before the peer polls for its final model."""
 MAX_PAUSE_S = 1800.0
-"""The pause between two attempts begins with ``IDLE_S`` and doubles up to this."""
+"""The backoff between attempts starts at ``IDLE_S`` and doubles up to this limit."""
 MAX_AGE_S = 7 * 24 * 3600.0
 """A model is awaited for this long after the node's last message from the ServerApp."""
 MAX_ASKED = 8
-"""Nodes that are asked in one attempt."""
+"""The maximum number of other nodes to ask in one attempt."""
 NO_WAIT = FetchTimeouts(silence_s=5.0, start_s=0.01, ceiling_s=0.01, transfer_s=3600.0)
-"""A node either has the final model or is not waited for."""
+"""Timeouts that skip a node unless it already has the final model."""
 STOP_S = 10.0
 RELEASE = "(release)"
-"""Takes the place of the strategy's name when the ServerApp signs that nobody can resume a run."""
+"""Replaces the strategy's name in the signed text of a release, after which nobody can resume."""
 
 
 def release_id(node: int) -> ModelId:
-    """Return the id of an empty model whose :func:`final_metadata` have that signature."""
+    """Return the id of an empty model whose metadata hold the ServerApp's signed release."""
     return ModelId(0, 1, node, Kind.FINAL)
 
 
 def signed_text(strategy: str, round: int, digest: str) -> bytes:
-    """Return what the ServerApp signs: the facts about a final model that all nodes share."""
+    """Return the description of a final model that the ServerApp signs, the same for all nodes."""
     return to_json([strategy, round, digest])
 
 
@@ -90,7 +90,7 @@ def final_metadata(strategy: str, round: int, signature: bytes) -> dict[str, str
 
 @dataclass(frozen=True, slots=True)
 class AwaitedModel:
-    """A file that says that a node has no final model of a run yet, and how to get it.
+    """A marker file which says that a node still lacks a run's final model, and how to fetch it.
 
     Parameters
     ----------
@@ -117,9 +117,9 @@ class AwaitedModel:
             raise PeerError(f"it cannot be read: {error}") from None
 
     def write(self, folder: Path) -> None:
-        """Write the file, or replace it. Only this user can read it, since it has the run's key."""
+        """Write or replace the marker. Only this user can read it, since it has the run's key."""
         context = replace(self.context, segment="", first=0, last=0, known={})
-        if context.relays:  # when the file is used, nobody is starting any more
+        if context.relays:  # no node will still be starting when the marker is used
             context = replace(context, relays=replace(context.relays, starting=()))
         fields = asdict(replace(self, context=context))
         del fields["context"]["adopted"]  # the run has registered with the peer by now
@@ -127,14 +127,14 @@ class AwaitedModel:
         write_atomic(awaited_path(folder, context.training, context.node), [text])
 
     def info_of(self, model: Model, digest: str) -> ModelInfo:
-        """Return the facts that another node has sent about the final model with this digest.
+        """Verify and return the metadata of a final model that another node has sent.
 
-        Raises ``PeerError`` unless the ServerApp has signed them.
+        Raises ``PeerError`` unless the ServerApp has signed the metadata together with ``digest``.
         """
-        about = raw_metadata_of(model)
+        metadata = raw_metadata_of(model)
         try:
-            strategy, round = about["strategy"], int(about["round"])
-            key, signature = Ed25519PublicKey.from_public_bytes(self.key), about["signature"]
+            strategy, round = metadata["strategy"], int(metadata["round"])
+            key, signature = Ed25519PublicKey.from_public_bytes(self.key), metadata["signature"]
             key.verify(bytes.fromhex(signature), signed_text(strategy, round, digest))
         except (KeyError, ValueError, InvalidSignature):
             raise PeerError("it is not the model that the ServerApp has signed") from None
@@ -148,22 +148,23 @@ def awaited_path(folder: Path, training: str, node: int) -> Path:
 
 
 class LateModels:
-    """Gets the awaited models in a folder from other nodes' peers, in a thread.
+    """A background thread of a peer that polls other peers for the awaited models in a folder.
 
     Parameters
     ----------
     folder : Path
         The folder for final models. Several peers may share it.
     local : str
-        The local address of the own peer.
+        The address at which clients on this machine reach the peer.
     last_used : Callable[[str], float]
-        :meth:`.Trainings.last_used` of the own peer.
+        Returns the monotonic time at which a run last changed at this peer, or infinity while a
+        client works on it (:meth:`.Trainings.last_used`).
     """
 
     def __init__(self, folder: Path, local: str, last_used: Callable[[str], float]) -> None:
         self._folder, self._local, self._last_used = folder, local, last_used
         self._began = time.monotonic()
-        self._attempts: dict[Path, tuple[float, float]] = {}  # path -> next attempt, pause after it
+        self._attempts: dict[Path, tuple[float, float]] = {}  # path -> next attempt, backoff
         self._stopped = Event()
         self._thread = Thread(target=self._run, name="late-models", daemon=True)
         self._thread.start()
@@ -180,50 +181,51 @@ class LateModels:
                     self._look_after(path)
                 except FileNotFoundError:  # the client has just saved the model
                     continue
-                except Exception as error:  # a full disk, for instance; there is another attempt
+                except Exception as error:  # a full disk, for instance; it is retried later
                     log(WARNING, "gossip peer: no final model for %s: %s", path, one_line(error))
 
     def _look_after(self, path: Path) -> None:
-        """Ask for a model if it is time to, or delete the file if it is too old."""
+        """Try to fetch a marker's model if an attempt is due, or delete an expired marker."""
         now = time.monotonic()
-        next_attempt, pause_s = self._attempts.get(path, (now, IDLE_S))
+        next_attempt, backoff_s = self._attempts.get(path, (now, IDLE_S))
         if now < next_attempt:
             return
         age_s = time.time() - path.stat().st_mtime
         try:
             awaited = AwaitedModel.read(path)
         except PeerError:
-            self._attempts[path] = math.inf, pause_s  # warn once; another release may read it
+            self._attempts[path] = math.inf, backoff_s  # warn once; another release may read it
             raise
         if age_s > MAX_AGE_S:
             log(WARNING, "gossip peer: gave up on a final model that no node had: %s", path)
             path.unlink()
             return
         last_used = max(self._last_used(awaited.context.training), now - age_s)
-        # A client that was at work before this peer started need not have been idle for long.
+        # Skip a recently used run. Use before this peer started does not count, so that a restarted
+        # peer polls at once.
         if last_used > max(self._began, now - IDLE_S):
             return
         jitter = 0.5 + SystemRandom().random()
-        self._attempts[path] = now + jitter * pause_s, min(2 * pause_s, MAX_PAUSE_S)
-        whose = f"of run {awaited.run} for node {awaited.context.node}"
-        if self._get(awaited, path, whose):
+        self._attempts[path] = now + jitter * backoff_s, min(2 * backoff_s, MAX_PAUSE_S)
+        label = f"of run {awaited.run} for node {awaited.context.node}"
+        if self._get(awaited, path, label):
             path.unlink(missing_ok=True)
-        elif pause_s == IDLE_S:  # the first attempt
+        elif backoff_s == IDLE_S:  # the first attempt
             until = time.strftime("%Y-%m-%d", time.localtime(time.time() + MAX_AGE_S - age_s))
-            text = "gossip peer: no final model %s yet; asking other peers for it until %s"
-            log(INFO, text, whose, until)
+            template = "gossip peer: no final model %s yet; asking other peers for it until %s"
+            log(INFO, template, label, until)
 
-    def _get(self, awaited: AwaitedModel, path: Path, whose: str) -> bool:
-        """Ask some nodes for a model and save it; return whether it is saved."""
+    def _get(self, awaited: AwaitedModel, path: Path, label: str) -> bool:
+        """Fetch the final model from a random sample of nodes; return whether it is saved now."""
         context = awaited.context
-        others = [node for node in range(len(context.addresses)) if node != context.node]
-        SystemRandom().shuffle(others)
-        with connect(self._local, context) as link:
-            # The own peer first: the client may have failed before it had saved the model.
-            for node in [context.node, *others[:MAX_ASKED]]:
+        other_nodes = [node for node in range(len(context.addresses)) if node != context.node]
+        SystemRandom().shuffle(other_nodes)
+        with connect(self._local, context) as peer_client:
+            # Try the local peer first: the client may have crashed before saving the model.
+            for node in [context.node, *other_nodes[:MAX_ASKED]]:
                 if self._stopped.is_set():
                     return False
-                (model,) = link.fetch([final_id(node)], NO_WAIT)
+                (model,) = peer_client.fetch([final_id(node)], NO_WAIT)
                 if isinstance(model, Missing):
                     continue
                 try:
@@ -232,36 +234,40 @@ class LateModels:
                     log(
                         WARNING,
                         "gossip peer: refused a model %s from node %d: %s",
-                        whose,
+                        label,
                         node,
-                        printable(error),  # also its line breaks
+                        printable(error),  # escapes line breaks too
                     )
                     continue
-                # The client may have saved it, with its private layers: meanwhile, or unattended.
+                # Do not replace a copy that the client has saved with its private layers, either
+                # just now or earlier while the ServerApp was silent.
                 if path.exists() and not files_with(self._folder, context.node, info):
-                    self._save(model, info, context.node, whose)
-                with suppress(PeerError):  # without memory for it, others have to ask elsewhere
-                    link.publish(final_id(context.node), model, ())
-                with suppress(PeerError):  # the store then stays
-                    self._release(link, awaited, node, info)
+                    self._save(model, info, context.node, label)
+                with suppress(PeerError):  # if memory is short, other nodes must ask elsewhere
+                    peer_client.publish(final_id(context.node), model, ())
+                with suppress(PeerError):  # on failure, the store is kept
+                    self._release(peer_client, awaited, node, info)
                 return True
         return False
 
-    def _release(self, link: PeerClient, awaited: AwaitedModel, node: int, info: ModelInfo) -> None:
-        """Release the own store if ``node`` proves that the ServerApp has asked for that."""
-        own = awaited.context.node
-        (proof,) = link.fetch([release_id(node)], NO_WAIT)
+    def _release(
+        self, peer_client: PeerClient, awaited: AwaitedModel, node: int, info: ModelInfo
+    ) -> None:
+        """Release the local store if ``node`` has the ServerApp's signed release."""
+        local_node = awaited.context.node
+        (proof,) = peer_client.fetch([release_id(node)], NO_WAIT)
         if isinstance(proof, Missing) or awaited.info_of(proof, info.digest).strategy != RELEASE:
             return
-        link.publish(release_id(own), proof, ())
-        if has_whole_model(self._folder, own, info.training, info.round, info.digest):
+        peer_client.publish(release_id(local_node), proof, ())
+        # Keep the store unless the saved model has this node's private layers.
+        if has_whole_model(self._folder, local_node, info.training, info.round, info.digest):
             connect(self._local, replace(awaited.context, checkpoint=RELEASED)).close()
 
-    def _save(self, model: Model, info: ModelInfo, node: int, whose: str) -> None:
+    def _save(self, model: Model, info: ModelInfo, node: int, label: str) -> None:
         # Private layers are empty in the models that nodes exchange.
         shared = {name: array for name, array in model.items() if array.shape != (0,)}
         info = replace(info, is_whole=len(shared) == len(model))
         path = save_model(self._folder, node, shared, info)
-        without = "" if info.is_whole else ", without its private layers"
-        text = "gossip peer: saved the final model %s%s, digest %s: %s"
-        log(INFO, text, whose, without, short(info.digest), path)
+        suffix = "" if info.is_whole else ", without its private layers"
+        template = "gossip peer: saved the final model %s%s, digest %s: %s"
+        log(INFO, template, label, suffix, short(info.digest), path)

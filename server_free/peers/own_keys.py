@@ -1,12 +1,14 @@
-"""Keys that peers make themselves, and the check of other members' certificates.
+"""Creates a peer's self-signed ("self-made") TLS certificate, and validates other members'.
 
-A self-made certificate only carries a public key. It is trusted because the ServerApp lists it for
-a node, so it needs neither an issuer nor an end date, and no clock can make it invalid. Its only
-name is the hash of its key, so it cannot stand in for another member's.
+A peer without TLS options generates its own key. Trust comes from certificate pinning: the
+ServerApp lists each node's certificate. A certificate thus only carries a public key. It needs no
+CA or expiry date, so a wrong clock cannot invalidate it. Its only subject name is the hash of its
+key, so it cannot impersonate another member.
 
-The key is the file ``own-key.pem``. It is in the peer's store, or with a fixed port or ``--local``
-in a folder for these addresses under ``gossip/keys`` in Flower's home. Otherwise each start makes a
-new one. If it is deleted during a run, the node fails once, and joins again with its new key.
+The key is in the file ``own-key.pem``, in the peer's on-disk store. Without a store, a peer with a
+fixed port or ``--local`` uses a folder for its addresses under ``gossip/keys`` in Flower's home.
+Otherwise each start generates a new key. If the file is deleted during a run, the node fails once
+and rejoins with its new key.
 """
 
 from __future__ import annotations
@@ -29,9 +31,9 @@ from .types import TlsFiles
 
 KEY_FILE = "own-key.pem"
 MAX_CERTIFICATE = 1000
-"""Characters of a self-made certificate in PEM; ours have about 600."""
-_BEGINS = datetime(2000, 1, 1, tzinfo=UTC)
-_ENDS = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)  # "no expiration date" in RFC 5280
+"""The maximum length of a self-made certificate in PEM; ours have about 600 characters."""
+_NOT_BEFORE = datetime(2000, 1, 1, tzinfo=UTC)
+_NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)  # "no expiration date" in RFC 5280
 _CURVE = ec.SECP256R1()
 _PEM = serialization.Encoding.PEM
 
@@ -43,7 +45,7 @@ def default_folder(*addresses: str | None) -> Path:
 
 
 def own_files(folder: Path) -> TlsFiles:
-    """Return the file with the key and the certificate in ``folder``; make it if it is missing.
+    """Return the paths of the key and the certificate in ``folder``; create them if missing.
 
     They share one file, so that nobody can read a new key together with an old certificate. Raises
     ``ValueError`` if the folder cannot be used.
@@ -76,7 +78,7 @@ def sign(secret: bytes, text: bytes) -> bytes:
 
 
 def has_signed(pem: str, signature: bytes, text: bytes) -> bool:
-    """Return whether the key of a certificate that passed :func:`name_of` has signed ``text``."""
+    """Return whether the key in ``pem``, which must pass :func:`name_of`, has signed ``text``."""
     key = cast(ec.EllipticCurvePublicKey, x509.load_pem_x509_certificate(pem.encode()).public_key())
     try:
         key.verify(signature, text, ec.ECDSA(hashes.SHA256()))
@@ -88,7 +90,7 @@ def has_signed(pem: str, signature: bytes, text: bytes) -> bool:
 def fingerprint_of(files: TlsFiles) -> str:
     """Return a digest of the key in a peer's certificate, or "" if that cannot be read.
 
-    A client that cannot read it cannot call any peer, and says so when it tries.
+    Hiding the error is safe: such a client cannot call any peer, and reports that when it tries.
     """
     try:
         key = x509.load_pem_x509_certificate(Path(files.certfile).read_bytes()).public_key()
@@ -99,18 +101,18 @@ def fingerprint_of(files: TlsFiles) -> str:
 
 
 def name_of(pem: str) -> str:
-    """Return the name in a self-made certificate, which may come from another machine.
+    """Validate an untrusted self-made certificate, and return its subject name.
 
-    Raises ``ValueError`` unless it is exactly what :func:`make_key` makes for its key. So it is no
-    CA, and has no other name.
+    Raises ``ValueError`` unless the certificate is exactly what :func:`make_key` creates for its
+    key. This rules out CA certificates and additional names.
     """
     if len(pem) > MAX_CERTIFICATE:
         raise ValueError(f"it has {len(pem)} characters, above the limit of {MAX_CERTIFICATE}")
-    return _checked_name(pem)
+    return _validate_certificate(pem)
 
 
 @lru_cache(maxsize=4096)
-def _checked_name(pem: str) -> str:
+def _validate_certificate(pem: str) -> str:
     try:
         certificate = x509.load_pem_x509_certificate(pem.encode())
         key = certificate.public_key()
@@ -138,16 +140,16 @@ def _name(key: ec.EllipticCurvePublicKey) -> str:
 def _template(key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, _name(key))])
     return (
-        x509.CertificateBuilder(subject, subject, key, 1, _BEGINS, _ENDS)
+        x509.CertificateBuilder(subject, subject, key, 1, _NOT_BEFORE, _NOT_AFTER)
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(_name(key))]), critical=False)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
     )
 
 
 def _is_canonical(certificate: x509.Certificate) -> bool:
-    """Return whether the signature is the lower one of its two valid forms.
+    """Return whether the ECDSA signature is the lower ("low-S") of its two valid forms.
 
-    Anyone can turn one into the other. TLS looks a trusted certificate up by its name, so such a
-    copy of a member's certificate could hide the original and lock that member out.
+    Anyone can turn one form into the other. TLS looks up a trusted certificate by name, so such a
+    copy of a member's certificate could shadow the original and lock that member out.
     """
     return 2 * decode_dss_signature(certificate.signature)[1] < _CURVE.group_order

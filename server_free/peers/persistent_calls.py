@@ -1,7 +1,8 @@
-"""Requests and answers that take turns on a lasting gRPC stream, at both of its ends.
+"""Request-response calls over pooled, long-lived gRPC streams, for both clients and peers.
 
-A request on an open stream takes about a third less processor time than a new call, so those that
-come in every round share streams. If one fails or is cancelled, its stream is closed.
+A request on an open stream takes about a third less CPU time than a new call. So the requests that
+recur in every round, to publish and fetch small models, reuse streams, one request at a time. If a
+request fails or is cancelled, its stream is closed.
 """
 
 from __future__ import annotations
@@ -16,25 +17,25 @@ import grpc
 from .tunnel.connection import expire
 
 IDLE_S = 60.0
-"""A stream without a request is ended after this time, and the next request opens another one."""
+"""A peer closes a stream that is idle for this long. The next request opens a new one."""
 MAX_IDLE = 256
-"""Idle streams of one method at a peer, whoever has opened them. One more ends the oldest."""
+"""A peer's limit on idle streams per method, over all callers. Beyond it, the oldest is closed."""
 MAX_KEPT = 4
-"""Idle streams that a client keeps to one peer; it asks for several parts of a model at once."""
+"""A client's limit on idle streams per peer; it requests several parts of a model at once."""
 WRITE_TIMEOUT_S = 60.0
-"""A reader that accepts no data for this long is cut off, since its model stays in memory."""
+"""A reader that accepts no data for this long is cut off, since it keeps its model in memory."""
 
 
 class StreamEnded(grpc.aio.AioRpcError):  # type: ignore[misc]
     """A stream has ended without an answer or a reason, which counts as a broken connection."""
 
     def __init__(self) -> None:
-        none = grpc.aio.Metadata()
-        super().__init__(grpc.StatusCode.UNAVAILABLE, none, none, "the stream has ended")
+        empty = grpc.aio.Metadata()
+        super().__init__(grpc.StatusCode.UNAVAILABLE, empty, empty, "the stream has ended")
 
 
 class PersistentCalls:
-    """Calls a method of one peer; ``open_stream`` begins a stream. It belongs to one event loop."""
+    """A client's pool of streams to one method of one peer. Use it in a single event loop."""
 
     def __init__(self, open_stream: Callable[[], Any]) -> None:
         self._open_stream = open_stream
@@ -42,7 +43,7 @@ class PersistentCalls:
         self._is_closed = False
 
     async def __call__(self, request: Any) -> Any:
-        """Return the answer; raises ``AioRpcError``."""
+        """Send ``request`` on an idle or new stream; return the reply or raise ``AioRpcError``."""
         while self._idle:
             with suppress(StreamEnded):  # the peer has ended it for being idle, or has restarted
                 if not (stream := self._idle.pop()).done():
@@ -50,7 +51,7 @@ class PersistentCalls:
         return await self._ask(self._open_stream(), request)
 
     def close(self) -> None:
-        """End the idle streams, and keep none from now on."""
+        """Close the idle streams, and stop pooling."""
         self._is_closed = True
         while self._idle:
             self._idle.pop().cancel()
@@ -65,18 +66,18 @@ class PersistentCalls:
 
 
 async def take_turn(stream: Any, request: Any) -> Any:
-    """Send a request and return the answer; raises ``AioRpcError``."""
+    """Send one request on ``stream`` and return the reply; raises ``AioRpcError``."""
     try:
         try:
             await stream.write(request)
         except asyncio.InvalidStateError:
             pass  # the stream has ended, and reading tells why
         except grpc.aio.AioRpcError as error:
-            # If the stream ends during a write, gRPC reports an error of its own as the status.
+            # If the stream ends during a write, gRPC reports INTERNAL instead of the real status.
             raise StreamEnded() if error.code() == grpc.StatusCode.INTERNAL else error from None
         answer = await stream.read()
     except BaseException:
-        stream.cancel()  # or the next request would get this one's answer
+        stream.cancel()  # otherwise the next request would get this request's reply
         raise
     if answer is grpc.aio.EOF:
         raise StreamEnded
@@ -84,15 +85,15 @@ async def take_turn(stream: Any, request: Any) -> Any:
 
 
 class BoundedWaits:
-    """Limits how many calls wait for their callers. One more than ``most`` ends the oldest wait."""
+    """Limits how many handlers wait for their callers at once, by timing out the oldest wait."""
 
-    def __init__(self, most: int) -> None:
-        self._most = most
-        self._timers: dict[asyncio.Timeout, None] = {}  # a set that keeps the order
+    def __init__(self, max_waits: int) -> None:
+        self._most = max_waits
+        self._timers: dict[asyncio.Timeout, None] = {}  # an ordered set
 
     @asynccontextmanager
     async def at_most(self, seconds: float) -> AsyncIterator[None]:
-        """End the block with ``TimeoutError`` after this time, or to make room."""
+        """Raise ``TimeoutError`` in the block after ``seconds``, or when newer waits evict it."""
         async with asyncio.timeout(seconds) as timer:
             self._timers[timer] = None
             if len(self._timers) > self._most:
@@ -106,17 +107,18 @@ class BoundedWaits:
 
 
 def answering_each(answer: Callable[[Any, Any], Awaitable[Any]]) -> Callable[..., Awaitable[None]]:
-    """Return the handler of a stream, from the method that answers one of its requests."""
+    """Return a gRPC stream handler that calls ``answer`` for each request and sends its reply."""
     idle = BoundedWaits(MAX_IDLE)
 
     async def serve(requests: AsyncIterator[Any], context: Any) -> None:
         request = await anext(requests, None)
         while request is not None:
             reply = await answer(request, context)
-            request = None  # it may hold a model
+            request = None  # free it while idle, since it may hold a model
             # gRPC raises InternalError if the caller has gone, before it cancels this handler.
             with suppress(TimeoutError, grpc.aio.InternalError):
-                # Making room must not interrupt a write, after which gRPC may send no status.
+                # The write is outside ``idle``, so that eviction cannot interrupt it: gRPC may send
+                # no status after an interrupted write.
                 async with asyncio.timeout(WRITE_TIMEOUT_S):
                     await context.write(reply)
                 del reply

@@ -1,15 +1,17 @@
-"""Finds the folder of a site's automatic peer, also when its SuperNode has a new Flower node id.
+"""Maps a SuperNode to the folder of its automatic peer, even after its Flower node id has changed.
 
-A SuperNode gets a new id when it is registered again, and without authentication at each start.
-Flower tells a ClientApp nothing else about it, so this module reads the command line of the
-SuperNode's process. A site is the same if its SuperLink, its key file and its identity are.
+With ``gossip-peer="auto"``, the ClientApp starts a peer itself, and finds it again through this
+folder. A SuperNode gets a new node id when it is registered again, and without authentication at
+each start. Flower tells a ClientApp nothing else about its SuperNode, so this module reads that
+process's command line. A site is recognized by its SuperLink, its key file and its identity
+(``peer-name``, or else ``partition-id``).
 
-A folder is named by the site's first node id. Its file ``SITE`` says whose it is. It passes to
-another node id only after the SuperNode that had it has ended.
+A folder is named after the site's first node id, and its file ``SITE`` records the owner. The
+folder passes to another node id only after the owner's process has ended.
 
-If several SuperNodes of one machine are the same in all three, each keeps the folder that it had
-with the same command line in the same working directory. If these have changed too, it gets a new
-folder. To give it a former one, rename that to its new node id.
+If several SuperNodes on one machine match in all three, each keeps the folder that it had with the
+same command line and working directory. If these have changed too, it gets a new folder. To give it
+an old folder, rename that folder to the new node id.
 """
 
 from __future__ import annotations
@@ -46,17 +48,17 @@ _AMBIGUOUS = (
 
 
 class SiteClaim(msgspec.Struct, frozen=True):
-    """A SuperNode, as its ClientApp observes it; also the content of the file ``SITE``.
+    """The identity of a SuperNode, as its ClientApp observes it; stored in the file ``SITE``.
 
     Attributes
     ----------
     node_id : int
         Its Flower node id.
     name : str
-        A digest of what stays the same at a site, or "" if the SuperNode's process was not found,
-        as with ``--isolation process``. Then only the node id counts.
+        A digest of the SuperLink, key file and identity, or "" if the SuperNode's process was not
+        found, as with ``--isolation process``. Then only the node id counts.
     pid, started : int, str
-        The SuperNode's process. Its start time tells it from a later one with the same number.
+        The SuperNode's process id, and its start time, which guards against reuse of that id.
     command : str
         A digest of its command line and its working directory.
     """
@@ -76,7 +78,7 @@ class SiteClaim(msgspec.Struct, frozen=True):
 
 
 def this_site(node_id: int, node_config: Mapping[str, object]) -> SiteClaim:
-    """Return the SuperNode that has started this process."""
+    """Return the identity of the SuperNode that has started this process."""
     supernode = _supernode()
     if supernode is None:
         return SiteClaim(node_id)
@@ -96,50 +98,57 @@ def this_site(node_id: int, node_config: Mapping[str, object]) -> SiteClaim:
 
 
 def claim_folder(parent: Path, site: SiteClaim) -> tuple[Path, list[Path]]:
-    """Return the site's folder in ``parent``, and the other ones that it has left behind.
+    """Claim a folder in ``parent`` for the site; return it and the site's abandoned folders.
 
     Raises ``OSError`` or ``ValueError`` if ``parent`` cannot be used.
     """
     private_folder(parent, "its folder")
     lock = FolderLock(parent.parent, _WAIT_S)  # else two SuperNodes could take the same folder
     try:
-        owners = {one: _owner(one) for one in _newest_first(parent)}
-        free = [one for one, owner in owners.items() if _may_take(site, one, owner)]
-        own = [one for one, owner in owners.items() if owner and owner.node_id == site.node_id]
-        named = [one for one in free if one.name == str(site.node_id)]
-        same = [one for one in free if (owner := owners[one]) and owner.command == site.command]
-        # With another command, a folder is certain only if no other SuperNode has had this name.
-        namesakes = [one for one, owner in owners.items() if owner and owner.name == site.name]
-        only = free if len(namesakes) == 1 else []
-        folder = next(iter([*own, *named, *same, *only]), None) or _new_folder(parent, site.node_id)
-        if free and folder not in owners:
-            log(WARNING, _AMBIGUOUS, ", ".join(map(str, free)), folder)
+        owners = {path: _owner(path) for path in _newest_first(parent)}
+        available = [path for path, owner in owners.items() if _may_take(site, path, owner)]
+        same_id = [
+            path for path, owner in owners.items() if owner and owner.node_id == site.node_id
+        ]
+        named = [path for path in available if path.name == str(site.node_id)]
+        same_command = [
+            p for p in available if (owner := owners[p]) and owner.command == site.command
+        ]
+        # Without a matching command, a folder is unambiguous only if no other SuperNode has had the
+        # same ``name``.
+        namesakes = [path for path, owner in owners.items() if owner and owner.name == site.name]
+        sole = available if len(namesakes) == 1 else []
+        folder = next(iter([*same_id, *named, *same_command, *sole]), None) or _new_folder(
+            parent, site.node_id
+        )
+        if available and folder not in owners:
+            log(WARNING, _AMBIGUOUS, ", ".join(map(str, available)), folder)
         private_folder(folder, "its folder")
         if owners.get(folder) != site:
             _write_claim(folder, site, owners.get(folder))
-        return folder, [one for one in same if one != folder]
+        return folder, [path for path in same_command if path != folder]
     finally:
         lock.release()
 
 
 def _may_take(site: SiteClaim, folder: Path, owner: SiteClaim | None) -> bool:
     """Return whether a folder is the site's, and no other SuperNode uses it."""
-    # Earlier releases wrote no file. An operator can also give a folder to a site by its name.
+    # Earlier releases wrote no ``SITE`` file. An operator can also assign a folder by renaming it.
     is_named = folder.name == str(site.node_id)
     if owner is None:
         return is_named
-    is_same = bool(site.name) and owner.name == site.name
+    is_same_site = bool(site.name) and owner.name == site.name
     is_own_process = (owner.pid, owner.started) == (site.pid, site.started)
-    return (is_named or is_same) and (is_own_process or not owner.is_alive)
+    return (is_named or is_same_site) and (is_own_process or not owner.is_alive)
 
 
 def _newest_first(parent: Path) -> list[Path]:
-    times = {}
+    mtimes = {}
     for entry in os.scandir(parent):
         with suppress(OSError):  # a peer may be deleting it
             if entry.is_dir():
-                times[Path(entry.path)] = entry.stat().st_mtime
-    return sorted(times, key=times.__getitem__, reverse=True)
+                mtimes[Path(entry.path)] = entry.stat().st_mtime
+    return sorted(mtimes, key=mtimes.__getitem__, reverse=True)
 
 
 def _new_folder(parent: Path, node_id: int) -> Path:
@@ -156,20 +165,20 @@ def _owner(folder: Path) -> SiteClaim | None:
     except FileNotFoundError:
         return None
     except (OSError, PeerError, msgspec.MsgspecError, RecursionError) as error:
-        text = "gossip: %s is ignored, so its folder belongs to the node id in its name: %s"
-        log(WARNING, text, path, error)
+        template = "gossip: %s is ignored, so its folder belongs to the node id in its name: %s"
+        log(WARNING, template, path, error)
         return None
 
 
-def _write_claim(folder: Path, site: SiteClaim, before: SiteClaim | None) -> None:
-    if before and before.node_id != site.node_id:
-        text = "gossip: this site was Flower node %d before, and keeps its peer in %s."
-        log(INFO, text, before.node_id, folder)
+def _write_claim(folder: Path, site: SiteClaim, previous: SiteClaim | None) -> None:
+    if previous and previous.node_id != site.node_id:
+        template = "gossip: this site was Flower node %d before, and keeps its peer in %s."
+        log(INFO, template, previous.node_id, folder)
     try:
         write_atomic(folder / SITE, [to_json(site)], durable=True)
-    except OSError as error:  # a peer that runs can do without its disk
-        text = "gossip: %s cannot be written, so a new node id may get an empty peer: %s"
-        log(WARNING, text, folder / SITE, error.strerror)
+    except OSError as error:  # a running peer can work without its disk
+        template = "gossip: %s cannot be written, so a new node id may get an empty peer: %s"
+        log(WARNING, template, folder / SITE, error.strerror)
 
 
 class _Process(NamedTuple):
@@ -184,7 +193,7 @@ def _supernode() -> _Process | None:
     """Return the nearest ancestor of this process that is a SuperNode."""
     process = _process(os.getppid())
     while process is not None:
-        # Its program is a script, which comes after the interpreter and that one's options.
+        # The SuperNode is a script, so its name follows the interpreter and any option of that.
         if any(Path(word).name == _PROGRAM for word in process.command[:3]):
             return process
         process = _process(process.parent) if process.parent > 0 else None
@@ -202,15 +211,15 @@ def _process(pid: int) -> _Process | None:
     """Return the process with this id; None if there is none, or it has ended."""
     try:
         if (_PROC / "self").exists():
-            # The fields after the program's name, which may have any character; see proc(5).
+            # Skip the program's name, which may contain any character; see proc(5).
             fields = (_PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
             state, parent, started = fields[0], fields[1], fields[19]
             command = os.fsdecode((_PROC / f"{pid}/cmdline").read_bytes()).split("\0")
         else:  # macOS
             ps = ["ps", "-ww", "-o", "state=,ppid=,lstart=,command=", "-p", str(pid)]
             env = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}  # these change the start time's text
-            said = subprocess.run(ps, capture_output=True, check=False, env=env).stdout
-            state, parent, *words = os.fsdecode(said).split()
+            output = subprocess.run(ps, capture_output=True, check=False, env=env).stdout
+            state, parent, *words = os.fsdecode(output).split()
             started, command = " ".join(words[:5]), words[5:]
         return None if state.startswith("Z") else _Process(pid, int(parent), started, command)
     except (OSError, ValueError, IndexError):

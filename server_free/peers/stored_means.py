@@ -1,11 +1,13 @@
-"""Lets a site write each large mean to its disk only once.
+"""Deduplicates large mean models on a site's disk, so that their bytes are written only once.
 
-When a client publishes a model that may repeat the last mean, its peer offers it a hard link to the
-file of that mean. The client compares the bytes. If the file has all of its tensors, it answers
-with their positions and writes nothing, and the store keeps the model as an excerpt
-(:mod:`..arrays.excerpts`). Otherwise, or if it cannot read the file, it writes the model as usual.
+A client may publish the same mean (global model) again: for another round, or in slices as the
+*base* for delta compression. Its peer then offers a hard link to the last mean's file, and the
+client compares the bytes (:class:`MeanMatcher`). If the file has all of the model's tensors, the
+client sends only their offsets, and the peer stores the model as an *excerpt* of that file
+(:mod:`..arrays.excerpts`). Otherwise, or if it cannot read the file, the client writes the model as
+usual.
 
-Each excerpt has its own link, so it outlives the mean that it refers to.
+Each excerpt has its own hard link, so it outlives the mean that it refers to.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ MAY_REPEAT_A_MEAN = (Kind.ORDERED, Kind.BASE)
 
 
 class ExcerptChunks(ChunksInFile):
-    """The chunks of a model whose tensors are at the positions ``starts`` of the file ``link``."""
+    """The chunks of a model whose tensors are at the offsets ``starts`` of the file ``link``."""
 
     def __init__(
         self,
@@ -62,17 +64,17 @@ class MeanMatcher:
     """Finds the tensors of a client's models in the file of a mean."""
 
     def __init__(self) -> None:
-        # By tensor. The parts of a base are published in order, so a slice of a tensor begins
-        # where the previous one ended.
+        # The end of the last match, by tensor name. The parts of a base are published in order, so
+        # a slice of a tensor begins where the previous slice ended.
         self._slice_ends: dict[str, int] = {}
 
     def starts(self, model: Model, mean: Path) -> list[int]:
-        """Return the position of each tensor in the file, or [] unless it has all of them."""
+        """Return each tensor's offset in the file ``mean``, or [] if any tensor is not found."""
         with suppress(OSError, WireError), mean.open("rb") as file:
             ranges = tensor_ranges(file)
             starts = []
             for name, array in model.items():
-                # A mean leaves out a tied tensor, whose bytes are those of another one.
+                # A mean omits a tied tensor, so look for its bytes under the other names.
                 candidates = [ranges[name]] if name in ranges else ranges.values()
                 start = self._find(file.fileno(), name, raw_bytes(array), candidates)
                 if start is None:
@@ -96,7 +98,7 @@ class MeanMatcher:
 def _has_bytes(descriptor: int, start: int, content: memoryview) -> bool:
     for offset in range(0, len(content), CHUNK_BYTES):
         expected = content[offset : offset + CHUNK_BYTES]
-        # Unlike ==, this compares a view with memcmp.
+        # startswith compares a memoryview with memcmp, which is faster than ==.
         if not os.pread(descriptor, len(expected), start + offset).startswith(expected):
             return False
     return True

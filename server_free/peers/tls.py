@@ -3,16 +3,18 @@
 gRPC reports a bad certificate only as a failed connection, and often only to the other side. So the
 files are checked when a peer starts, and the error names the option, the file and the problem.
 
-A peer's options decide whom it trusts. Either all peers of a run have self-made keys or none has.
+A peer's options decide whom it trusts. Either all peers of a run have self-made keys, with
+self-signed certificates, or none has.
 
-- No option: it makes its own key, and trusts the members of its runs, and for orders their
+- No option: it generates its own key, and trusts the members of its runs, and for orders their
   ServerApp.
 - ``--ssl-certfile``, ``--ssl-keyfile`` and ``--ssl-ca-certfile``: it trusts that CA, and for orders
   the ServerApp. The CA file may hold expired certificates beside a valid one.
-- Only the first two: the system's CAs count. Readers show no certificate, so TLS is not mutual.
+- Only the first two: it trusts the system's CAs. Readers present no certificate, so TLS is not
+  mutual.
 - ``--insecure``: models travel in plain text, to everybody who has the key of the run.
 
-If the files are replaced by ones that cannot be used, the peer warns and keeps the previous ones.
+If the files are replaced by unusable ones, the peer warns and keeps the previous ones.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from .own_keys import name_of
 from .types import TlsFiles
 
 WARN_BEFORE = timedelta(days=30)
-"""A peer warns at its start if a certificate ends earlier than this."""
+"""A peer warns at its start if a certificate expires within this time."""
 CERTFILE, KEYFILE, CA_CERTFILE = "--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"
 """The command-line options named in errors; they set the fields of ``TlsFiles``."""
 USES = {
@@ -76,8 +78,8 @@ def check_files(files: TlsFiles, address: str | None = None) -> TlsFiles:
         _check_dates(CA_CERTFILE, files.ca_certfile, root)
     if address is not None:
         _check_host(files.certfile, chain[0], address)
-    absolute = None if files.ca_certfile is None else os.path.abspath(files.ca_certfile)
-    return TlsFiles(os.path.abspath(files.certfile), os.path.abspath(files.keyfile), absolute)
+    ca_certfile = None if files.ca_certfile is None else os.path.abspath(files.ca_certfile)
+    return TlsFiles(os.path.abspath(files.certfile), os.path.abspath(files.keyfile), ca_certfile)
 
 
 def own_certificate(files: TlsFiles) -> str:
@@ -95,15 +97,15 @@ def own_certificate(files: TlsFiles) -> str:
 
 
 def valid_until(files: TlsFiles) -> datetime:
-    """Return when the first certificate of the chain ends, or all of the CA file have ended.
+    """Return the earliest expiry in the chain or, if sooner, the latest expiry in the CA file.
 
     Raises ``ValueError`` if a file cannot be read.
     """
-    ends = [one.not_valid_after_utc for one in _certificates(CERTFILE, files.certfile)]
+    expiries = [cert.not_valid_after_utc for cert in _certificates(CERTFILE, files.certfile)]
     if files.ca_certfile is not None:
         roots = _certificates(CA_CERTFILE, files.ca_certfile)
-        ends.append(max(root.not_valid_after_utc for root in roots))
-    return min(ends)
+        expiries.append(max(root.not_valid_after_utc for root in roots))
+    return min(expiries)
 
 
 def _read(option: str, path: str) -> bytes:
@@ -142,38 +144,38 @@ def _private_key(path: str) -> PrivateKeyTypes:
 
 
 def _check_key(files: TlsFiles, chain: Sequence[x509.Certificate], key: PrivateKeyTypes) -> None:
-    own = key.public_key()
-    places = [place for place, certificate in enumerate(chain) if certificate.public_key() == own]
-    if not places:
+    public_key = key.public_key()
+    matches = [i for i, certificate in enumerate(chain) if certificate.public_key() == public_key]
+    if not matches:
         raise ValueError(
             f"{KEYFILE} {files.keyfile!r} is not the key of the certificate in {CERTFILE} "
             f"{files.certfile!r}"
         )
-    if places[0] != 0:
+    if matches[0] != 0:
         raise ValueError(
             f"{CERTFILE} {files.certfile!r} is in the wrong order: the peer's own certificate "
-            f"must come first, followed by its issuers, but is number {places[0] + 1}"
+            f"must come first, followed by its issuers, but is number {matches[0] + 1}"
         )
 
 
 def _check_dates(option: str, path: str, certificate: x509.Certificate) -> None:
     now = datetime.now(UTC)
-    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    start, expiry = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     name = certificate.subject.rfc4514_string()
-    if now > ends:
-        raise ValueError(f"{option} {path!r} holds an expired certificate: {name} ended {ends}")
-    if now > ends - WARN_BEFORE:
+    if now > expiry:
+        raise ValueError(f"{option} {path!r} holds an expired certificate: {name} ended {expiry}")
+    if now > expiry - WARN_BEFORE:
         log(
             WARNING,
             "%s %r: the certificate of %s expires on %s. Renew it; the peer needs no restart.",
             option,
             path,
             name,
-            ends.date(),
+            expiry.date(),
         )
-    if now < begins:
+    if now < start:
         raise ValueError(
-            f"{option} {path!r} holds a certificate that is not valid yet: {name} begins {begins} "
+            f"{option} {path!r} holds a certificate that is not valid yet: {name} begins {start} "
             f"and this machine's clock says {now:%Y-%m-%d %H:%M:%S%z}"
         )
 
@@ -197,9 +199,9 @@ def _check_uses(files: TlsFiles, certificate: x509.Certificate) -> None:
 
 
 def authority_of(files: TlsFiles) -> str:
-    """Return the certificate in the CA file to which the peer's own leads; "" without that file.
+    """Return the PEM of the root CA of the peer's certificate, or "" without a CA file.
 
-    Raises ``ValueError`` if there is none.
+    Raises ``ValueError`` if the CA file has no such root.
     """
     if files.ca_certfile is None:
         return ""
@@ -208,7 +210,7 @@ def authority_of(files: TlsFiles) -> str:
 
 
 def _root_of(path: str, chain: Sequence[x509.Certificate], ca_path: str) -> x509.Certificate:
-    """Return the newest certificate in the CA file to which the chain leads; others do no harm."""
+    """Return the newest certificate in the CA file that anchors ``chain``; ignore any others."""
     roots = _certificates(CA_CERTFILE, ca_path)
     roots.sort(key=lambda root: (_is_current(root), root.not_valid_after_utc), reverse=True)
     certificate = chain[0]
@@ -238,16 +240,16 @@ def _issuer(
 def _check_host(path: str, certificate: x509.Certificate, address: str) -> None:
     names = _names(certificate)
     if not covers(names, address):
-        has = ", ".join(name.decode() for name in names) or "none"
+        name_list = ", ".join(name.decode() for name in names) or "none"
         raise ValueError(
             f"{CERTFILE} {path!r} is not good for the advertised address {address}: its subject "
-            f"alternative names are {has}. Issue it for that host, or advertise one of these "
+            f"alternative names are {name_list}. Issue it for that host, or advertise one of these "
             "(--advertise HOST:PORT)"
         )
 
 
 def _names(certificate: x509.Certificate) -> list[bytes]:
-    """Return DNS names and IP addresses in the form in which gRPC reports those of a client."""
+    """Return the subject alternative names, in the form in which gRPC reports a caller's names."""
     try:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
@@ -288,16 +290,16 @@ def read_files(files: TlsFiles) -> tuple[bytes, bytes, bytes]:
 
 
 def current_roots(content: bytes) -> bytes:
-    """Return the certificates of a CA file that are valid now, or all of it if none is.
+    """Return the currently valid certificates of a CA file, or the whole file if none is valid.
 
     gRPC tries only one of the CAs that have the same name, and that may be an expired one.
     """
-    current = filter(_is_current, _parsed(content))
+    current = filter(_is_current, _parse_certificates(content))
     return b"".join(root.public_bytes(Encoding.PEM) for root in current) or content
 
 
 @lru_cache(maxsize=4)
-def _parsed(content: bytes) -> list[x509.Certificate]:
+def _parse_certificates(content: bytes) -> list[x509.Certificate]:
     with suppress(ValueError):
         return x509.load_pem_x509_certificates(content)
     return []
@@ -308,7 +310,7 @@ def _is_current(certificate: x509.Certificate) -> bool:
 
 
 def channel_credentials(files: TlsFiles, pin: str = "") -> grpc.ChannelCredentials:
-    """Return the credentials for a connection; with a self-made key they trust only ``pin``."""
+    """Return a caller's credentials; with a self-made key they trust only the PEM ``pin``."""
     if not files.is_mutual:
         return grpc.ssl_channel_credentials(system_roots())
     key, chain, roots = read_files(files)
@@ -317,15 +319,15 @@ def channel_credentials(files: TlsFiles, pin: str = "") -> grpc.ChannelCredentia
 
 
 def system_roots() -> bytes | None:
-    """Return the CAs of the system, or None for those that gRPC brings along.
+    """Return the system's CA certificates, or None to use gRPC's bundled roots.
 
-    Where they are in a folder of single files, gRPC itself would not find them.
+    gRPC itself would not find them if they are separate files in a folder.
     """
-    places = ssl.get_default_verify_paths()
-    if places.cafile:  # None if there is no such file
-        return _read_file(places.cafile)
-    found = {path.resolve() for path in Path(places.capath or os.devnull).glob("*.[0-9]")}
-    return b"\n".join(path.read_bytes() for path in sorted(found) if path.is_file()) or None
+    defaults = ssl.get_default_verify_paths()
+    if defaults.cafile:  # None if there is no such file
+        return _read_file(defaults.cafile)
+    ca_files = {path.resolve() for path in Path(defaults.capath or os.devnull).glob("*.[0-9]")}
+    return b"\n".join(path.read_bytes() for path in sorted(ca_files) if path.is_file()) or None
 
 
 def _read_file(path: str | None) -> bytes | None:

@@ -1,4 +1,9 @@
-"""Data types shared by peers and their clients, independent of gRPC."""
+"""Transport-independent types that peers and clients share: model ids, run context, fetch answers.
+
+A peer holds everything that its node publishes as a "model", a set of named arrays under a
+:class:`ModelId`. A *training* is a run including its resumes, and a *store* is a peer's optional
+folder for models on disk.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +23,13 @@ WIRE_VERSION = 18
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
 MAX_REASON = 300
-"""Characters of a reason that one machine gives another, which repeats it to others and the log."""
+"""The maximum length of a reason from another machine, since it is forwarded and logged."""
 MAX_NAMED = 256
-"""Missing nodes that one heartbeat names; the other ones are found out without it."""
+"""The maximum number of missing nodes in a heartbeat. Readers detect any others themselves."""
 MAX_HOLD_S = 30.0
 """The longest time for which the ServerApp can keep a client from beginning a round."""
 FAILED = "failed"
-"""The kind of a missing model whose training failed, and the metadata that tells its readers."""
+"""The ``Missing.kind`` for a failed local update, and the metadata key that announces it."""
 
 MISSING_KINDS = (
     *("unreachable", "silent", "not-started", "late", "gone"),
@@ -33,49 +38,63 @@ MISSING_KINDS = (
 
 
 class Kind(StrEnum):
-    """The role of a model in a training."""
+    """What a published model contains, which also decides how long a peer keeps it."""
 
     HALF_STEP = "half-step"
     """The model of a slot after its training; in round 0, the initial arrays."""
     PRIVATE = "private"
-    """The arrays that only the slot's next holder needs: those that its algorithm hands on without
-    mixing and, if compression errors are fed back, the model before its compression."""
+    """The arrays that only the slot's next holder needs.
+
+    These are the algorithm's unmixed state and, with error feedback, the model before compression.
+    """
     BASE = "base"
-    """The weights from which a training began, or a part of them, for the readers of an update."""
+    """The weights from which a local update began, or a part of them, for decoding deltas."""
     PART = "part"
-    """A part of the node's half-step model; the slot names the part."""
+    """A part of the node's half-step model in an all-reduce; the slot identifies the part."""
     INITIAL_PART = "initial-part"
     """A part of the initial model that the node passes on, with round 0. It stays until the next
     segment begins, and is never written to a store."""
     AVERAGE = "average"
-    """The average of one part over some or all models, from which the round starts."""
+    """An all-reduce's average of one part over some or all models, from which the round starts."""
     NEXT_STEP = "next-step"
-    """A notice of the parts that the node averages once more, if any. It is published only if not
-    all nodes read from each other, and the peer then keeps the parts of the newest two rounds."""
+    """A notice of the parts, if any, whose all-reduce the node retries.
+
+    It is published only if not all nodes read from each other, and the peer then keeps the parts of
+    the newest two rounds.
+    """
     MASKED = "masked"
-    """A message of a secure sum. It is of no use without keys that only a running client has, so it
-    is never written to a store."""
+    """A message of secure aggregation.
+
+    It is useless without keys that only a running client has, so it is never written to a store.
+    """
     MIXED = "mixed"
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"
     """The mean of the mixed models."""
     ORDERED = "ordered"
-    """A model that the ServerApp's orders refer to; the slot is its number."""
+    """A server-directed model, which the ServerApp's orders refer to; the slot is its number."""
     BESIDE = "beside"
-    """The records that travel with such a model, and the state of a server optimizer."""
+    """The extra records of an ``ORDERED`` model, and the state of a server optimizer."""
     UPDATE = "update"
-    """A piece of a node's update for ``wait_for``, with round 0. The node keeps two updates with
-    their models, and each training replaces the older one."""
+    """A shard of a node's update, for rounds that do not wait for the node (``wait_for``).
+
+    It has round 0. The node keeps two updates with their models, and each local update replaces the
+    older one.
+    """
     FINAL = "final"
-    """The final model. It has round 0, so it does not become outdated, and absent nodes can
-    ask for it without knowing after which round the run has ended. Slot 1 has the ServerApp's
-    signature for the release of the stores."""
+    """The final model; slot 1 has the ServerApp's signed permission to delete stored checkpoints.
+
+    It has round 0, so it never becomes outdated, and absent nodes can request it without knowing
+    the run's last round.
+    """
     ACCOUNT = "account"
     """A node's account of its privacy budget or of its secure sums, with round 0. Only the node's
     own clients can read it, and they replace it in each round."""
     STATE = "state"
-    """A piece of what a node's client has saved to go on after its death, with round 0. The client
-    chooses the slots, and replaces the pieces."""
+    """A shard of the state that a client saves to resume after a crash, with round 0.
+
+    The client chooses the slots, and replaces the shards.
+    """
     INVENTORY = "inventory"
     """The peer's list of the models that it holds for a node; see :mod:`.inventory`."""
 
@@ -85,11 +104,14 @@ NEVER_STORED = (Kind.MASKED, Kind.INITIAL_PART)
 
 
 EXPIRING, RELEASED, CLEARED = -2, -3, -4
-"""Instead of a checkpoint's round: from now on the training counts as one without a checkpoint.
-With the second, only the node's accounts and the final model stay; with the third, its accounts."""
+"""Special values of ``RunContext.checkpoint``, after which a training counts as having none.
+
+``RELEASED`` also deletes all models but the node's accounts and the final model, and ``CLEARED``
+all but the accounts.
+"""
 
 SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)
-"""The kinds that a node publishes while it adds up parts, before it has a model of their round."""
+"""The kinds that a node publishes during a reduction, before it has a model of their round."""
 
 OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY)
 """The kinds that a peer serves only to the clients on its own machine."""
@@ -156,10 +178,9 @@ class RunContext:
     addresses : tuple[str, ...]
         The advertised ``host:port`` of each node's peer; a single entry is used for all nodes.
     first, last : int (default: 0)
-        The first and last round of the segment; 0 if the client only reads. With them the peer can
-        turn readers away at once instead of letting them wait: this node publishes no more models
-        of rounds before ``first`` and, if its client fails, none up to ``last`` (if ``last`` is 0,
-        none at all).
+        The first and last round of the segment; 0 if the client only reads. They let the peer fail
+        a fetch at once instead of blocking it: this node publishes no more models of rounds before
+        ``first`` and, if its client fails, none up to ``last`` (if ``last`` is 0, none at all).
     known : Mapping[int, str] (default: none)
         Node -> reason: the absent nodes. The client does not wait for their models, and does not
         report them to others. Files of :mod:`.late_models` have the field under this name.
@@ -167,36 +188,36 @@ class RunContext:
         Whether the training ends with this message. If so, its models may be dropped to free
         memory for other trainings.
     resumed : int (default: 0)
-        The round after which this run continues a training that an earlier run began. Later models
-        of the earlier run are dropped, unless they are ``adopted``.
+        The round after which this run resumes an earlier run's training. The earlier run's models
+        of later rounds are dropped, unless ``adopted`` covers them.
     adopted : int (default: 0)
-        The last of the later rounds whose models this run may take over from the earlier one.
+        The last round after ``resumed`` whose models this run may reuse from the earlier run.
     run_no : int (default: 0)
-        How many runs this training had before this one. Peers refuse a run if they know a later
-        one.
+        How many runs this training had before this one. It is a fencing token: peers refuse a run
+        if they know a later one.
     cut : Mapping[int, str] (default: none)
-        Node -> reason: nodes that this client does not read, since one of the two cannot reach the
-        other's peer. They are never reported to others.
+        Node -> reason: the disconnected nodes. This client does not fetch from them, since one of
+        the two nodes cannot reach the other's peer. They are never reported to others.
     unread_by : frozenset[int] (default: none)
         The nodes that do not read this client's models. The peer does not keep models for them.
     relayed : tuple[Relayed, ...] (default: none)
-        The pairs of nodes that cannot connect directly and use a third node's peer as a relay, as
-        far as this node is involved.
+        The pairs of nodes that cannot connect directly and use a third node's peer as a relay. Only
+        entries that involve this node are listed.
     relays : RelayAccess, optional
-        The way to the peers that cannot be reached directly.
+        This node's access to the run's relay servers, for peers that cannot be reached directly.
     max_bytes : int (default: 0)
-        The largest model that another node may send; 0 for the memory limit of the own peer.
+        The largest model that another node may send; 0 for the local peer's memory limit.
     max_tensors : int (default: MAX_TENSORS)
-        The most tensors that it may have. Each costs time when its header is read.
+        The most tensors that such a model may have, since each takes time to parse.
     checkpoint : int (default: -1)
         The round of the run's checkpoint, whose models the peers keep; -1 if it has none.
     num_slots : int (default: 0)
-        The slots of the plan, 0 if unknown. A peer needs them to read models of earlier releases.
+        The plan's number of slots, 0 if unknown. A peer needs it to read earlier releases' models.
     members : Membership (default: an empty one)
         The certificates of the nodes, and the nodes that were removed.
     readers : frozenset[int] (default: none)
         The nodes that read this node's models of the round before ``first``, itself included. If
-        they are given, the peer need not keep these models for the whole segment.
+        they are given, the peer can drop these models before the segment ends.
     """
 
     training: str
@@ -240,13 +261,13 @@ class RunContext:
             )
 
     def is_own(self, id: ModelId) -> bool:
-        """Return whether ``id`` comes from the own peer: the initial arrays, or of this node."""
+        """Return whether the local peer holds ``id``: the initial arrays or this node's model."""
         return id.node in (INITIAL.node, self.node)
 
     def relay_to(self, holder: int) -> int | None:
         """Return the node whose peer relays ``holder``'s models to this node, None for no relay."""
-        pairs = (p.relay for p in self.relayed if (p.reader, p.holder) == (self.node, holder))
-        return next(pairs, None)
+        relays = (p.relay for p in self.relayed if (p.reader, p.holder) == (self.node, holder))
+        return next(relays, None)
 
     def address_of(self, node: int) -> str:
         """Return the advertised address of ``node``'s peer."""
@@ -267,11 +288,11 @@ class FetchTimeouts:
         A model is missing when its holder's peer has sent nothing, not even a heartbeat, for this
         long.
     start_s : float (default: 120.0)
-        How long to wait for a live peer whose client is not at work.
+        How long to wait for a live peer whose client is not working on a segment.
     ceiling_s : float (default: 900.0)
-        How long to wait for a live peer whose client is still training. Time that this client
-        spends waiting for other nodes does not count, but nobody waits longer than three times this
-        limit for a model to become available.
+        How long to wait for a live peer whose client is still training. Time that the holder's
+        client spends waiting for other nodes does not count, but nobody waits longer than three
+        times this limit for a model to become available.
     transfer_s : float (default: 900.0)
         How long the transfer of a model may take at most. In a run it equals ``ceiling_s``.
 
@@ -286,10 +307,10 @@ class FetchTimeouts:
     transfer_s: float = 900.0
 
     def __post_init__(self) -> None:
-        for item in fields(self):
-            value = getattr(self, item.name)
-            if not (math.isfinite(value) and value > 0):
-                raise ValueError(f"FetchTimeouts.{item.name} must be above 0, got {value}")
+        for spec in fields(self):
+            seconds = getattr(self, spec.name)
+            if not (math.isfinite(seconds) and seconds > 0):
+                raise ValueError(f"FetchTimeouts.{spec.name} must be above 0, got {seconds}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +331,7 @@ class Missing:
         - ``"dropped"``: the peer no longer holds the model
         - ``"refused"``: the peer refuses to serve this client
         - ``"damaged"``: the content does not match its header
-        - ``"no-base"``: a difference to an earlier model that did not arrive either
+        - ``"no-base"``: the model is a delta, and the model that it is based on did not arrive
         - ``"known"``: the holder was already known to be missing
     reason : str
         One sentence that names the node, its address and the value.
@@ -329,15 +350,25 @@ class Missing:
 class Traffic:
     """Transfer counters of one client.
 
-    ``bytes_fetched`` and ``fetches`` count models from other nodes only. ``relayed`` is the
-    part of ``bytes_fetched`` that came through a relay or a third node's peer, split up
-    by holder. ``indirect`` is as in :class:`RelayAccess`. ``links`` maps a holder to the
-    number of models that it sent as a stream, and the seconds from when they were ready until they
-    were here. ``waited_s`` is how long the client has waited for models that were not ready.
-    ``rates`` maps a holder to the bytes per second of the parts that were timed, and
-    ``peak_rates`` to those of its quickest transfer, from the request on. In a run with relays,
-    ``is_relayed`` tells for each holder whether its latest model came through one. ``repeated_s``
-    is how long the client has computed averages again, since their parts lacked different models.
+    Attributes
+    ----------
+    bytes_fetched, fetches : int
+        Count only models from other nodes.
+    links : Mapping[int, tuple[int, float]]
+        Holder -> the number of models that it streamed, and the seconds from readiness to arrival.
+    waited_s : float
+        How long the client has waited for models that were not ready.
+    relayed : Mapping[int, int]
+        Holder -> the fetched bytes that came through a relay or a third node's peer.
+    indirect : tuple[int, ...]
+        The nodes that could not be reached directly, as in :class:`RelayAccess`.
+    rates, peak_rates : Mapping[int, float]
+        Holder -> bytes per second: over the timed parts, and in the fastest transfer, measured from
+        the request.
+    is_relayed : Mapping[int, bool]
+        Holder -> whether its latest model came through a relay, in a run with relays.
+    repeated_s : float
+        The time spent recomputing averages whose parts lacked different models.
     """
 
     bytes_fetched: int = 0
@@ -353,11 +384,11 @@ class Traffic:
     repeated_s: float = 0.0
 
     def followed_by(self, later: Traffic) -> Traffic:
-        """Return the counters of a client together with those of the one that has replaced it."""
+        """Return these counters merged with ``later``, the counters of the client's successor."""
         links = dict(self.links)
-        for node, (number, seconds) in later.links.items():
-            number_before, before_s = links.get(node, (0, 0.0))
-            links[node] = number_before + number, before_s + seconds
+        for node, (count, seconds) in later.links.items():
+            old_count, old_seconds = links.get(node, (0, 0.0))
+            links[node] = old_count + count, old_seconds + seconds
         return Traffic(
             self.bytes_fetched + later.bytes_fetched,
             self.bytes_published + later.bytes_published,
@@ -386,7 +417,7 @@ class TlsFiles:
         If given, both sides must present a certificate issued by this CA (mutual TLS). Otherwise
         only the server's certificate is checked, against the system's CAs.
     self_made : bool (default: False)
-        Set by a peer that has made its own key. It then trusts the members of its runs, and no CA.
+        Set by a peer that has generated its own key. It trusts the members of its runs, and no CA.
     """
 
     certfile: str
@@ -405,12 +436,12 @@ class PeerInfo:
     """A peer's description of itself for its local client.
 
     ``save_models`` is the folder in which the client saves the final model of a run, or "".
-    ``failed_writes`` counts the files that could not be written to the store. ``closed`` is True
-    if the peer has no public port: its ``address`` is of use on its own machine only.
-    ``certificate`` is the peer's self-made certificate, or "". ``certificate_ends`` is the Unix
-    time until which the issued one that it serves is valid, or 0. ``memory`` is the most bytes that
-    the peer has held since its latest training began. ``authority`` is the certificate of the CA
-    that has issued the peer's own, under mutual TLS. ``direct`` is True if it has ``--direct``.
+    ``failed_writes`` counts the files that could not be written to the store. ``closed`` is True if
+    the peer has no public port, so that ``address`` works only on its machine. ``certificate`` is
+    the peer's self-signed certificate, or "". ``certificate_ends`` is the Unix time at which its
+    CA-issued certificate expires, or 0. ``memory`` is the peak number of bytes that the peer has
+    held since its latest training began. ``authority`` is the issuing CA's certificate, under
+    mutual TLS. ``direct`` is True if the peer runs with ``--direct`` (NAT hole punching).
     """
 
     address: str
@@ -431,7 +462,7 @@ class PeerInfo:
 
 @dataclass(frozen=True, slots=True)
 class NotReady:
-    """The model may still come; describes what its holder is doing.
+    """A heartbeat: the model may still come, and this is what its holder is doing.
 
     Parameters
     ----------
@@ -444,8 +475,8 @@ class NotReady:
     waiting : bool (default: False)
         Whether the holder's client is itself waiting for other nodes.
     working_s : float (default: 0.0)
-        If it is not waiting: seconds since it last attached, published or waited. A client that
-        hangs shows in this value, since its peer goes on sending heartbeats.
+        If the client is not waiting: seconds since it last attached, published or waited. This
+        reveals a hung client, whose peer goes on sending heartbeats.
     busy : bool (default: False)
         Whether the holder's client has not started because its SuperNode works for another run.
     paused : bool (default: False)
@@ -467,7 +498,7 @@ class NotReady:
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The model is available; ``state`` describes its holder as for a model that is not."""
+    """The model is available; ``state`` is its holder's status, as in a heartbeat."""
 
     model: ModelBuffer
     state: NotReady
@@ -475,7 +506,7 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class NotComing:
-    """The model will not come; ``kind`` and ``reason`` are those of :class:`Missing`."""
+    """The model will not come; ``kind`` and ``reason`` are as in :class:`Missing`."""
 
     kind: str
     reason: str
@@ -493,10 +524,10 @@ class SegmentEnded(Exception):
 
 
 class LeftBehind(PeerError):
-    """The run has gone on without this node, which must not train from what it still has."""
+    """The run has gone on without this node, which must not train from its outdated model."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(f"it was left behind: {why}. It joins again, with the others' model")
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"it was left behind: {reason}. It joins again, with the others' model")
 
 
 class StaleRun(PeerError):

@@ -1,8 +1,10 @@
-"""Converts between our types and the messages of peer.proto, and sets up the gRPC methods.
+"""The wire format of peers and clients: converts to and from peer.proto, and sets up gRPC methods.
+
+The ``from_*`` functions decode messages, and validate what comes from other machines.
 
 Protobuf would copy the bytes of a model several times. So the methods that carry models send their
-chunks as gRPC messages of plain bytes, between protobuf messages. The generated code cannot do
-that, which is why clients and handlers for these methods are made here.
+chunks as raw gRPC messages, between protobuf messages. The generated code cannot do that, so this
+module builds these methods' client stubs (``raw_*``) and server handlers (``serve_*``).
 """
 
 from __future__ import annotations
@@ -71,11 +73,14 @@ CHANNEL_OPTIONS = (
     ("grpc.http2.lookahead_bytes", LOOKAHEAD_BYTES),
 )
 KEEPALIVE_MS = 20_000
-"""Both ends ping a quiet connection this often, so that a NAT or a proxy on the way keeps it."""
+"""Both ends ping an idle connection this often, so that a NAT or a proxy keeps it open."""
 KEEPALIVE_TIMEOUT_MS = 400_000
-"""The time to answer a ping. It waits behind up to ``LOOKAHEAD_BYTES`` of a model, which take 160 s
-on the slowest line that the default deadline allows. So pings only clean up after a power failure.
-Readers notice a dead connection much sooner: see :mod:`.client.redial`."""
+"""The time to answer a ping.
+
+A ping queues behind up to ``LOOKAHEAD_BYTES`` of a model, which take 160 s on the slowest link that
+the default deadline allows. So pings only clean up after a power failure. Readers notice a dead
+connection much sooner: see :mod:`.client.redial`.
+"""
 
 
 def keepalive_options() -> tuple[tuple[str, int], ...]:
@@ -106,23 +111,23 @@ def from_id(id: pb.ModelId) -> ModelId:
 def from_tensors(
     header: pb.Header, max_bytes: int, max_tensors: int = MAX_TENSORS
 ) -> tuple[TensorSpec, ...]:
-    """Return the validated tensor specs in the header of a model within these limits."""
+    """Return the tensor specs in a header; raises ``WireError`` if invalid or over the limits."""
     if len(header.tensors) > max_tensors:
         raise WireError(f"the model has {len(header.tensors)} tensors, at most {max_tensors} go")
     if header.nbytes > max_bytes or header.ByteSize() > MAX_KNOWN_HEADER_BYTES:
-        return _validated(header, max_bytes)
+        return _validate_tensors(header, max_bytes)
     layout = pb.Header(nbytes=header.nbytes, tensors=header.tensors)
-    return _known_tensors(layout.SerializeToString())
+    return _cached_tensors(layout.SerializeToString())
 
 
 @lru_cache(maxsize=32)
-def _known_tensors(layout: bytes) -> tuple[TensorSpec, ...]:
+def _cached_tensors(layout: bytes) -> tuple[TensorSpec, ...]:
     """Return the validated specs in a header; cached, since every round brings the same ones."""
     header = pb.Header.FromString(layout)
-    return _validated(header, header.nbytes)
+    return _validate_tensors(header, header.nbytes)
 
 
-def _validated(header: pb.Header, max_bytes: int) -> tuple[TensorSpec, ...]:
+def _validate_tensors(header: pb.Header, max_bytes: int) -> tuple[TensorSpec, ...]:
     if any(len(tensor.shape) > MAX_DIMENSIONS for tensor in header.tensors):
         raise WireError(f"a tensor of the model has more than {MAX_DIMENSIONS} dimensions")
     tensors = tuple(TensorSpec(t.name, tuple(t.shape), t.dtype) for t in header.tensors)
@@ -151,7 +156,11 @@ def fetch_request(
     oldest: int = 0,
     room: int = 0,
 ) -> pb.FetchRequest:
-    """Return a request with a new nonce and the token for the peer's ``challenge``."""
+    """Return a request with a new nonce and the token for the peer's ``challenge``.
+
+    If ``oldest`` is positive, the slot's newest model will do if it is from that round or later. If
+    ``room`` is positive, the peer sends only the header of a model with more bytes.
+    """
     key, nonce = context.key, make_nonce()
     return pb.FetchRequest(
         protocol=WIRE_VERSION,
@@ -174,7 +183,7 @@ def fetch_request(
 
 @dataclass(frozen=True, slots=True)
 class ModelHeader:
-    """The validated header of a model, whose chunks follow; ``state`` is as in a heartbeat."""
+    """The validated header of a model, whose chunks follow; ``state`` is the holder's status."""
 
     tensors: tuple[TensorSpec, ...]
     nbytes: int
@@ -188,11 +197,11 @@ class ModelHeader:
 def from_frame(
     frame: pb.FetchFrame, max_bytes: int, max_tensors: int = MAX_TENSORS
 ) -> ModelHeader | NotReady | NotComing | bytes:
-    """Return the validated content of a frame; bytes are a new challenge.
+    """Validate and decode a frame of the reply to a fetch; ``bytes`` are a new challenge.
 
-    No other code sees unchecked data of another peer. Texts are cut to one printable line, and
-    lists to a size that honest peers do not exceed. Raises ``WireError`` for what an honest peer
-    does not send, such as a model of more than ``max_bytes``.
+    No other code sees another peer's unchecked data. Strings are truncated to one printable line,
+    and lists to a size that honest peers do not exceed. Raises ``WireError`` for anything that an
+    honest peer would not send, such as a model larger than ``max_bytes``.
     """
     match frame.WhichOneof("frame"):
         case "not_ready":
@@ -223,15 +232,21 @@ def from_frame(
 def _from_state(state: pb.State, known_missing: Mapping[int, str]) -> NotReady:
     if state.round < 0 or not 0.0 <= state.working_s < math.inf:
         raise WireError(f"it claims round {state.round} and {state.working_s} s of work")
-    first = islice(known_missing.items(), MAX_NAMED)
-    named = {node: sanitize(reason, MAX_REASON) for node, reason in first}
+    entries = islice(known_missing.items(), MAX_NAMED)
+    missing = {node: sanitize(reason, MAX_REASON) for node, reason in entries}
     return NotReady(
-        state.started, state.round, named, state.waiting, state.working_s, state.busy, state.paused
+        state.started,
+        state.round,
+        missing,
+        state.waiting,
+        state.working_s,
+        state.busy,
+        state.paused,
     )
 
 
 def _to_state(state: NotReady) -> tuple[pb.State, dict[int, str]]:
-    """Return the state, and as many missing nodes as a frame may name."""
+    """Return the state's message, and as many of its missing nodes as a frame may list."""
     message = pb.State(
         started=state.started,
         round=state.round,
@@ -274,15 +289,15 @@ def chunks_of(
     WireError
         If there are more chunks than checksums, or none: empty messages could go on forever.
     """
-    whole = memoryview(message)
-    if not whole:
+    view = memoryview(message)
+    if not view:
         raise WireError("it sent an empty message instead of a chunk")
-    for start in range(0, len(whole), chunk_bytes):
+    for start in range(0, len(view), chunk_bytes):
         checksum = next(checksums, None)
         if checksum is None:
             raise WireError("more chunks arrived than its header states")
-        single = len(whole) <= chunk_bytes
-        yield Chunk(message if single else whole[start : start + chunk_bytes], checksum)
+        is_one_chunk = len(view) <= chunk_bytes
+        yield Chunk(message if is_one_chunk else view[start : start + chunk_bytes], checksum)
 
 
 # ----- publish
@@ -298,14 +313,14 @@ def publish_header(
     keep: bool = False,
     replaces: Iterable[ModelId] = (),
 ) -> pb.PublishHeader:
-    """Return the header of a publication, without checksums."""
+    """Return the header with which a client publishes a model to its peer, without checksums."""
     header = pb.PublishHeader(
         training=context.training,
         id=to_id(id),
         readers=sorted(readers),
         header=_header(tensors, nbytes, CHUNK_BYTES),
         keep=keep,
-        replaces=[to_id(one) for one in replaces],
+        replaces=[to_id(old_id) for old_id in replaces],
         run=fingerprint(context.key),
     )
     header.header.metadata.update(metadata)
@@ -380,54 +395,56 @@ def status_text(code: grpc.StatusCode, details: str) -> str:
     return f"{code.name.lower().replace('_', ' ')}: {details}"
 
 
-def parse(kind: type[M], message: bytes) -> M:
+def parse(message_type: type[M], message: bytes) -> M:
     """Parse a message of peer.proto; raises ``WireError`` if the bytes are invalid."""
     try:
-        parsed: M = kind()
+        parsed: M = message_type()
         parsed.ParseFromString(message)
     except DecodeError:
-        raise WireError(f"{len(message)} bytes are not a valid {kind.__name__}") from None
+        raise WireError(f"{len(message)} bytes are not a valid {message_type.__name__}") from None
     return parsed
 
 
 def pack(message: Message, *data: bytes | memoryview) -> bytes:
     """Join a message of peer.proto and plain bytes into one gRPC message.
 
-    Format: the size of the first part (4 bytes, little-endian), the first part, padding, the bytes.
-    They begin at a multiple of 16, so that arrays on top of them are aligned.
+    Format: the size of ``message`` (4 bytes, little-endian), ``message``, padding, ``data``. The
+    data begin at a multiple of 16, so that arrays that view them are aligned.
     """
-    head = message.SerializeToString()
-    gap = bytes(-(SIZE.size + len(head)) % PACKED_ALIGN) if data else b""
-    return b"".join((SIZE.pack(len(head)), head, gap, *data))
+    header = message.SerializeToString()
+    padding = bytes(-(SIZE.size + len(header)) % PACKED_ALIGN) if data else b""
+    return b"".join((SIZE.pack(len(header)), header, padding, *data))
 
 
-def unpack(kind: type[M], packed: bytes) -> tuple[M, memoryview]:
+def unpack(message_type: type[M], packed: bytes) -> tuple[M, memoryview]:
     """Reverse :func:`pack` without copying the bytes; raises ``WireError`` if that fails."""
     if len(packed) < SIZE.size:
-        raise WireError(f"{len(packed)} bytes are too few for a packed {kind.__name__}")
+        raise WireError(f"{len(packed)} bytes are too few for a packed {message_type.__name__}")
     end = SIZE.size + SIZE.unpack_from(packed)[0]
     if end > len(packed):
-        raise WireError(f"a {kind.__name__} of {end} bytes was stated in {len(packed)} bytes")
+        raise WireError(
+            f"a {message_type.__name__} of {end} bytes was stated in {len(packed)} bytes"
+        )
     start = end + -end % PACKED_ALIGN
-    return parse(kind, packed[SIZE.size : end]), memoryview(packed)[start:]
+    return parse(message_type, packed[SIZE.size : end]), memoryview(packed)[start:]
 
 
 def raw_fetch(channel: Any, service: str = PEER) -> Callable[..., Any]:
-    """Return the method Fetch of a peer, or of the ``RELAY`` in it, which yields bytes."""
+    """Return a stub for Fetch, of the ``PEER`` or ``RELAY`` service, that yields raw bytes."""
     path, to_bytes = f"/{service}/Fetch", pb.FetchRequest.SerializeToString
     method: Callable[..., Any] = channel.unary_stream(path, request_serializer=to_bytes)
     return method
 
 
 def raw_ask(channel: Any) -> Callable[..., Any]:
-    """Return the method Ask of a peer, which yields results of :func:`pack`."""
+    """Return a stub for Ask, which fetches small models; it yields results of :func:`pack`."""
     to_bytes = pb.FetchRequest.SerializeToString
     method: Callable[..., Any] = channel.stream_stream(f"/{PEER}/Ask", request_serializer=to_bytes)
     return method
 
 
 def raw_publish(channel: Any) -> Callable[..., Any]:
-    """Return the method Publish, which accepts protobuf messages and plain bytes."""
+    """Return a stub for Publish that accepts protobuf messages and raw bytes."""
     method: Callable[..., Any] = channel.stream_unary(
         f"/{LOCAL_PEER}/Publish",
         request_serializer=_to_bytes,
@@ -437,7 +454,7 @@ def raw_publish(channel: Any) -> Callable[..., Any]:
 
 
 def raw_publish_whole(channel: Any) -> Callable[..., Any]:
-    """Return the method PublishWhole, which accepts results of :func:`pack`."""
+    """Return a stub for PublishWhole (small models) that accepts results of :func:`pack`."""
     method: Callable[..., Any] = channel.stream_stream(
         f"/{LOCAL_PEER}/PublishWhole", response_deserializer=pb.PublishReply.FromString
     )
@@ -451,7 +468,7 @@ class _OverridingServer:
         self._server, self._overrides = server, overrides
 
     def add_generic_rpc_handlers(self, handlers: Any) -> None:
-        """Ignore them: the generated code then passes the same ones to the method below."""
+        """Do nothing: the generated code then passes the same handlers to the method below."""
 
     def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
         """Register the handlers with the overrides."""
@@ -466,8 +483,8 @@ def serve_peer(service: PeerServicer, server: Any) -> None:
 
     Ask is called for each request of its stream.
     """
-    each = answering_each(service.Ask)
-    ask = grpc.stream_stream_rpc_method_handler(each, pb.FetchRequest.FromString)
+    handler = answering_each(service.Ask)
+    ask = grpc.stream_stream_rpc_method_handler(handler, pb.FetchRequest.FromString)
     overrides = {"Fetch": _fetch_handler(service), "Ask": ask}
     add_PeerServicer_to_server(service, _OverridingServer(server, overrides))
 
@@ -490,10 +507,10 @@ def serve_local_peer(service: LocalPeerServicer, server: Any) -> None:
     PublishWhole is called for each request of its stream.
     """
     to_bytes = pb.PublishReply.SerializeToString
-    each = answering_each(service.PublishWhole)
+    handler = answering_each(service.PublishWhole)
     overrides = {
         "Publish": grpc.stream_unary_rpc_method_handler(service.Publish, None, to_bytes),
-        "PublishWhole": grpc.stream_stream_rpc_method_handler(each, None, to_bytes),
+        "PublishWhole": grpc.stream_stream_rpc_method_handler(handler, None, to_bytes),
     }
     add_LocalPeerServicer_to_server(service, _OverridingServer(server, overrides))
 
