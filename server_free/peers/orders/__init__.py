@@ -1,23 +1,23 @@
-"""Live orders from the ServerApp to a running client, and the client's reports.
+"""The control channel of a lease: the ServerApp's orders to a running client, and its reports.
 
-    ServerApp (lines) ---calls---> peer (service) <---calls--- client (inbox)
+    ServerApp (connections) ---calls---> peer (service) <---calls--- client (inbox)
 
-The peer only joins the two calls. The ends number, seal and acknowledge what they send (stream),
-with the key of an invitation that travels in Flower's message.
+The peer only forwards between the two gRPC calls. The ends number, encrypt and acknowledge their
+messages (stream). Their key comes from an *invitation* in the Flower message that begins the lease.
 
-That message also brings the ServerApp's self-made certificate. The key is for this client and this
-message alone.
+That message also carries the ServerApp's self-signed certificate. The key is for this client and
+this message alone.
 
-- The peer puts a call through only if the ServerApp has signed it, and never the same call twice.
-  It trusts that certificate beside its CA or the members' keys, but serves no model to it.
-- The ServerApp checks the peer against the self-made certificate or the CA that the site has named
-  in a Flower message.
-- Both ends number what they send, and encrypt and authenticate it with their key (AES-GCM), also
-  with ``--insecure``. They ignore forged and replayed data, and repeat lost data. The peer lacks
-  the key, and holds about a megabyte for a client.
+- The peer forwards a call only if the ServerApp has signed it, and never the same call twice. It
+  trusts that certificate beside its CA or the members' keys, but serves no model to it.
+- The ServerApp checks the peer against the self-signed certificate or the CA that the site has
+  named in a Flower message.
+- Both ends encrypt and authenticate their messages (AES-GCM), also with ``--insecure``. They ignore
+  forged and replayed data, and retransmit lost data. The peer lacks the key, and buffers about a
+  megabyte per client.
 - Withholding cannot be prevented. If nothing gets through, the node fails as if it were switched
   off. With ``--insecure``, a man in the middle can also claim that a client has crashed.
 
-The limits for strangers slow large orders down to about 100 kB for each round trip, but not
-reports.
+The peer's small receive window, a guard against strangers, limits orders to about 100 kB per
+connection and round trip. Reports are not affected.
 """

@@ -1,7 +1,9 @@
-"""The ServerApp's ways to the peers: directly, or through a relay.
+"""Opens the ServerApp's gRPC channels to peers, by racing the direct route against a relay.
 
-The ServerApp shows its self-made certificate, also to a peer with a CA. A peer accepts it only
-while a client has told it to, and never serves a model to it.
+A *relay* connects sites that have no open port. A *ticket* is the credential for a relay.
+
+The ServerApp presents its self-signed certificate, also to a peer with a CA. A peer accepts it only
+while a client has registered it, and never serves a model to it.
 """
 
 from __future__ import annotations
@@ -36,18 +38,18 @@ if TYPE_CHECKING:
     from flwr_gossip.server_free.messages import JoinReply
 
 NO_NODE = (1 << 31) - 1
-"""The ServerApp's number at a relay."""
+"""The ServerApp's node number at a relay."""
 HEAD_START_S = 1.0
-"""How long the direct way is tried before the relays are tried too."""
+"""How long the direct route is tried before the relays are tried too."""
 GRACE_S = 3.0
-"""How long a peer that answers through a relay gets to do so on its open port too."""
+"""How long to wait for the direct route after a peer has answered through a relay."""
 RETRY_S = 0.1
 _SILENT = "no answer"
 
 
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
-    """The peer of a node, with the fields of its :class:`...messages.JoinReply`."""
+    """A peer's address and TLS settings, from its node's :class:`...messages.JoinReply`."""
 
     address: str
     certificate: str = ""
@@ -70,36 +72,38 @@ class PeerAddress:
 class ChannelFactory:
     """Opens channels for the ServerApp with this ``identity``, in one event loop.
 
-    ``tickets`` are its own for the relays.
+    ``identity`` is a key and a certificate, and ``tickets`` admit the ServerApp to the relays.
     """
 
     def __init__(self, identity: tuple[bytes, bytes], tickets: Sequence[Ticket] = ()) -> None:
         self._identity = identity
         self._tickets = tickets
         self._site = Site(HostPort("127.0.0.1", 0))  # it has no peer that a caller could reach
-        self._has_answered: set[str] = set()  # addresses, on the direct way
+        self._has_answered: set[str] = set()  # addresses that have answered directly
         self._refusing: set[str] = set()
 
     def is_refused(self, peer: PeerAddress) -> bool:
-        """Return whether a peer's port refuses connections; for any thread.
+        """Return whether a peer's port refuses connections. Thread-safe.
 
-        That says something only if the peer has answered there before, and not its router.
+        A refusal counts only if the peer has answered there before, since it may otherwise come
+        from a router.
         """
         return peer.address in self._refusing and peer.address in self._has_answered
 
     @property
     def lacks_relay(self) -> bool:
-        """True if the run has relays and none of them answers; for any thread."""
+        """True if the run has relays and none of them answers. Thread-safe."""
         return any(self._site.lacks_relay(ticket.run) for ticket in self._tickets)
 
     def renew(self, tickets: Sequence[Ticket]) -> None:
-        """Use newer tickets for the same run from now on; for any thread."""
+        """Use newer tickets for the same run from now on. Thread-safe."""
         self._tickets = tickets
 
-    async def connect(self, peer: PeerAddress, node: int, note: Callable[[str], None]) -> Any:
-        """Return a channel on which ``peer`` has answered; try until cancelled.
+    async def connect(self, peer: PeerAddress, node: int, on_failure: Callable[[str], None]) -> Any:
+        """Return a channel on which ``peer`` has answered; retry until cancelled.
 
-        ``node`` is its number at the relays. ``note`` is told why the attempts fail so far.
+        ``node`` is the peer's number at the relays. ``on_failure`` is called with the reasons why
+        the attempts have failed so far.
         """
         direct = Target(peer.address, peer.certificate)
         has_relay = bool(self._tickets) and peer.is_secure
@@ -108,74 +112,79 @@ class ChannelFactory:
             gateway = await self._site.join(self._tickets)
             targets.append(replace(direct, gateway=gateway, node=node))
         reasons = dict.fromkeys(targets, _SILENT)
-        found: asyncio.Future[Any] = asyncio.Future()
+        winner: asyncio.Future[Any] = asyncio.Future()
 
-        def note_all() -> None:
+        def report_reasons() -> None:
             if "refused" in reasons.get(direct, "").lower():
                 self._refusing.add(peer.address)
             else:
                 self._refusing.discard(peer.address)
-            note("; ".join(f"{_way(target)}: {reason}" for target, reason in reasons.items()))
+            on_failure(
+                "; ".join(
+                    f"{_describe_route(target)}: {reason}" for target, reason in reasons.items()
+                )
+            )
 
-        def take(target: Target, channel: Any) -> bool:
-            """Note that a way has answered, and return whether it is the first."""
+        def claim_win(target: Target, channel: Any) -> bool:
+            """Record that a route has answered, and return whether it is the first."""
             if target is direct:
                 self._has_answered.add(peer.address)
                 self._refusing.discard(peer.address)
-            if found.done():
+            if winner.done():
                 return False
-            found.set_result(channel)
+            winner.set_result(channel)
             return True
 
         async def knock() -> None:
-            """Make short attempts beside the long one; see ``KNOCK_S``."""
+            """Make short direct attempts too, since TCP's backoff is slow to notice a recovery."""
             await asyncio.sleep(KNOCK_S)
-            with suppress(PeerError, ValueError):  # try_way reports these
-                while not found.done():
-                    channel, is_taken = self._open(peer, direct), False
+            with suppress(PeerError, ValueError):  # try_route reports these
+                while not winner.done():
+                    channel, has_won = self._open(peer, direct), False
                     try:
-                        is_taken = await _answers_soon(channel) and take(direct, channel)
+                        has_won = await _answers_soon(channel) and claim_win(direct, channel)
                     finally:
-                        if not is_taken:
+                        if not has_won:
                             await channel.close()
 
-        async def try_way(target: Target, after_s: float) -> None:
+        async def try_route(target: Target, after_s: float) -> None:
             await asyncio.sleep(after_s)
-            while not found.done():
+            while not winner.done():
                 try:
                     channel = self._open(peer, target)
                 except (PeerError, ValueError) as error:
                     reasons[target] = str(error)
-                    return note_all()
+                    return report_reasons()
                 try:
                     while reason := await _why_no_answer(channel):
                         reasons[target] = reason
-                        note_all()
+                        report_reasons()
                         await asyncio.sleep(RETRY_S)
-                    # Until its client has started, a peer turns us away on both ways. Chance must
-                    # not decide then, or models would pass the relay for the whole lease.
+                    # Until its client has started, a peer rejects both routes. Prefer the direct
+                    # route then: if the relay won by chance, models would pass through it for the
+                    # whole lease.
                     is_open = reasons.get(direct, _SILENT) != _SILENT
                     if target is not direct and is_open and peer.address not in self._refusing:
-                        await asyncio.wait([found], timeout=GRACE_S)
-                    if take(target, channel):
+                        await asyncio.wait([winner], timeout=GRACE_S)
+                    if claim_win(target, channel):
                         channel = None
-                except TimeoutError:  # a new channel, in case a NAT has forgotten this one
+                except TimeoutError:  # open a new channel, in case a NAT has forgotten this one
                     pass
                 finally:
                     if channel is not None:
                         await channel.close()
 
-        note_all()
-        tries = [
-            asyncio.create_task(try_way(target, place * HEAD_START_S))
-            for place, target in enumerate(targets)
+        report_reasons()
+        attempts = [
+            asyncio.create_task(try_route(target, index * HEAD_START_S))
+            for index, target in enumerate(targets)
         ]
         if direct in targets:
-            tries.append(asyncio.create_task(knock()))
+            attempts.append(asyncio.create_task(knock()))
         try:
-            return await found
+            return await winner
         finally:
-            await cancel(tries)
+            await cancel(attempts)
 
     async def close(self) -> None:
         """Leave the relays; a later :meth:`connect` joins them again."""
@@ -195,23 +204,23 @@ def reason_of(error: grpc.aio.AioRpcError) -> str:
     return sanitize(error.details() or error.code().name, MAX_REASON)
 
 
-def _way(target: Target) -> str:
+def _describe_route(target: Target) -> str:
     return "through the relay" if target.gateway else f"at {sanitize(target.address)}"
 
 
 async def _answers_soon(channel: Any) -> bool:
     """Return True if a peer answers an empty probe, or False after ``KNOCK_S``."""
     loop = asyncio.get_running_loop()
-    ends = loop.time() + KNOCK_S
+    deadline = loop.time() + KNOCK_S
     with suppress(grpc.aio.AioRpcError):
         await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=KNOCK_S)
         return True
-    await asyncio.sleep(ends - loop.time())
+    await asyncio.sleep(deadline - loop.time())
     return False
 
 
 async def _why_no_answer(channel: Any) -> str:
-    """Return "" if a peer answers an empty probe, as any peer does; raises ``TimeoutError``."""
+    """Probe the peer, and return the error, or "" if it answers; raises ``TimeoutError``."""
     try:
         await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=ATTEMPT_S)
     except grpc.aio.AioRpcError as error:

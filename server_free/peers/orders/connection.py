@@ -1,4 +1,9 @@
-"""The ServerApp's line to one inbox: it calls the peer, and calls again when the line breaks."""
+"""The ServerApp's connection to one client during a lease, with reconnection and liveness checks.
+
+Orders and reports travel on a streaming gRPC call to the node's peer, which forwards them to and
+from the client's end, the *inbox*. ``OrderConnections`` runs these connections and queues their
+events.
+"""
 
 from __future__ import annotations
 
@@ -28,35 +33,38 @@ from .stream import Content, Pieces, Stream, StreamMessage
 TICK_S = 0.5
 """Silence is counted in ticks, so that a pause of this process is not held against a node."""
 END_S = 60.0
-"""How long the end of a line is offered to a client that has not heard it, and may yet start."""
-_SHORT_S, _MOST_BREAKS = 2.0, 20
-"""If so many calls in a row break so soon after an answer and get no chunk across, their answers
-no longer count. The line may be cut at the same place each time, and would never seem silent."""
+"""How long to keep sending the end of the orders to a client that lacks it, and may yet start."""
+_SHORT_S, _MAX_BREAKS = 2.0, 20
+"""Answers stop counting after ``_MAX_BREAKS`` short calls in a row without progress.
+
+A call is short if it breaks within ``_SHORT_S`` of its first answer. A connection that is always
+cut at the same point would otherwise never seem silent.
+"""
 CLOSED = "its client has closed its inbox"
 
 
 class OrderConnection:
-    """One invitation at the ServerApp. ``seat`` is its number at the relays.
+    """The ServerApp's end of one invitation. ``relay_node`` is the peer's number at the relays.
 
-    :meth:`run` belongs to the event loop, and may be cancelled and started again. The caller keeps
-    the other methods from running at the same time as each other.
+    :meth:`run` belongs to the event loop, and may be cancelled and restarted. The caller must
+    serialize calls of the other methods.
     """
 
     def __init__(
         self,
         node: int,
-        seat: int,
+        relay_node: int,
         peer: PeerAddress,
         invitation: Invitation,
-        secret: bytes,
+        signing_key: bytes,
         silence_s: float,
         on_event: Callable[[OrderConnection, Event], None],
     ) -> None:
         self._node = node
-        self.seat = seat
+        self.seat = relay_node
         self.peer = peer
         self._desk = invitation.desk
-        self._secret = secret
+        self._secret = signing_key
         self._silence_s = silence_s
         self._on_event = on_event
         self._stream = Stream(invitation.key, invitation.max_bytes, gives_orders=True)
@@ -78,35 +86,35 @@ class OrderConnection:
     def send(self, order: Pieces, content: Content = Content.FINAL) -> int:
         """Queue an order and return its number."""
         number = self._num_orders + 1
-        self._open_orders.add(number)  # first: the report may arrive at once
+        self._open_orders.add(number)  # before queueing, since the report may arrive at once
         if not self._finished:
             self._stream.put_pieces(content, number, order)
         self._num_orders = number
         return number
 
-    def tell(self, note: bytes) -> None:
-        """Queue a note on the latest order."""
-        self._stream.put(StreamMessage(Content.INTERIM, self._num_orders, note))
+    def tell(self, notice: bytes) -> None:
+        """Queue a notice about the latest order."""
+        self._stream.put(StreamMessage(Content.INTERIM, self._num_orders, notice))
 
     def dismiss(self) -> None:
         """Tell the client that nobody waits for its work on the orders so far."""
         self._stream.put(StreamMessage(Content.DISMISSAL, self._num_orders))
 
     def end(self) -> None:
-        """Queue the end."""
+        """Queue the message that no more orders follow."""
         self._stream.put(StreamMessage(Content.END))
         self._ended_at = time.monotonic()
 
     def release(self, event: Event) -> None:
-        """Note that the program has taken an event."""
+        """Free the buffer space of an event that the caller has consumed."""
         if isinstance(event, ClientReport):
             self._stream.release(StreamMessage(Content.INTERIM, event.number, event.data))
 
-    async def run(self, ways: ChannelFactory) -> None:
-        """Keep the line up until the client is gone, or has heard of the end."""
+    async def run(self, factory: ChannelFactory) -> None:
+        """Stay connected until the client is gone, or has received the end of the orders."""
         try:
-            await race(self._keep_up(ways), self._count_silence())
-        except Exception as error:  # nobody awaits this task, so the node would wait in silence
+            await race(self._keep_up(factory), self._count_silence())
+        except Exception as error:  # nobody awaits this task, so the error would go unnoticed
             self._finish(f"its line has failed: {one_line(error)}", crashed=True)
         finally:
             spare, self._spare = self._spare, None
@@ -121,41 +129,42 @@ class OrderConnection:
                 self.problem = self.problem or f"no answer for {self._silent_s:g} s"
                 self._tell(Unanswered(self._node, self.problem))
 
-    async def _keep_up(self, ways: ChannelFactory) -> None:
+    async def _keep_up(self, factory: ChannelFactory) -> None:
         while not self._finished:
             channel, self._spare = self._spare, None
             if channel is None:
-                channel = await ways.connect(self.peer, self.seat, self._note)
+                channel = await factory.connect(self.peer, self.seat, self._note)
             try:
-                await race(self._call(channel), self._replace_if_silent(ways))
+                await race(self._call(channel), self._replace_if_silent(factory))
             finally:
                 await channel.close()
 
-    async def _replace_if_silent(self, ways: ChannelFactory) -> None:
-        """Return with a spare channel once the peer answers there, and still not on the old one.
+    async def _replace_if_silent(self, factory: ChannelFactory) -> None:
+        """Return once the peer answers on a spare channel while the old channel is still silent.
 
-        Silence alone ends no connection, for the reasons in :mod:`..client.redial`.
+        Silence alone closes no connection, since the link may merely be slow; see
+        :mod:`..client.redial`.
         """
 
         async def dial() -> None:
-            self._spare = await ways.connect(self.peer, self.seat, lambda reason: None)
+            self._spare = await factory.connect(self.peer, self.seat, lambda reason: None)
 
-        async def hear_again(since_s: float) -> None:
-            while self._silent_s >= since_s:
+        async def wait_for_answer(threshold_s: float) -> None:
+            while self._silent_s >= threshold_s:
                 await asyncio.sleep(TICK_S)
 
-        began = time.monotonic()
+        started_at = time.monotonic()
         await asyncio.sleep(self._patience_s)
         while self._spare is None:
             await asyncio.sleep(TICK_S)
             if self._silent_s >= self._patience_s:
-                await race(dial(), hear_again(self._patience_s))
-        # On a very slow line, a single frame takes longer than the patience, again and again.
-        is_young = time.monotonic() - began < ATTEMPT_S
-        self._patience_s = min(2 * self._patience_s, ATTEMPT_S) if is_young else REDIAL_S
+                await race(dial(), wait_for_answer(self._patience_s))
+        # Back off: on a very slow link, every single frame may take longer than the delay.
+        was_brief = time.monotonic() - started_at < ATTEMPT_S
+        self._patience_s = min(2 * self._patience_s, ATTEMPT_S) if was_brief else REDIAL_S
 
     async def _call(self, channel: Any) -> None:
-        """Call the inbox until it is open, and talk until the connection or the line ends."""
+        """Call until the inbox exists, then exchange frames until the call or the orders end."""
         while True:
             self._attempts += 1
             hello = pb.DeskCall(protocol=WIRE_VERSION, desk=self._desk, attempt=self._attempts)
@@ -183,7 +192,7 @@ class OrderConnection:
         with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
             await call.write(pb.Envelope(call=hello))
             await self._stream.write_to(call)
-        await asyncio.Future()  # the reader gets the rest, and then the reason
+        await asyncio.Future()  # let `_read` receive the remaining frames and the error
 
     async def _read(self, call: Any) -> None:
         called_at: float | None = time.monotonic()
@@ -197,7 +206,8 @@ class OrderConnection:
                 self._answered_at = time.monotonic()
                 self.round_trip_s = self._answered_at - called_at
                 called_at = None
-            # The peer speaks for a client that is busy, but not for one that was never heard.
+            # The peer's heartbeats vouch for a busy client, but not for a client that has never
+            # answered or is already `Unanswered`.
             if self._last_told is not None and self._last_told is not Unanswered:
                 self._hear()
             else:
@@ -215,7 +225,7 @@ class OrderConnection:
         accepted = self._stream.accept(frame)
         if accepted is None:
             return
-        parcel = accepted.message
+        message = accepted.message
         if accepted.is_progress:
             self._num_breaks = 0
         if self._hear():
@@ -226,20 +236,21 @@ class OrderConnection:
             return
         if self._ended_at is not None and self._stream.is_delivered:
             self._finished = True
-        elif parcel and parcel.content == Content.END:
-            # The line stays until the peer says that the client has left: it awaits our answer.
+        elif message and message.content == Content.END:
+            # Stay connected until the peer reports that the client has left, since the client
+            # awaits our acknowledgement.
             self._tell(Gone(self._node, CLOSED, crashed=False))
             self._ended_at = self._ended_at or time.monotonic()
-        elif parcel:
-            self._tell(self._checked(parcel))
+        elif message:
+            self._tell(self._checked(message))
 
-    def _checked(self, parcel: StreamMessage) -> ClientReport:
-        is_final = parcel.content == Content.FINAL
-        if parcel.number not in self._open_orders and (parcel.number or is_final):
-            raise WireError(f"it reports on order {parcel.number}, which is not open")
+    def _checked(self, message: StreamMessage) -> ClientReport:
+        is_final = message.content == Content.FINAL
+        if message.number not in self._open_orders and (message.number or is_final):
+            raise WireError(f"it reports on order {message.number}, which is not open")
         if is_final:
-            self._open_orders.remove(parcel.number)
-        return ClientReport(self._node, parcel.number, parcel.data, is_final)
+            self._open_orders.remove(message.number)
+        return ClientReport(self._node, message.number, message.data, is_final)
 
     def _count_break(self) -> None:
         lasted_s, self._answered_at = time.monotonic() - self._answered_at, math.inf
@@ -247,9 +258,9 @@ class OrderConnection:
             self._num_breaks = self._num_breaks + 1 if lasted_s < _SHORT_S else 0
 
     def _hear(self) -> bool:
-        """Note an answer, and return whether it counts."""
+        """Reset the silence and return True, unless calls keep breaking without progress."""
         now = time.monotonic()
-        if self._num_breaks >= _MOST_BREAKS and now - self._answered_at < _SHORT_S:
+        if self._num_breaks >= _MAX_BREAKS and now - self._answered_at < _SHORT_S:
             return False
         self._silent_s = 0.0
         self.last_seen_at = now
@@ -265,7 +276,7 @@ class OrderConnection:
         self._tell(Gone(self._node, reason, crashed))
 
     def _tell(self, event: Event) -> None:
-        """Pass on a report or a change of the state, but nothing after ``Gone``."""
+        """Emit a report or a change of state, but nothing after ``Gone``."""
         is_news = isinstance(event, ClientReport) or type(event) is not self._last_told
         if is_news and self._last_told is not Gone:
             self._last_told = type(event)

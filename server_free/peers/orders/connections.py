@@ -1,4 +1,8 @@
-"""The ServerApp's lines to the inboxes of its clients, for use from ordinary threads."""
+"""The ServerApp's connections to all clients with a lease: a blocking API over an asyncio loop.
+
+The lease manager *invites* a node, whose client then opens an *inbox* for orders at its peer. A
+large order may be split into *stripes*, which travel on parallel connections.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from .stream import Content, Pieces, cut
 from .stripes import encode_stripes, stripe_bytes
 
 FAREWELL_S = 2.0
-"""How long :meth:`OrderConnections.close` waits for clients to hear of the end."""
+"""How long :meth:`OrderConnections.close` waits for clients to acknowledge the end."""
 _DISCONNECT_S = 10.0
 
 
@@ -38,7 +42,7 @@ class OrderConnections:
     tokens : Mapping[str, Token] | None (default: None)
         The relays of the run, by address.
     silence_s : float (default: 10.0)
-        The time without a line after which a node is :class:`Unanswered`.
+        The silence after which a node is reported as :class:`Unanswered`.
     max_bytes : int (default: 4 GiB)
         The size of the largest order or report.
     """
@@ -54,18 +58,15 @@ class OrderConnections:
         self._tokens = tokens or {}
         self._silence_s = silence_s
         self._max_bytes = max_bytes
-        # The relays take this for a run of its own, so the tunnels of the training are unaffected.
+        # The relays treat this name as a separate run, so the training's tunnels are unaffected.
         self._name = f"orders-{secrets.token_hex(16)}"
         self._ways = ChannelFactory(identity)
-        self._changed = threading.Condition()  # guards the next six
+        self._changed = threading.Condition()  # guards the next six fields
         self._num_invited = 0
         self._current: dict[int, OrderConnection] = {}  # by node
-        self._unfinished: set[OrderConnection] = (
-            set()
-        )  # also ended ones whose client may not know yet
-        self._stripes: dict[
-            OrderConnection, int
-        ] = {}  # with the node, until they finish or are ended
+        # This includes ended connections whose client may not know of the end yet.
+        self._unfinished: set[OrderConnection] = set()
+        self._stripes: dict[OrderConnection, int] = {}  # -> node, until finished or ended
         self._events: deque[tuple[OrderConnection, Event]] = deque()
         self._is_woken = False
         self._running: set[OrderConnection] = set()  # belongs to the loop
@@ -74,21 +75,23 @@ class OrderConnections:
         suspend_during_forks(self._loop)
 
     def invite(self, node: int, peer: PeerAddress) -> bytes:
-        """Begin to call ``node``, and return the secret with which its client opens an inbox.
+        """Start calling ``node``, and return the secret invitation for its client's inbox.
 
-        An earlier line to the node is ended.
+        An earlier connection to the node is ended.
         """
         self.end(node)
         with self._loop.in_use() as thread:
             with self._changed:
-                seat = self._num_invited
+                relay_node = self._num_invited
                 self._num_invited += 1
             self._ways.renew(_tickets(self._tokens, self._name, NO_NODE))
-            tickets = _tickets(self._tokens, self._name, seat) if peer.is_secure else []
-            line, invitation = self._new_line(node, seat, peer, self._max_bytes, tickets)
+            tickets = _tickets(self._tokens, self._name, relay_node) if peer.is_secure else []
+            connection, invitation = self._new_line(
+                node, relay_node, peer, self._max_bytes, tickets
+            )
             with self._changed:
-                self._current[node] = line
-                self._unfinished.add(line)
+                self._current[node] = connection
+                self._unfinished.add(connection)
             thread.loop.call_soon_threadsafe(self._dial)
         return invitation
 
@@ -100,12 +103,16 @@ class OrderConnections:
         with self._changed:
             if node not in self._current:
                 raise PeerError(f"there is no line to node {node}; invite it first")
-            line = self._current[node]
-            width = stripe_bytes(size, line.round_trip_s, len(self._stripes), len(self._current))
-            if width == size:
-                return line.send(pieces)
-            invitations = [self._send_stripe(node, line, one) for one in cut(pieces, width)]
-            number = line.send([encode_stripes(invitations)], Content.STRIPED)
+            connection = self._current[node]
+            stripe_size = stripe_bytes(
+                size, connection.round_trip_s, len(self._stripes), len(self._current)
+            )
+            if stripe_size == size:
+                return connection.send(pieces)
+            invitations = [
+                self._send_stripe(node, connection, stripe) for stripe in cut(pieces, stripe_size)
+            ]
+            number = connection.send([encode_stripes(invitations)], Content.STRIPED)
         with self._loop.in_use() as thread:
             thread.loop.call_soon_threadsafe(self._dial)
         return number
@@ -117,8 +124,8 @@ class OrderConnections:
             if not self._events:
                 self._is_woken = self._loop.is_closed
                 return None
-            line, event = self._events.popleft()
-        line.release(event)
+            connection, event = self._events.popleft()
+        connection.release(event)
         return event
 
     def wake(self) -> None:
@@ -128,52 +135,50 @@ class OrderConnections:
             self._changed.notify_all()
 
     def problem(self, node: int) -> str:
-        """Return why there is no line to the client of ``node`` now, or "" if there is one."""
-        line = self._current.get(node)
-        return "it is not invited" if line is None else line.problem
+        """Return why the client of ``node`` is not connected, or "" if it is."""
+        connection = self._current.get(node)
+        return "it is not invited" if connection is None else connection.problem
 
     def signs(self, node: int) -> tuple[float, bool]:
         """Return when an invited node was last heard, and whether its port refuses connections."""
-        line = self._current[node]
-        return line.last_seen_at, self._ways.is_refused(line.peer)
+        connection = self._current[node]
+        return connection.last_seen_at, self._ways.is_refused(connection.peer)
 
     @property
     def lacks_relay(self) -> bool:
         """True if the run has relays and none of them answers."""
         return self._ways.lacks_relay
 
-    def tell(self, node: int, note: bytes) -> None:
-        """Send a note to the client while it works on the latest order."""
+    def tell(self, node: int, notice: bytes) -> None:
+        """Send a notice to the client while it works on the latest order."""
         with self._changed:
-            if line := self._current.get(node):
-                line.tell(note)
+            if connection := self._current.get(node):
+                connection.tell(notice)
 
     def dismiss(self, node: int) -> None:
         """Tell the client that nobody waits for its work on the orders so far."""
         with self._changed:
-            if line := self._current.get(node):
-                line.dismiss()
+            if connection := self._current.get(node):
+                connection.dismiss()
 
     def end(self, node: int) -> None:
         """Tell the client that no more orders follow, and drop the events of ``node``."""
         with self._changed:
-            if line := self._current.pop(node, None):
-                line.end()
-                self._events = deque(entry for entry in self._events if entry[0] is not line)
-            for stripe in [one for one, its in self._stripes.items() if its == node]:
+            if connection := self._current.pop(node, None):
+                connection.end()
+                self._events = deque(entry for entry in self._events if entry[0] is not connection)
+            for stripe in [s for s, receiver in self._stripes.items() if receiver == node]:
                 del self._stripes[stripe]
                 stripe.end()
 
     def close(self) -> None:
-        """End all lines; further calls do nothing."""
+        """End all connections; further calls do nothing."""
         if self._loop.is_closed:  # also in a forked child
             return
         for node in list(self._current):
             self.end(node)
         with self._changed:
-            self._changed.wait_for(
-                lambda: all(line.problem for line in self._unfinished), FAREWELL_S
-            )
+            self._changed.wait_for(lambda: all(c.problem for c in self._unfinished), FAREWELL_S)
         self._loop.close(self._disconnect)
         self.wake()
 
@@ -184,9 +189,14 @@ class OrderConnections:
         self.close()
 
     def _new_line(
-        self, node: int, seat: int, peer: PeerAddress, max_bytes: int, tickets: Sequence[Ticket]
+        self,
+        node: int,
+        relay_node: int,
+        peer: PeerAddress,
+        max_bytes: int,
+        tickets: Sequence[Ticket],
     ) -> tuple[OrderConnection, bytes]:
-        """Return a line that is not running yet, and the invitation to its inbox."""
+        """Return a connection that is not running yet, and the invitation to its inbox."""
         key, certificate = self._identity
         invitation = Invitation(
             desk=secrets.token_bytes(DESK_BYTES),
@@ -195,39 +205,43 @@ class OrderConnections:
             max_bytes=max_bytes,
             tickets=tuple(ticket.encode() for ticket in tickets),
         )
-        line = OrderConnection(node, seat, peer, invitation, key, self._silence_s, self._add)
-        return line, invitation.encode()
+        connection = OrderConnection(
+            node, relay_node, peer, invitation, key, self._silence_s, self._add
+        )
+        return connection, invitation.encode()
 
     def _send_stripe(self, node: int, main: OrderConnection, stripe: Pieces) -> bytes:
-        """Queue a stripe on a new line, whose events are dropped, and return the invitation."""
-        # No tickets: the relays reach all inboxes of the peer by the seat of the main one.
-        line, invitation = self._new_line(node, main.seat, main.peer, sum(map(len, stripe)), ())
-        line.send(stripe)
-        self._stripes[line] = node
-        self._unfinished.add(line)
+        """Queue a stripe on a new connection whose events are dropped; return its invitation."""
+        # No tickets: the main connection's relay number reaches all inboxes of the peer.
+        connection, invitation = self._new_line(
+            node, main.seat, main.peer, sum(map(len, stripe)), ()
+        )
+        connection.send(stripe)
+        self._stripes[connection] = node
+        self._unfinished.add(connection)
         return invitation
 
-    def _add(self, line: OrderConnection, event: Event) -> None:
+    def _add(self, connection: OrderConnection, event: Event) -> None:
         with self._changed:
-            if self._current.get(event.node) is line:
-                self._events.append((line, event))
+            if self._current.get(event.node) is connection:
+                self._events.append((connection, event))
                 self._changed.notify_all()
 
     def _dial(self) -> None:
-        """Run the lines that are new, or were interrupted by a fork."""
+        """Start the connections that are new, or were interrupted by a fork."""
         with self._changed:
             idle = self._unfinished - self._running
         self._running |= idle
-        for line in idle:
-            self._tasks.start(self._run(line))
+        for connection in idle:
+            self._tasks.start(self._run(connection))
 
-    async def _run(self, line: OrderConnection) -> None:
+    async def _run(self, connection: OrderConnection) -> None:
         with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
-            await line.run(self._ways)
-            self._running.discard(line)
+            await connection.run(self._ways)
+            self._running.discard(connection)
             with self._changed:
-                self._unfinished.discard(line)
-                self._stripes.pop(line, None)
+                self._unfinished.discard(connection)
+                self._stripes.pop(connection, None)
                 self._changed.notify_all()
 
     async def _disconnect(self) -> None:
@@ -236,5 +250,5 @@ class OrderConnections:
         await self._ways.close()
 
 
-def _tickets(tokens: Mapping[str, Token], run: str, seat: int) -> list[Ticket]:
-    return [token.ticket(relay, run, seat) for relay, token in tokens.items()]
+def _tickets(tokens: Mapping[str, Token], run: str, relay_node: int) -> list[Ticket]:
+    return [token.ticket(relay, run, relay_node) for relay, token in tokens.items()]

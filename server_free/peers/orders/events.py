@@ -1,4 +1,7 @@
-"""The events on the ServerApp's line to a client."""
+"""The events that the ServerApp's connection to a client emits during a lease.
+
+The lease's state machine consumes them. An *inbox* is the client's end of the connection.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """The client has opened its inbox; also after each :class:`Unanswered`."""
+    """The client has answered, for the first time or after an :class:`Unanswered`."""
 
     node: int
 
@@ -24,7 +27,7 @@ class ClientReport:
 
 @dataclass(frozen=True, slots=True)
 class Unanswered:
-    """There has been no line for a while. Dialling goes on, and nothing is lost."""
+    """The client has been silent for a while. Redialling continues, and no message is lost."""
 
     node: int
     reason: str
@@ -32,7 +35,7 @@ class Unanswered:
 
 @dataclass(frozen=True, slots=True)
 class Gone:
-    """The last event of an invitation; ``crashed`` unless the client has closed its inbox."""
+    """A connection's last event; ``crashed`` is True unless the client has closed its inbox."""
 
     node: int
     reason: str

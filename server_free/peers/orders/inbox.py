@@ -1,4 +1,9 @@
-"""A client's inbox at its own peer, where it takes the ServerApp's orders and leaves reports."""
+"""The client's end of a lease's control channel, which receives orders and sends reports.
+
+The client keeps a streaming gRPC call, a *visit*, open to its local peer, which forwards encrypted
+frames to and from the ServerApp. A large order may arrive in *stripes*, through several temporary
+inboxes.
+"""
 
 from __future__ import annotations
 
@@ -27,12 +32,15 @@ from .stream import Content, Stream, StreamMessage
 from .stripes import decode_stripes
 
 _SWEEP_S = 0.1
-"""Seconds between two looks at the stripes behind the one that is awaited."""
+"""The interval for polling the stripes other than the first missing one."""
 
-_MAX_NOTES = 256
+_MAX_NOTICES = 256
 
 _HANG_UP_S = 3.0
-"""A call that ends so soon after a heartbeat was closed. Any later, it may have timed out."""
+"""If the ServerApp's call ends this soon after a heartbeat, the ServerApp has closed it.
+
+Any later, the call may have timed out.
+"""
 
 
 class LeaseEnded(PeerError):
@@ -40,16 +48,16 @@ class LeaseEnded(PeerError):
 
 
 class OrderInbox:
-    """The client's end of a line. One thread takes its orders, and any may report or fork.
+    """A blocking queue of orders. One thread takes the orders; any thread may report or fork.
 
     Parameters
     ----------
     local : str
-        The address of the own peer, which need not know the training.
+        The address of the local peer, which need not know the run.
     invitation : bytes
         The result of :meth:`.connections.OrderConnections.invite`.
     timeout_s, return_s : float (default: 10.0)
-        As in :func:`..client.connect.connect`.
+        How long the peer may take to answer at first, and to return after a restart.
 
     Attributes
     ----------
@@ -59,7 +67,7 @@ class OrderInbox:
     Raises
     ------
     PeerError
-        If the invitation is invalid or used, or the own peer does not answer.
+        If the invitation is invalid or used, or the local peer does not answer.
     """
 
     def __init__(
@@ -69,7 +77,7 @@ class OrderInbox:
         self._invitation = Invitation.decode(invitation)
         self._return_s = return_s
         self._stream = Stream(self._invitation.key, self._invitation.max_bytes, gives_orders=False)
-        self._changed = threading.Condition()  # guards the next eight
+        self._changed = threading.Condition()  # guards the next eight fields
         self._orders: deque[StreamMessage] = deque()
         self._error: PeerError | None = None  # raised after the last order
         self._is_open: bool = False
@@ -77,7 +85,7 @@ class OrderInbox:
         self._heard_at = time.monotonic()
         self.is_hung_up = False
         self._dismissed = 0
-        self._notes: deque[StreamMessage] = deque(maxlen=_MAX_NOTES)
+        self._notes: deque[StreamMessage] = deque(maxlen=_MAX_NOTICES)
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
         # The rest belongs to the loop.
         self._id = secrets.token_bytes(16)
@@ -104,12 +112,12 @@ class OrderInbox:
         return time.monotonic() - max(inbox._heard_at for inbox in inboxes)
 
     def notices(self, number: int) -> list[bytes]:
-        """Return what the ServerApp has said since it gave an order, oldest first."""
+        """Return the ServerApp's notices about order ``number``, oldest first."""
         with self._changed:
-            return [note.data for note in self._notes if note.number == number]
+            return [notice.data for notice in self._notes if notice.number == number]
 
     def is_dismissed(self, number: int) -> bool:
-        """Return whether the ServerApp has gone on without the last report on an order."""
+        """Return whether the ServerApp has stopped waiting for the final report on an order."""
         return number <= self._dismissed
 
     @property
@@ -126,7 +134,7 @@ class OrderInbox:
     def next(self, timeout_s: float | None = None) -> tuple[int, bytes] | None:
         """Return the number and the content of the next order, or None after the timeout.
 
-        Raises ``LeaseEnded`` after the last order, and ``PeerUnreachable`` if the own peer is gone.
+        Raises ``LeaseEnded`` after the last order, and ``PeerUnreachable`` if the peer is gone.
         """
         if self._striped is None:
             order = self._next_parcel(timeout_s)
@@ -135,11 +143,11 @@ class OrderInbox:
             if order.content != Content.STRIPED:
                 return order.number, order.data
             self._striped = _StripedOrder(order, self._local, self._return_s)
-        whole = self._striped.take(timeout_s)
-        if whole is not None:
+        assembled = self._striped.take(timeout_s)
+        if assembled is not None:
             self._heard_at = time.monotonic()
             self._striped = None
-        return whole
+        return assembled
 
     def report(self, number: int, data: bytes, is_final: bool = True) -> None:
         """Queue a report on an order. An interim one with ``number`` 0 belongs to no order."""
@@ -152,7 +160,7 @@ class OrderInbox:
     def close(self, timeout_s: float = 30.0) -> bool:
         """Leave the inbox, and return whether the ServerApp has all reports.
 
-        Waits for that until none of their chunks has got through for ``timeout_s``.
+        Waits for their delivery until no chunk has been acknowledged for ``timeout_s``.
         """
         stream = self._stream
         if self._loop.is_closed:  # also in a forked child
@@ -163,8 +171,8 @@ class OrderInbox:
                 if not self._error:
                     stream.put(StreamMessage(Content.END))
                 while self._is_called and not (stream.is_delivered or self._error):
-                    has_moved = partial(self._has_moved, stream.acknowledged)
-                    if not self._changed.wait_for(has_moved, timeout_s):
+                    has_progressed = partial(self._has_moved, stream.acknowledged)
+                    if not self._changed.wait_for(has_progressed, timeout_s):
                         break
                 return is_complete or stream.is_delivered
         finally:
@@ -203,16 +211,16 @@ class OrderInbox:
         self._tasks.start(self._stay(within_s))
 
     async def _stay(self, within_s: float) -> None:
-        """Stay at the inbox, and open it again if the peer was restarted."""
-        ends = time.monotonic() + within_s
+        """Keep a call to the peer open, and reopen the inbox if the peer was restarted."""
+        deadline = time.monotonic() + within_s
         with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
             while True:
                 call = DesksStub(self._channel).Sit()
                 answered = asyncio.Event()
                 error: PeerError = own_peer_error(self._local, "it has ended the call")
                 try:
-                    watch = _expire(answered, max(RETRY_S, ends - time.monotonic()))
-                    await race(self._write(call), self._read(call, answered), watch)
+                    watchdog = _expire(answered, max(RETRY_S, deadline - time.monotonic()))
+                    await race(self._write(call), self._read(call, answered), watchdog)
                 except TimeoutError:
                     error = own_peer_error(self._local, f"no answer for {within_s:g} s")
                 except grpc.aio.AioRpcError as failure:
@@ -223,8 +231,8 @@ class OrderInbox:
                     call.cancel()
                 if answered.is_set():
                     within_s = self._return_s
-                    ends = time.monotonic() + within_s
-                if not isinstance(error, PeerUnreachable) or time.monotonic() > ends:
+                    deadline = time.monotonic() + within_s
+                if not isinstance(error, PeerUnreachable) or time.monotonic() > deadline:
                     return self._fail(error)
                 await asyncio.sleep(RETRY_S)
 
@@ -241,7 +249,7 @@ class OrderInbox:
         with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
             await call.write(pb.Envelope(visit=visit))
             await self._stream.write_to(call)
-        await asyncio.Future()  # the reader gets the rest, and then the reason
+        await asyncio.Future()  # let `_read` receive the remaining frames and the error
 
     async def _read(self, call: Any, answered: asyncio.Event) -> None:
         while True:
@@ -260,27 +268,27 @@ class OrderInbox:
                     self.is_hung_up |= time.monotonic() - self._heard_at < _HANG_UP_S
                 self._changed.notify_all()
 
-    def _take(self, parcel: StreamMessage | None) -> None:
+    def _take(self, message: StreamMessage | None) -> None:
         self._is_called = True
         self.is_hung_up = False
         self._heard_at = time.monotonic()
-        if parcel and parcel.content == Content.END:
+        if message and message.content == Content.END:
             self._fail(LeaseEnded("the ServerApp has ended the lease"))
-        elif parcel and parcel.content == Content.DISMISSAL:
-            self._dismissed = parcel.number
-            self._stream.release(parcel)
-        elif parcel and parcel.content == Content.INTERIM:
-            self._notes.append(parcel)
-            self._stream.release(parcel)
-        elif parcel:
-            self._orders.append(parcel)
+        elif message and message.content == Content.DISMISSAL:
+            self._dismissed = message.number
+            self._stream.release(message)
+        elif message and message.content == Content.INTERIM:
+            self._notes.append(message)
+            self._stream.release(message)
+        elif message:
+            self._orders.append(message)
 
     async def _leave(self, for_good: bool = False) -> None:
-        """Tell the peer that this is no crash, and drop all that belongs to gRPC."""
+        """Tell the peer that this is no crash, and release all gRPC objects."""
         channel = self._channel
         if channel is None:
             return
-        # The visit that may be about to begin is excused too, and the next one comes after it.
+        # A visit may be about to begin. Excuse its end too, and skip its number below.
         request = pb.LeaveRequest(
             desk=self._invitation.desk, client=self._id, visit=self._visits + 1, for_good=for_good
         )
@@ -310,19 +318,19 @@ class _StripedOrder:
 
     def take(self, timeout_s: float | None) -> tuple[int, bytes] | None:
         """Return the whole order, or None if it is not complete in time."""
-        ends = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while True:
             missing = [inbox for inbox in self.inboxes if inbox not in self._stripes]
             if not missing:
                 return self._number, b"".join(self._stripes[inbox] for inbox in self.inboxes)
-            # In any order: if a proxy limits the connections, the first may wait for the others.
-            wait_s = min(_SWEEP_S, ends - time.monotonic())
+            # Poll all stripes: if a proxy limits connections, the first may wait for the others.
+            wait_s = min(_SWEEP_S, deadline - time.monotonic())
             for inbox in missing:
                 stripe = inbox._next_parcel(wait_s if inbox is missing[0] else 0.0)
                 if stripe is not None:
                     self._stripes[inbox] = stripe.data
                     inbox.close(0.0)  # its peer tells the ServerApp
-            if time.monotonic() >= ends and len(self._stripes) < len(self.inboxes):
+            if time.monotonic() >= deadline and len(self._stripes) < len(self.inboxes):
                 return None
 
     def close(self) -> None:

@@ -1,6 +1,7 @@
-"""The invitation that lets a client open an inbox, and the ServerApp's signed call to it.
+"""The credentials of a lease's control channel: the invitation and the ServerApp's signed call.
 
-The messages between machines call an inbox a desk.
+The ServerApp sends the invitation in a Flower message. With it, the client opens an *inbox* for
+orders at its peer. On the wire, an inbox is called a *desk*.
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ MAX_INVITATION_BYTES = 64 << 10
 
 
 class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One lease of one node.
+    """The credentials for one lease of one node.
 
-    ``desk`` is its random name, and ``server`` the ServerApp's certificate. Only the ServerApp and
-    the client know ``key``; the peer does not. ``tickets`` admit the peer to the run's relays.
+    ``desk`` is the inbox's random name, and ``server`` the ServerApp's certificate. ``key``
+    encrypts orders and reports; only the ServerApp and the client know it, not the peer.
+    ``tickets`` admit the peer to the run's relays.
     """
 
     desk: Annotated[bytes, Meta(min_length=DESK_BYTES, max_length=DESK_BYTES)]
@@ -37,12 +39,12 @@ class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return f"Invitation(desk={self.desk.hex()})"
 
     def encode(self) -> bytes:
-        """Return the invitation for a Flower message."""
+        """Serialize the invitation for a Flower message."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Invitation:
-        """Return the invitation in a message; raises ``WireError``."""
+        """Deserialize an invitation; raises ``WireError``."""
         if len(data) > MAX_INVITATION_BYTES:
             raise WireError(
                 f"the invitation has {len(data)} bytes, above the limit of {MAX_INVITATION_BYTES}"
@@ -54,5 +56,5 @@ class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def call_text(call: pb.DeskCall) -> bytes:
-    """Return what the ServerApp signs to be put through to an inbox."""
+    """Return the bytes that the ServerApp signs to authenticate its call to an inbox."""
     return ascii(("call", call.desk, call.attempt)).encode()

@@ -1,7 +1,8 @@
-"""The peer's part: it puts the ServerApp's call through to the call of a client at its inbox.
+"""The peer's side of a lease's control channel: a proxy between the ServerApp and a local client.
 
-It cannot read what passes, and keeps only a few frames. Those for an end that is away are dropped:
-both ends are told when they are joined again, and then repeat them.
+The client opens an *inbox* with ``Sit``, and the ServerApp connects to it with ``Call``. The peer
+cannot decrypt their frames, and buffers only a few. It drops frames for a disconnected end: both
+ends are notified when they are joined again, and then retransmit.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ from .stream import HEARTBEAT_S
 
 MAX_INBOXES = 1024
 QUEUED_FRAMES = 4
-"""Frames that wait for one end. Then nothing more is read from the other."""
+"""The most frames queued for one end. Reading from the other end then blocks."""
 FORK_S = 60.0
 """A client that has left for a fork counts as crashed unless it is back by then."""
 LINGER_S = 30.0
-"""How long a closed inbox is remembered, for a ServerApp that is dialling again just then."""
+"""How long a closed inbox is remembered, for a ServerApp that is just redialling."""
 
 
 class _End:
-    """The call of the ServerApp or of the client."""
+    """One end of an inbox: the ServerApp's or the client's call, with its outgoing queue."""
 
     def __init__(self, context: Any) -> None:
         self._context = context
         self._frames: deque[pb.Envelope] = deque()
-        self._notices: dict[pb.Notice, None] = {}  # a set that keeps the order
+        self._notices: dict[pb.Notice, None] = {}  # an ordered set
         self._has_work = asyncio.Event()
         self._has_room = asyncio.Event()
         self.hung_up = asyncio.Event()
@@ -65,7 +66,7 @@ class _End:
         self._has_work.set()
 
     def hang_up(self) -> None:
-        """End the call, and let nobody wait for it."""
+        """End the call, and unblock the tasks that wait for it."""
         self.hung_up.set()
         self._has_room.set()
 
@@ -91,18 +92,20 @@ class _End:
 
 @dataclass(eq=False)
 class _Registration:
+    """The state of one inbox. ``caller`` is the ServerApp's end."""
+
     server: str  # the ServerApp's certificate
     client_id: bytes
     site: Site
     client: _End | None = None
     caller: _End | None = None
-    attempt: int = 0  # of the newest call that was put through
-    excused: int = 0  # the end of a visit up to this one is no crash
+    attempt: int = 0  # the number of the newest accepted call, against replays
+    excused: int = 0  # visits (`Sit` calls) up to this number may end without a crash
     outcome: pb.Notice | None = None  # LEFT or CRASHED
     timer: asyncio.Task[None] | None = None
 
     def announce(self) -> None:
-        """Tell the ends what has become of the other one."""
+        """Notify the ServerApp that the client is gone, or both ends that they are joined."""
         if self.caller and self.outcome is not None:
             self.caller.tell(self.outcome)
         elif self.caller and self.client:
@@ -119,16 +122,16 @@ class InboxRegistry(OrdersServicer, DesksServicer):
         self._tasks = Tasks()
         self._is_closed = False
 
-    def listens_at(self, own: HostPort) -> None:
-        """Note the address of the peer's network server, to which tunnels lead."""
-        self._own = own
+    def listens_at(self, address: HostPort) -> None:
+        """Set the address of the peer's network server, to which tunnels lead."""
+        self._own = address
 
     def certificates(self) -> set[str]:
-        """Return the certificates of the ServerApps that may call; for any thread."""
+        """Return the certificates of the ServerApps that may call. Thread-safe."""
         return {inbox.server for inbox in list(self._inboxes.values())}
 
     async def Call(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
-        """Put the ServerApp through to an inbox, in place of its earlier call."""
+        """Connect the ServerApp to an inbox, replacing its earlier call."""
         call = (await anext(requests)).call
         inbox = self._admit(call)
         inbox.attempt = call.attempt
@@ -152,7 +155,7 @@ class InboxRegistry(OrdersServicer, DesksServicer):
                     inbox.client.tell(pb.LEFT)
 
     async def Sit(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
-        """Keep a client at its inbox. If the call ends without a ``Leave``, it has crashed."""
+        """Serve a client's inbox. If the call ends without a ``Leave``, the client has crashed."""
         visit = (await anext(requests, pb.Envelope())).visit
         inbox = await self._open(visit)
         if inbox.client:
@@ -178,7 +181,7 @@ class InboxRegistry(OrdersServicer, DesksServicer):
                     self._end(visit.desk, pb.CRASHED)
 
     async def Leave(self, request: pb.LeaveRequest, context: Any) -> pb.LeaveReply:
-        """Let a client go, for good or for the time of a fork."""
+        """Let a client disconnect, permanently or during a fork."""
         inbox = self._inboxes.get(request.desk)
         if inbox and inbox.client_id == request.client and inbox.outcome is None:
             inbox.excused = request.visit
@@ -194,10 +197,10 @@ class InboxRegistry(OrdersServicer, DesksServicer):
         inboxes, self._inboxes = self._inboxes, {}
         await self._tasks.cancel()
         for inbox in inboxes.values():
-            await _clear(inbox)
+            await _close_inbox(inbox)
 
     def _admit(self, call: pb.DeskCall) -> _Registration:
-        """Return the inbox that a call from the network may have; raises ``Refusal``."""
+        """Authenticate a ServerApp's call, and return its inbox; raises ``Refusal``."""
         if call.protocol != WIRE_VERSION:
             raise Refusal(
                 grpc.StatusCode.FAILED_PRECONDITION,
@@ -243,10 +246,10 @@ class InboxRegistry(OrdersServicer, DesksServicer):
             inbox.announce()
             self._set_timer(inbox, self._forget(name))
 
-    def _set_timer(self, inbox: _Registration, work: Any) -> None:
+    def _set_timer(self, inbox: _Registration, coroutine: Any) -> None:
         if inbox.timer:
             inbox.timer.cancel()
-        inbox.timer = self._tasks.start(work)
+        inbox.timer = self._tasks.start(coroutine)
 
     async def _await_return(self, name: bytes) -> None:
         await asyncio.sleep(FORK_S)
@@ -254,10 +257,10 @@ class InboxRegistry(OrdersServicer, DesksServicer):
 
     async def _forget(self, name: bytes) -> None:
         await asyncio.sleep(LINGER_S)
-        await _clear(self._inboxes.pop(name))
+        await _close_inbox(self._inboxes.pop(name))
 
 
-async def _clear(inbox: _Registration) -> None:
+async def _close_inbox(inbox: _Registration) -> None:
     for end in (inbox.client, inbox.caller):
         if end:
             end.hang_up()

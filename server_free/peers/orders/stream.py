@@ -1,9 +1,12 @@
-"""One end of a sealed, ordered stream of messages that outlives its connections.
+"""A reliable, ordered, encrypted message stream that survives reconnections (go-back-N).
 
-Messages are cut into chunks, and each chunk has a *position*. A receiver takes only the next
-position, and every frame says how many chunks its sender has received. The sender keeps a chunk
-until then, and goes back to the oldest one after a new connection or a gap (go-back-N). So nothing
-is lost or doubled, and whatever is in between needs no memory and no trust.
+During a lease, the ServerApp and a client each hold one end, and exchange orders and reports
+through the node's peer.
+
+Messages are split into chunks, each with a sequence number, its *position*. A receiver accepts only
+the next position, and every frame carries a cumulative acknowledgement. The sender keeps
+unacknowledged chunks, and retransmits them after a reconnection or a gap. So nothing is lost or
+duplicated, and intermediaries need no memory and no trust.
 
 A frame is a header, a random nonce, and the chunk under AES-GCM, which also covers the header. Each
 direction has a key of its own, so a frame cannot be reflected. A frame that is forged, or not newer
@@ -36,14 +39,14 @@ ORDER_CHUNK_BYTES = 60 << 10
 """Fits into the largest message that a peer accepts from the network."""
 REPORT_CHUNK_BYTES = 240 << 10
 MAX_WAITING = 4096
-"""Messages that may wait for the receiver's program. Further ones stay with their sender."""
+"""The most received messages that may wait to be consumed. Further ones stay with their sender."""
 _ACKNOWLEDGE_AFTER = 64
-"""Chunks after which the sender is told without waiting for a heartbeat, to free its memory."""
+"""After this many chunks, acknowledge ahead of the next heartbeat, to free the sender's memory."""
 _HEADER = struct.Struct(">QQQ?BQQ")
 _NONCE_BYTES = 12
 
 Pieces = Sequence[bytes | memoryview]
-"""Data that are not joined, so that the messages to many nodes can share the arrays of a model."""
+"""Data as separate buffers, so that the messages to many nodes can share the arrays of a model."""
 
 
 class Content(IntEnum):
@@ -52,19 +55,19 @@ class Content(IntEnum):
     NOTHING = 0
     """A heartbeat, which takes no position."""
     INTERIM = 1
-    """A report ahead of the last one, or a note on an order that is in work."""
+    """An interim report, or a notice about an order in progress."""
     FINAL = 2
-    """An order, or the last report on one."""
+    """An order, or the final report on an order."""
     END = 3
     STRIPED = 4
-    """Stands for a large order; see :mod:`.stripes`."""
+    """Replaces a large order that travels on parallel connections; see :mod:`.stripes`."""
     DISMISSAL = 5
-    """Says that the ServerApp no longer waits for the last report on an order."""
+    """Says that the ServerApp no longer waits for the final report on an order."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamMessage:
-    """One message of a stream; ``number`` is that of an order."""
+    """One message of a stream; ``number`` identifies the order that it belongs to."""
 
     content: Content
     number: int = 0
@@ -74,21 +77,21 @@ class StreamMessage:
 def cut(pieces: Pieces, size: int) -> Iterator[Pieces]:
     """Yield the data in parts of ``size`` bytes, without copying them. The last may be shorter."""
     part: list[memoryview] = []
-    room = size
+    capacity = size
     for piece in pieces:
-        rest = memoryview(piece)
-        while len(rest) > room:
-            yield [*part, rest[:room]]
-            rest = rest[room:]
+        remainder = memoryview(piece)
+        while len(remainder) > capacity:
+            yield [*part, remainder[:capacity]]
+            remainder = remainder[capacity:]
             part = []
-            room = size
-        part.append(rest)
-        room -= len(rest)
+            capacity = size
+        part.append(remainder)
+        capacity -= len(remainder)
     yield part
 
 
 class _Chunk(NamedTuple):
-    """A part of a message with ``size`` bytes."""
+    """A part of a message; ``size`` is the length of the whole message."""
 
     content: Content
     number: int = 0
@@ -97,7 +100,7 @@ class _Chunk(NamedTuple):
 
 
 class FrameHeader(NamedTuple):
-    """The readable part of a frame."""
+    """The unencrypted part of a frame."""
 
     serial: int  # counts the sender's frames
     received: int  # chunks that the sender has received
@@ -115,22 +118,22 @@ class Seal:
         self._cipher = AESGCM(hmac.digest(key, b"flwr-gossip " + direction, "sha256"))
 
     def close(self, header: FrameHeader, chunk: bytes | memoryview) -> bytes:
-        """Return the frame."""
-        head = _HEADER.pack(*header)
+        """Encrypt a chunk, and return its frame."""
+        raw_header = _HEADER.pack(*header)
         nonce = os.urandom(_NONCE_BYTES)
-        return b"".join((head, nonce, self._cipher.encrypt(nonce, chunk, head)))
+        return b"".join((raw_header, nonce, self._cipher.encrypt(nonce, chunk, raw_header)))
 
     def open(self, frame: bytes) -> tuple[FrameHeader, bytes] | None:
         """Return the header and the chunk of a frame, or None if it is not authentic."""
         start = _HEADER.size + _NONCE_BYTES
         if len(frame) < start:
             return None
-        head, nonce = frame[: _HEADER.size], frame[_HEADER.size : start]
+        raw_header, nonce = frame[: _HEADER.size], frame[_HEADER.size : start]
         try:
-            chunk = self._cipher.decrypt(nonce, memoryview(frame)[start:], head)
+            chunk = self._cipher.decrypt(nonce, memoryview(frame)[start:], raw_header)
         except InvalidTag:
             return None
-        return FrameHeader(*_HEADER.unpack(head)), chunk
+        return FrameHeader(*_HEADER.unpack(raw_header)), chunk
 
 
 class AcceptedFrame(NamedTuple):
@@ -138,14 +141,14 @@ class AcceptedFrame(NamedTuple):
 
     message: StreamMessage | None
     is_progress: bool = False
-    """True if it has brought the next chunk, or has acknowledged one."""
+    """True if the frame has delivered the next chunk, or acknowledged a chunk."""
 
 
 class Stream:
     """The state of one end. Any thread may call its methods.
 
-    ``max_bytes`` limits a message. It also limits those that wait on either side, apart from the
-    newest one.
+    ``max_bytes`` limits the size of a message, and the total size of the messages queued on either
+    side, apart from the newest one.
     """
 
     def __init__(self, key: bytes, max_bytes: int, *, gives_orders: bool) -> None:
@@ -153,7 +156,7 @@ class Stream:
         self._outward = orders if gives_orders else reports
         self._inward = reports if gives_orders else orders
         self._chunk_bytes = ORDER_CHUNK_BYTES if gives_orders else REPORT_CHUNK_BYTES
-        self._max_content = Content.END if gives_orders else Content.DISMISSAL  # that it takes
+        self._max_content = Content.END if gives_orders else Content.DISMISSAL  # to accept
         self._max_bytes = max_bytes
         self._lock = threading.Lock()
         self._writer: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
@@ -161,7 +164,7 @@ class Stream:
         self._serial = 0
         self._unacknowledged: deque[_Chunk] = deque()
         self._unacknowledged_bytes = 0
-        self.acknowledged = 0  # the position of the first of them
+        self.acknowledged = 0  # the position of the first unacknowledged chunk
         self._cursor = 0  # the position to send next
         self._owes_answer = False
         # Receiving.
@@ -169,7 +172,7 @@ class Stream:
         self._received = 0
         self._told = 0  # the value of ``_received`` in the latest frame that was sent
         self._missed = False
-        self._begun: FrameHeader | None = None  # the first frame of an incomplete message
+        self._begun: FrameHeader | None = None  # of an incomplete message
         self._pieces = BytesIO()  # unlike a bytearray, it becomes bytes without a copy
         self._waiting = 0
         self._waiting_bytes = 0
@@ -179,9 +182,9 @@ class Stream:
         """True if the other end has acknowledged everything."""
         return not self._unacknowledged
 
-    def put(self, parcel: StreamMessage) -> None:
+    def put(self, message: StreamMessage) -> None:
         """Queue a message; raises ``MailboxFull`` if it is too large or too much is waiting."""
-        self.put_pieces(parcel.content, parcel.number, [parcel.data])
+        self.put_pieces(message.content, message.number, [message.data])
 
     def put_pieces(self, content: Content, number: int, pieces: Pieces) -> None:
         """Like :meth:`put`, for a message whose data are in pieces."""
@@ -200,14 +203,14 @@ class Stream:
         self._wake_writer()
 
     def rewind(self) -> None:
-        """Send all that is not acknowledged again, since frames may have been lost."""
+        """Retransmit all unacknowledged chunks, since frames may have been lost."""
         with self._lock:
             self._cursor = self.acknowledged
             self._owes_answer = True
         self._wake_writer()
 
     def next_frame(self, is_due: bool = False) -> bytes | None:
-        """Return the next frame to send. If there is none but one ``is_due``, a heartbeat."""
+        """Return the next frame to send, if any. ``is_due`` forces at least a heartbeat."""
         with self._lock:
             position = self._cursor
             chunk = _Chunk(Content.NOTHING)
@@ -217,17 +220,19 @@ class Stream:
             elif not (is_due or self._owes_answer):
                 return None
             self._serial += 1
-            about = chunk.content, chunk.number, chunk.size
-            header = FrameHeader(self._serial, self._received, position, self._missed, *about)
+            chunk_fields = chunk.content, chunk.number, chunk.size
+            header = FrameHeader(
+                self._serial, self._received, position, self._missed, *chunk_fields
+            )
             self._told = self._received
             self._owes_answer = self._missed = False
         return self._outward.close(header, b"".join(chunk.pieces))
 
     def accept(self, frame: bytes) -> AcceptedFrame | None:
-        """Take a frame from the network; return None if it is forged or replayed.
+        """Process a received frame; return None if it is forged or replayed.
 
-        Call :meth:`release` once the program has taken a returned message. Raises ``WireError`` if
-        the other end itself has broken the rules.
+        Call :meth:`release` after consuming a returned message. Raises ``WireError`` if an
+        authentic frame violates the protocol.
         """
         opened = self._inward.open(frame)
         if opened is None:
@@ -237,27 +242,27 @@ class Stream:
             if header.serial <= self._newest_serial:
                 return None
             self._newest_serial = header.serial
-            before = self._received, self.acknowledged
+            old_counts = self._received, self.acknowledged
             self._note_answer(header)
-            parcel = self._take(header, chunk)
-            is_progress = before != (self._received, self.acknowledged)
+            message = self._take(header, chunk)
+            is_progress = old_counts != (self._received, self.acknowledged)
             has_work = self._owes_answer or header.missed
         if has_work:
             self._wake_writer()
-        return AcceptedFrame(parcel, is_progress)
+        return AcceptedFrame(message, is_progress)
 
-    def release(self, parcel: StreamMessage) -> None:
-        """Make room for further messages."""
+    def release(self, message: StreamMessage) -> None:
+        """Mark a received message as consumed, which makes room for further messages."""
         with self._lock:
             self._waiting -= 1
-            self._waiting_bytes -= len(parcel.data)
+            self._waiting_bytes -= len(message.data)
 
     async def write_to(self, call: Any) -> None:
         """Write frames and heartbeats to a gRPC call, until it ends."""
         has_work = asyncio.Event()
         self._writer = asyncio.get_running_loop(), has_work
         while True:
-            has_work.clear()  # before the look, or a message in between would wait for a heartbeat
+            has_work.clear()  # clear first, or a message queued in between would await a heartbeat
             frame = self.next_frame()
             if frame is None:
                 with suppress(TimeoutError):
@@ -270,11 +275,12 @@ class Stream:
     def _wake_writer(self) -> None:
         if self._writer is not None:
             loop, has_work = self._writer
-            with suppress(RuntimeError):  # the loop has ended for a fork; the next writer looks
+            # the loop has ended for a fork; the next writer will check
+            with suppress(RuntimeError):
                 loop.call_soon_threadsafe(has_work.set)
 
     def _note_answer(self, header: FrameHeader) -> None:
-        """Drop the chunks that the other end has, and go back if it has missed one."""
+        """Drop the acknowledged chunks, and rewind if the other end has missed a chunk."""
         num_new = header.received - self.acknowledged
         if not 0 <= num_new <= len(self._unacknowledged):
             raise WireError(f"it acknowledges {header.received} chunks, which cannot be")
@@ -297,22 +303,22 @@ class Stream:
                     f"limit is {self._max_bytes}"
                 )
             if self._waiting >= MAX_WAITING or self._waiting_bytes > self._max_bytes:
-                return None  # the next frame shows a gap, so it comes again
+                return None  # the next frame reveals a gap, so this chunk is retransmitted
             self._begun = header
-        begun = self._begun
-        left = begun.size - self._pieces.tell()
-        if len(chunk) > left or (left and not chunk):
-            raise WireError(f"it sent a chunk of {len(chunk)} bytes where {left} were left")
+        first = self._begun
+        remaining = first.size - self._pieces.tell()
+        if len(chunk) > remaining or (remaining and not chunk):
+            raise WireError(f"it sent a chunk of {len(chunk)} bytes where {remaining} were left")
         self._received += 1
         self._missed = False
-        if begun.content == Content.END or self._received - self._told >= _ACKNOWLEDGE_AFTER:
+        if first.content == Content.END or self._received - self._told >= _ACKNOWLEDGE_AFTER:
             self._owes_answer = True
         self._pieces.write(chunk)
-        if len(chunk) < left:
+        if len(chunk) < remaining:
             return None
-        parcel = StreamMessage(Content(begun.content), begun.number, self._pieces.getvalue())
+        message = StreamMessage(Content(first.content), first.number, self._pieces.getvalue())
         self._begun = None
         self._pieces = BytesIO()
         self._waiting += 1
-        self._waiting_bytes += begun.size
-        return parcel
+        self._waiting_bytes += first.size
+        return message

@@ -1,8 +1,9 @@
-"""Large orders travel in stripes, each over a line and a connection of its own.
+"""Striping: the ServerApp sends a large order in slices, over parallel connections.
 
-A peer's port is open to strangers, so it takes only about 110 kB of a connection in a round trip.
-A larger window would let them fill its memory. So the order is replaced by invitations to further
-inboxes, each of which gets one stripe, with the same protection as any order.
+A peer's port is open to strangers, so its receive window is only about 110 kB per connection. A
+larger window would let them fill its memory. So the order is replaced by invitations to further
+*inboxes* (the client's ends of such connections). Each inbox gets one stripe, with the same
+protection as any order.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from flwr_gossip.server_free.support.logs import sanitize
 
 MAX_STRIPES = 16
 MIN_STRIPE_BYTES = 512 << 10
-"""Opening a line takes as long as sending two of these, so only three or more gain time."""
+"""Opening a connection takes as long as sending two of these, so only three or more save time."""
 SHARED_STRIPES = 96
-"""With so many on their way, each node gets only its share of that: each takes file descriptors."""
+"""With this many stripes in flight, each node gets only its share, to save file descriptors."""
 WORTHWHILE_S = 1.0
-"""An order that takes less over one line is left whole, since handshakes cost processor time."""
+"""Orders that take less time on a single connection stay whole, since handshakes cost CPU time."""
 _BYTES_PER_ROUND_TRIP = 110_000
 
 _Invitations = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=MAX_STRIPES)]
@@ -31,7 +32,7 @@ _Invitations = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=MAX_
 def stripe_bytes(size: int, round_trip_s: float, num_open: int, num_nodes: int) -> int:
     """Return the size of an order's stripes, or ``size`` if it is sent whole.
 
-    ``num_open`` stripes are on their way already, to any of the ``num_nodes`` nodes.
+    ``num_open`` stripes are already in flight, to any of the ``num_nodes`` nodes.
     """
     count = min(MAX_STRIPES, size // MIN_STRIPE_BYTES)
     if count < 3 or size / _BYTES_PER_ROUND_TRIP * round_trip_s < WORTHWHILE_S:
@@ -42,7 +43,7 @@ def stripe_bytes(size: int, round_trip_s: float, num_open: int, num_nodes: int) 
 
 
 def encode_stripes(invitations: Sequence[bytes]) -> bytes:
-    """Return what is sent in place of an order."""
+    """Serialize the stripes' invitations, which are sent in place of the order."""
     return msgspec.msgpack.encode(invitations)
 
 

@@ -1,10 +1,11 @@
-"""Connections between sites without open ports, through relays that both of them dial.
+"""NAT traversal: connects sites without open ports through relays, which both sites dial.
 
 ::
 
     reader's gRPC --CONNECT--> its Site --> relay <-- holder's Site --> holder's peer
          '------------------------ mutual TLS, end to end -----------------------'
 
-If both sites have ``--direct``, the relay also introduces them, and the two Sites try to replace
-the tunnel with a connection between themselves; see :mod:`.punching` and :mod:`.direct`.
+The reader fetches a model from the holder. If both sites have ``--direct``, the relay also
+introduces them, and they try to replace the tunnel with a direct connection by TCP hole punching;
+see :mod:`.punching` and :mod:`.direct`.
 """

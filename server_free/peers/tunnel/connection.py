@@ -1,7 +1,8 @@
-"""TCP connections that can enter and leave TLS, and the forwarding of bytes between two of them.
+"""Async TCP connections that can enter and leave TLS, and byte forwarding between two of them.
 
-The streams of asyncio read ahead, so they can neither leave TLS nor hand their socket to the
-kernel. A connection is closed only when no task waits for it: its number may be reused at once.
+Relays and sites build their tunnels from these. The streams of asyncio read ahead, so they can
+neither leave TLS nor hand their socket to the kernel's ``splice``. A connection is closed only when
+no task waits for it, since its file descriptor may be reused at once.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ from flwr_gossip.server_free.peers.addresses import HostPort
 
 T = TypeVar("T")
 BUFFER_BYTES = 1 << 18
-"""The most that is held for one direction of a tunnel. Nothing more is read until it has left."""
+"""The buffer size for one direction of a tunnel. Reading pauses until the buffer is drained."""
 BATCH_BYTES = 1 << 20
 BULK_BYTES = 1 << 14
 SHORTEST_GATHER_S, LONGEST_GATHER_S = 0.001, 0.02
-"""Waking up for every few packets costs more than moving them. So while data keep arriving, more is
-given time to gather: a tenth of the time that the transfer has taken, within these bounds."""
+"""The bounds of the sleep between batches, which is a tenth of the transfer's duration so far.
+
+Waking up for every few packets costs more than moving them, so data are given time to accumulate.
+"""
 IDLE_S = 300.0
 CONNECT_S = 5.0
 CAN_SPLICE = hasattr(os, "splice")
@@ -46,27 +49,30 @@ class Connection:
     async def open(cls, address: HostPort, shares_port: bool = False) -> Connection:
         """Connect to the first of the host's addresses that accepts; raises ``OSError``.
 
-        If it ``shares_port``, other sockets can later dial and listen on the same local port.
+        With ``shares_port``, other sockets can later dial and listen on the same local port.
         """
         loop = asyncio.get_running_loop()
         try:
-            found = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+            infos = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         except UnicodeError:
             raise OSError("that is not a valid host name") from None
-        for left, (family, kind, _, _, target) in zip(range(len(found), 0, -1), found, strict=True):
+        for num_left, (family, kind, _, _, target) in zip(
+            range(len(infos), 0, -1), infos, strict=True
+        ):
             connection = None
             try:
                 connection = cls(socket.socket(family, kind))
                 if shares_port:
-                    connection.sock.bind(("", 0))  # connect would pick one that others have too
+                    # connect could pick a port that is already shared
+                    connection.sock.bind(("", 0))
                     connection.share_port()
-                async with asyncio.timeout(CONNECT_S if left > 1 else None):
+                async with asyncio.timeout(CONNECT_S if num_left > 1 else None):
                     await loop.sock_connect(connection.sock, target)
                 return connection
             except BaseException as error:
                 if connection is not None:
                     connection.close()
-                if left == 1 or not isinstance(error, OSError):
+                if num_left == 1 or not isinstance(error, OSError):
                     raise
         raise OSError("the host has no address")
 
@@ -102,7 +108,7 @@ class Connection:
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
     def hear(self) -> None:
-        """Take note that bytes from this connection were forwarded."""
+        """Record that bytes from this connection were forwarded."""
         self.last_seen_at = time.monotonic()
 
     def close(self) -> None:
@@ -111,7 +117,7 @@ class Connection:
             self.sock.close()
 
     def hand_over(self) -> Connection:
-        """Return a new owner of the socket; closing this one no longer affects it."""
+        """Transfer the socket to a new ``Connection``, which ``self.close()`` does not affect."""
         owner = copy.copy(self)
         self._owns_socket = False
         return owner
@@ -120,15 +126,15 @@ class Connection:
         """Wait until the socket can be read or written."""
         loop = asyncio.get_running_loop()
         event = asyncio.Event()
-        number = self.sock.fileno()
-        (loop.add_writer if to_write else loop.add_reader)(number, event.set)
+        fd = self.sock.fileno()
+        (loop.add_writer if to_write else loop.add_reader)(fd, event.set)
         try:
             await event.wait()
         finally:
-            (loop.remove_writer if to_write else loop.remove_reader)(number)
+            (loop.remove_writer if to_write else loop.remove_reader)(fd)
 
     async def retry(self, call: Callable[..., T], *args: Any, to_write: bool = False) -> T:
-        """Repeat a call that uses the socket until it no longer would block."""
+        """Retry a non-blocking socket call until it no longer would block."""
         while True:
             try:
                 return call(*args)
@@ -140,25 +146,25 @@ class Connection:
 
     async def send(self, data: bytes) -> None:
         """Send all of ``data``."""
-        rest = memoryview(data)
-        while rest:
-            rest = rest[await self.retry(self.sock.send, rest, to_write=True) :]
+        unsent = memoryview(data)
+        while unsent:
+            unsent = unsent[await self.retry(self.sock.send, unsent, to_write=True) :]
 
-    async def receive(self, most: int) -> bytes:
-        """Return up to ``most`` bytes, or none at the end."""
-        return await self.retry(self.sock.recv, most)
+    async def receive(self, max_bytes: int) -> bytes:
+        """Return up to ``max_bytes`` bytes, or none at EOF."""
+        return await self.retry(self.sock.recv, max_bytes)
 
     async def receive_exactly(self, size: int) -> bytes:
-        """Return ``size`` bytes; raises ``ConnectionError`` at the end."""
+        """Return ``size`` bytes; raises ``ConnectionError`` at EOF."""
         data = b""
         while len(data) < size:
-            if not (more := await self.receive(size - len(data))):
+            if not (chunk := await self.receive(size - len(data))):
                 raise ConnectionError("the connection was closed")
-            data += more
+            data += chunk
         return data
 
     async def start_tls(self, context: ssl.SSLContext, host: str | None = None) -> bytes | None:
-        """Shake hands, as a client of ``host`` or as a server; return the other's certificate."""
+        """Start TLS as a client of ``host``, or as a server; return the other end's certificate."""
         self.sock = tls = context.wrap_socket(
             self.sock, server_side=host is None, server_hostname=host, do_handshake_on_connect=False
         )
@@ -182,14 +188,14 @@ async def cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
 
 
 def expire(timer: asyncio.Timeout) -> None:
-    """End the block of a timer with ``TimeoutError`` now, unless it is about to end anyway."""
+    """Make a timeout fire now, unless it has already expired."""
     if not timer.expired():
         timer.reschedule(0)
 
 
-async def race(*work: Coroutine[Any, Any, Any]) -> None:
+async def race(*coroutines: Coroutine[Any, Any, Any]) -> None:
     """Run coroutines until one returns or raises, and cancel the others."""
-    tasks = [asyncio.create_task(one) for one in work]
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()
@@ -201,14 +207,14 @@ async def serve(
     listener: socket.socket, handle: Callable[[Connection, str], Coroutine[Any, Any, None]]
 ) -> None:
     """Run ``handle(connection, host)`` for each connection to ``listener``, until cancelled."""
-    waiting = Connection(listener)
+    listening = Connection(listener)
     tasks: dict[asyncio.Task[None], Connection] = {}
     try:
         while True:
-            await waiting.ready()
+            await listening.ready()
             try:
                 sock, (host, *_) = listener.accept()
-            except OSError:  # out of files, or the caller has gone
+            except OSError:  # out of file descriptors, or the caller has gone
                 await asyncio.sleep(0.05)
                 continue
             connection = Connection(sock)
@@ -220,25 +226,27 @@ async def serve(
 
 
 async def forward(
-    one: Connection, other: Connection, idle_s: float = IDLE_S, ends_with_other: bool = False
+    first: Connection, second: Connection, idle_s: float = IDLE_S, ends_with_other: bool = False
 ) -> None:
-    """Move bytes both ways until both have ended, or none has moved for ``idle_s`` seconds.
+    """Forward bytes both ways until both directions end, or are idle for ``idle_s`` seconds.
 
-    If it ``ends_with_other``, it does not wait for the end of ``one``.
+    With ``ends_with_second``, EOF from ``second`` alone ends the forwarding.
     """
-    one.hear()  # the time in which they were opened does not count
+    first.hear()  # the time spent opening the connections is not idle time
     both_ended = asyncio.Barrier(2)
 
     async def run(source: Connection, sink: Connection) -> None:
         await _Direction(source, sink).run()
-        if not (ends_with_other and source is other):
+        if not (ends_with_other and source is second):
             await both_ended.wait()
 
-    async def watch() -> None:
-        while (left_s := max(one.last_seen_at, other.last_seen_at) + idle_s - time.monotonic()) > 0:
-            await asyncio.sleep(left_s)
+    async def wait_until_idle() -> None:
+        while (
+            wait_s := max(first.last_seen_at, second.last_seen_at) + idle_s - time.monotonic()
+        ) > 0:
+            await asyncio.sleep(wait_s)
 
-    await race(run(one, other), run(other, one), watch())
+    await race(run(first, second), run(second, first), wait_until_idle())
 
 
 class _Direction:
@@ -249,18 +257,20 @@ class _Direction:
         self._sink = sink
 
     async def run(self) -> None:
-        """Move bytes until the source ends, and pass the end on."""
-        began = time.monotonic()  # of the current transfer
+        """Forward bytes until the source's EOF, and then half-close the sink."""
+        started_at = time.monotonic()  # of the current transfer
         with suppress(EOFError):
             while True:
                 await self._source.ready()
                 if time.monotonic() - self._source.last_seen_at > 2 * LONGEST_GATHER_S:
-                    began = time.monotonic()
-                with _pipe() as pipe:  # an idle tunnel holds none
+                    started_at = time.monotonic()
+                with _pipe() as pipe:  # an idle tunnel holds no pipe
                     while size := await self._move_batch(pipe):
-                        if size < BULK_BYTES:  # small messages in turn are no long transfer
-                            began = self._source.last_seen_at
-                        gather_s = max(SHORTEST_GATHER_S, (self._source.last_seen_at - began) / 10)
+                        if size < BULK_BYTES:  # a series of small messages is not a long transfer
+                            started_at = self._source.last_seen_at
+                        gather_s = max(
+                            SHORTEST_GATHER_S, (self._source.last_seen_at - started_at) / 10
+                        )
                         is_full = size >= BATCH_BYTES
                         await asyncio.sleep(0 if is_full else min(gather_s, LONGEST_GATHER_S))
         self._sink.sock.shutdown(socket.SHUT_WR)
@@ -268,22 +278,22 @@ class _Direction:
     async def _move_batch(self, pipe: tuple[int, int] | None) -> int:
         """Move what has arrived, up to a batch, and return its size; raises ``EOFError``."""
         source, sink = self._source.sock, self._sink.sock
-        moved = 0
+        batch_bytes = 0
         with suppress(BlockingIOError):
-            while moved < BATCH_BYTES:
+            while batch_bytes < BATCH_BYTES:
                 if pipe:
-                    left = size = os.splice(source.fileno(), pipe[1], BUFFER_BYTES)
-                    while left:
-                        ends = pipe[0], sink.fileno()
-                        left -= await self._sink.retry(os.splice, *ends, left, to_write=True)
+                    unsent = size = os.splice(source.fileno(), pipe[1], BUFFER_BYTES)
+                    while unsent:
+                        fds = pipe[0], sink.fileno()
+                        unsent -= await self._sink.retry(os.splice, *fds, unsent, to_write=True)
                 else:
                     size = len(data := source.recv(BUFFER_BYTES))
                     await self._sink.send(data)
                 if not size:
                     raise EOFError
-                moved += size
+                batch_bytes += size
                 self._source.hear()
-        return moved
+        return batch_bytes
 
 
 @contextmanager
@@ -294,14 +304,14 @@ def _pipe() -> Iterator[tuple[int, int] | None]:
         return
     import fcntl  # not at the top: Windows lacks it
 
-    ends = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    fds = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         with suppress(OSError):  # beyond a user's quota, pipes stay small
-            fcntl.fcntl(ends[1], fcntl.F_SETPIPE_SZ, BUFFER_BYTES)
-        yield ends
+            fcntl.fcntl(fds[1], fcntl.F_SETPIPE_SZ, BUFFER_BYTES)
+        yield fds
     finally:
-        for end in ends:
-            os.close(end)
+        for fd in fds:
+            os.close(fd)
 
 
 def system_reason(error: Exception) -> str:

@@ -1,4 +1,9 @@
-"""Opens one connection from a site to a relay, through the site's proxy if it has one."""
+"""Opens one TLS connection from a site to a relay, through the site's HTTP proxy if it has one.
+
+A relay connects sites without open ports. The site checks the relay's pinned certificate, and sends
+a *hello* with its ticket: ``Hold`` registers the site, ``Read`` requests a tunnel, and ``Answer``
+accepts one.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +38,16 @@ from .proxies import Proxy, find_proxy
 
 DIAL_S = 20.0
 KNOCK_S = 7.0
-"""A site that registers asks for another connection so often while it has no answer. TCP repeats a
-request at doubling intervals, so it would notice the end of an outage up to 8 s late. More of them
-would fill a proxy, which may go on with each for two minutes."""
+"""The interval between overlapping connection attempts while a registering site has no answer.
+
+TCP retransmits at doubling intervals, so it would notice the end of an outage up to 8 s late. More
+attempts would exhaust a proxy, which may pursue each for two minutes.
+"""
 NO_ANSWER = "no answer; a firewall drops the connection, or this site needs https_proxy"
 
 
 async def try_relays(hellos: Sequence[Hold | Read], direct: bool = False) -> str | None:
-    """Return why no relay accepts its message, or None as soon as one does."""
+    """Return None as soon as a relay accepts its hello, or else the reasons why none does."""
     attempts = [asyncio.create_task(_try_relay(hello, direct)) for hello in hellos]
     try:
         for attempt in asyncio.as_completed(attempts):
@@ -65,13 +72,13 @@ async def dial(
 ) -> tuple[Connection, Introduction | None]:
     """Return a connection on which the ticket's relay has accepted ``hello``.
 
-    With ``direct``, also return the other end, if that allows a direct connection too. Raises
-    ``TunnelError``, which names the relay, the proxy and the reason. It is ``OnlyRelayed`` if
-    ``direct`` is the obstacle.
+    The second value introduces the other end, if both ends have asked for a ``direct`` connection.
+    Raises ``TunnelError``, which names the relay, the proxy and the reason, or its subclass
+    ``OnlyRelayed`` if ``direct`` is the obstacle.
     """
     ticket = hello.ticket
     relay = parse_host_port(ticket.relay, "relay")
-    where = f"the relay {relay}"
+    route = f"the relay {relay}"
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -80,7 +87,7 @@ async def dial(
         with ExitStack() as on_failure:
             async with asyncio.timeout(DIAL_S):
                 if proxy := find_proxy(relay):
-                    where += f" through the proxy {proxy.address}"
+                    route += f" through the proxy {proxy.address}"
                     if direct:
                         raise OnlyRelayed("a site never bypasses its proxy")
                 num_attempts = math.ceil(DIAL_S / KNOCK_S) if isinstance(hello, Hold) else 1
@@ -103,11 +110,11 @@ async def dial(
                 if not isinstance(hello, Hold):
                     await connection.stop_tls()
             on_failure.pop_all()
-            # No relay may talk a site into it.
+            # Ignore an unrequested introduction: a relay must not make a site connect directly.
             return connection, reply.other if direct else None
     except (*FAULTS, UnicodeError) as error:  # the latter for a host name that is not valid
-        kind = OnlyRelayed if isinstance(error, OnlyRelayed) else TunnelError
-        raise kind(f"{where}: {_in_words(error)}") from None
+        error_type = OnlyRelayed if isinstance(error, OnlyRelayed) else TunnelError
+        raise error_type(f"{route}: {_describe_error(error)}") from None
 
 
 async def _connect(
@@ -127,14 +134,14 @@ async def _connect(
         opened.append(connection)
 
     try:
-        await race(*(attempt(place * KNOCK_S) for place in range(num_attempts)))
+        await race(*(attempt(index * KNOCK_S) for index in range(num_attempts)))
         return opened.pop(0)
     finally:
         for spare in opened:
             spare.close()
 
 
-def _in_words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     if isinstance(error, TimeoutError):
         return NO_ANSWER
     if isinstance(error, ConnectionRefusedError):

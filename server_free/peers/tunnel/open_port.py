@@ -1,9 +1,10 @@
-"""The open port of a site with ``--direct``, which then also serves the models that the site reads.
+"""Shares the open port of a site with ``--direct`` between gRPC and reverse connections.
 
-Such a site dials a holder without a port in vain if either has a difficult NAT. The holder can dial
-the open port instead, but gRPC would take that for a request. So this listens in gRPC's place. It
-passes TLS on to the peer, and keeps a holder's greeting for the reader that expects it; see
-:mod:`.punching`.
+A difficult NAT at either end can keep a reader from reaching a model's holder that has no open
+port. The holder can dial the reader's open port instead, but gRPC would take that for a request. So
+``OpenPort`` listens in gRPC's place. It forwards TLS to the peer, and hands a connection that
+begins with a holder's *greeting* (a hash that identifies the attempt) to the reader that expects
+it; see :mod:`.punching`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from flwr_gossip.server_free.peers.addresses import HostPort
 from .connection import Connection, cancel, forward, serve
 
 GREETING_BYTES = 32
-"""The first message of TLS is longer."""
+"""TLS's first message is longer, so waiting for this many bytes blocks no handshake."""
 FIRST_BYTES_S = 20.0
 """As long as gRPC waits for a handshake."""
 EARLY_S = 2.5
@@ -26,10 +27,10 @@ _TLS_HANDSHAKE = b"\x16\x03"
 
 
 class OpenPort:
-    """Listens at ``listen`` for the peer at ``own``. All methods belong to one event loop."""
+    """Listens at ``listen`` for the peer at ``peer_address``. Use it from one event loop only."""
 
-    def __init__(self, listen: HostPort, own: HostPort, max_connections: int) -> None:
-        self._own = own
+    def __init__(self, listen: HostPort, peer_address: HostPort, max_connections: int) -> None:
+        self._own = peer_address
         self._num_free = max_connections
         self._greeted: dict[bytes, Connection] = {}
         self._arrival = asyncio.Condition()
@@ -55,18 +56,18 @@ class OpenPort:
         try:
             with suppress(OSError):
                 async with asyncio.timeout(FIRST_BYTES_S):
-                    first = await connection.receive_exactly(GREETING_BYTES)
-                if first.startswith(_TLS_HANDSHAKE):
-                    await self._pass_on(connection, first)
-                elif first not in self._greeted:
-                    await self._offer(connection, first)
+                    prefix = await connection.receive_exactly(GREETING_BYTES)
+                if prefix.startswith(_TLS_HANDSHAKE):
+                    await self._pass_on(connection, prefix)
+                elif prefix not in self._greeted:
+                    await self._offer(connection, prefix)
         finally:
             self._num_free += 1
 
-    async def _pass_on(self, connection: Connection, first: bytes) -> None:
-        with closing(await Connection.open(self._own)) as inner:
-            await inner.send(first)
-            await forward(connection, inner, ends_with_other=True)  # so gRPC's time limits hold
+    async def _pass_on(self, connection: Connection, prefix: bytes) -> None:
+        with closing(await Connection.open(self._own)) as local:
+            await local.send(prefix)
+            await forward(connection, local, ends_with_other=True)  # so gRPC's time limits hold
 
     async def _offer(self, connection: Connection, greeting: bytes) -> None:
         self._greeted[greeting] = connection

@@ -1,4 +1,6 @@
-"""Messages between a site and a relay: two bytes of length and MessagePack, inside TLS.
+"""The wire protocol between a site and a relay, which connects sites that have no open port.
+
+Each message is two bytes of length and MessagePack, inside TLS.
 
 A site opens each connection with ``Hold``, ``Read`` or ``Answer``; the relay replies ``Accepted``
 or ``Rejected``. After ``Hold``, the connection carries the relay's calls and pings. After ``Read``
@@ -6,7 +8,8 @@ and ``Answer``, both ends close TLS but not TCP, and the relay joins the two con
 follows is the peers' own TLS, so a second layer would only cost time.
 
 A site that allows a direct connection states its ``local`` address. If both ends do, ``Accepted``
-introduces them. Fields at their defaults are not sent, so only such a site needs a relay of 0.12.
+introduces them for hole punching. Fields at their defaults are not sent, so only such a site needs
+a relay of release 0.12.
 
 The site checks the relay's certificate against the hash in its ticket before it shows the ticket.
 An observer sees what it would see of a direct connection. A firewall that rejects a second
@@ -27,10 +30,13 @@ from .tickets import Node, Ticket
 MAX_MESSAGE_BYTES = 1024
 PING_S = 2.0
 REDIAL_S = 5.0
-"""A site registers anew if nothing has arrived for so long. Nobody can call it through a NAT that
-has forgotten the connection, so it has to notice that well within its readers' deadline."""
+"""A site registers again after this much silence.
+
+Nobody can call the site through a NAT that has forgotten the connection, so it has to notice that
+well within its readers' deadline.
+"""
 SILENCE_S = 45.0
-"""Both ends give up a control connection on which nothing has arrived for so long."""
+"""Both ends close a control connection after this much silence."""
 
 CallId = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
 Address = tuple[
@@ -60,14 +66,14 @@ class Message(
 
 
 class Hold(Message, frozen=True):
-    """Registers the ticket's node for calls. ``local`` only tests whether the relay knows it."""
+    """Registers the ticket's node for calls. ``local`` only tests whether the relay supports it."""
 
     ticket: Ticket
     local: Address | None = None
 
 
 class Read(Message, frozen=True):
-    """Asks for a tunnel to a node of the ticket's run."""
+    """Requests a tunnel to the node ``holder`` of the ticket's run."""
 
     ticket: Ticket
     holder: Node
@@ -85,8 +91,8 @@ class Answer(Message, frozen=True):
 class Introduction(msgspec.Struct, frozen=True):
     """The other end of a tunnel, and a ``secret`` that only the two ends get.
 
-    ``seen`` is the address from which it has reached the relay. ``local`` is its own claim, which
-    is passed on only if both are behind one NAT.
+    ``seen`` is that end's address as the relay sees it. ``local`` is the address that it claims
+    itself, which is passed on only if both ends are behind one NAT.
     """
 
     node: Node
@@ -108,7 +114,7 @@ class Rejected(Message, frozen=True, tag="Refused"):  # the name on the wire
 
 
 class Call(Message, frozen=True):
-    """Tells a holder that a reader waits for it."""
+    """Notifies a holder that a reader requests a tunnel to it."""
 
     call: CallId
 

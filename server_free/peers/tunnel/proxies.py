@@ -1,9 +1,11 @@
-"""HTTP CONNECT in both roles: through a site's proxy, and as the gateway for its own client.
+"""HTTP CONNECT in both roles: as the client of a site's proxy, and as the site's gateway.
 
-The proxy is that of ``https_proxy``, or else of ``all_proxy`` unless that names SOCKS, in upper or
-lower case. It is used only for relays, with Basic authentication, and its password is never logged.
-``no_proxy`` takes names with their subdomains, addresses, networks such as ``10.0.0.0/8``, and
-``*``.
+The *gateway* is a local proxy through which gRPC enters the tunnels to other sites.
+
+The site's proxy comes from ``https_proxy``, or else from ``all_proxy`` unless that names SOCKS, in
+upper or lower case. It is used only for relays, with Basic authentication, and its password is
+never logged. ``no_proxy`` takes names with their subdomains, addresses, networks such as
+``10.0.0.0/8``, and ``*``.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ class Proxy:
     login: bytes = field(repr=False)
 
     async def connect(self, connection: Connection, target: HostPort) -> None:
-        """Have the proxy at the other end of ``connection`` pass it on to ``target``."""
+        """Ask the proxy at the other end of ``connection`` for a tunnel to ``target``."""
         http = h11.Connection(h11.CLIENT, MAX_HEAD_BYTES)
         headers = [(b"Host", str(target).encode())]
         if self.login:
@@ -46,11 +48,11 @@ class Proxy:
         await connection.send(http.send(request) or b"")
         response = await _next_event(http, connection)
         while isinstance(response, h11.InformationalResponse):  # RFC 9110, section 15.2
-            await asyncio.sleep(0)  # endless ones must not keep the caller's deadline from passing
+            await asyncio.sleep(0)  # let the caller's timeout fire even if these never end
             response = await _next_event(http, connection)
         if not isinstance(response, h11.Response):
             raise WireError("the proxy's answer is not HTTP")
-        # Only the number is shown: a proxy's own words could repeat the password.
+        # Show only the status code: the proxy's text could repeat the password.
         if response.status_code in (401, 407):
             raise TunnelError(
                 f"the proxy wants another user or password (status {response.status_code}). Set "
@@ -68,7 +70,7 @@ def proxy_variable() -> str:
     settings = urllib.request.getproxies_environment()
     if settings.get("https"):
         return "https_proxy"
-    # all_proxy often names a SOCKS proxy for other programs. The direct way may work all the same.
+    # all_proxy often names a SOCKS proxy for other programs. A direct connection may still work.
     url = settings.get("all", "")
     return "all_proxy" if url and not url.lower().startswith("socks") else ""
 
@@ -94,14 +96,15 @@ def find_proxy(target: HostPort) -> Proxy | None:
 
 
 def _is_exempt(target: HostPort, no_proxy: str) -> bool:
-    """Match names with their subdomains, and also networks as gRPC does, which urllib does not."""
+    """Return whether ``no_proxy`` covers ``target``. Like gRPC, but not urllib, match networks."""
     host = target.host.lower()
-    for written in no_proxy.lower().replace(",", " ").split():
-        entry = written.removeprefix("https://").removeprefix("all://").rstrip("/")  # as in httpx
-        if entry in ("*", str(target).lower()) or f".{host}".endswith(f".{entry.lstrip('*.')}"):
+    for raw_rule in no_proxy.lower().replace(",", " ").split():
+        # Strip the scheme, as httpx does.
+        rule = raw_rule.removeprefix("https://").removeprefix("all://").rstrip("/")
+        if rule in ("*", str(target).lower()) or f".{host}".endswith(f".{rule.lstrip('*.')}"):
             return True
         with suppress(ValueError):
-            if ipaddress.ip_address(host) in ipaddress.ip_network(entry.strip("[]"), strict=False):
+            if ipaddress.ip_address(host) in ipaddress.ip_network(rule.strip("[]"), strict=False):
                 return True
     return False
 

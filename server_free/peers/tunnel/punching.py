@@ -1,12 +1,13 @@
-"""TCP hole punching: finds a direct connection that can take the place of a new tunnel.
+"""TCP hole punching: finds a direct connection to replace a new tunnel through a relay.
 
-The relay tells each end from where the other has connected. Both dial that address from the port of
-their own tunnel, so each router takes the other's packets for replies (Ford, Srisuresh and Kegel,
-USENIX 2005). They also listen on that port, in case only one of them gets through. Several
-connections may open, some of them to strangers, so the ends have to agree on one:
+It runs at both ends: the *reader*, which fetches a model, and the model's *holder*. The relay tells
+each end from which address the other has connected. Both dial that address from the port of their
+own tunnel, so each router takes the other's packets for replies (Ford, Srisuresh and Kegel, USENIX
+2005). They also listen on that port, in case only one of them gets through. Several connections may
+open, some of them to strangers, so the ends have to agree on one:
 
 1. The holder sends its greeting on each connection.
-2. The reader answers the first right greeting with its own.
+2. The reader answers the first correct greeting with its own.
 3. The holder says through the tunnel whether that answer has come in time.
 
 Greetings are hashes of a secret that the relay draws, so a member cannot choose what a stranger
@@ -57,33 +58,33 @@ def may_dial(host: str) -> bool:
     )
 
 
-def is_in_subnet(address: Address, own_host: str) -> bool:
-    """Return whether ``address`` is that of another machine in the private IPv4 subnet of this one.
+def is_in_subnet(address: Address, local_host: str) -> bool:
+    """Return whether ``address`` belongs to another machine in the local private IPv4 subnet.
 
     Only the system knows the netmask. A UDP socket lets it look up the route, and sends nothing.
     """
     host, _ = address
     # The default route of a VPN needs no router either, hence only private addresses.
-    if host == own_host or not may_dial(host) or not ipaddress.ip_address(host).is_private:
+    if host == local_host or not may_dial(host) or not ipaddress.ip_address(host).is_private:
         return False
     with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_DONTROUTE, 1)
         probe.connect(address)
-        return bool(probe.getsockname()[0] == own_host)
+        return bool(probe.getsockname()[0] == local_host)
     return False
 
 
-def addresses_to_dial(other: Introduction, own_host: str, port: int = 0) -> list[Address]:
-    """Return those of the other end's addresses that this site may dial.
+def addresses_to_dial(remote: Introduction, local_host: str, port: int = 0) -> list[Address]:
+    """Return the other end's addresses that this site may dial.
 
-    Its open ``port`` is dialled only on the host from which it has reached the relay.
+    The other end's open ``port`` is dialled only on the host from which it has reached the relay.
     """
-    host, _ = other.seen
-    addresses = [other.seen] if may_dial(host) else []
+    host, _ = remote.seen
+    addresses = [remote.seen] if may_dial(host) else []
     if addresses and port:
         addresses.append((host, port))
-    if other.local and is_in_subnet(other.local, own_host):
-        addresses.append(other.local)
+    if remote.local and is_in_subnet(remote.local, local_host):
+        addresses.append(remote.local)
     return addresses
 
 
@@ -100,13 +101,13 @@ async def punch(
     Only the holder's ``limit_s`` counts. Without ``addresses``, this end declines. Raises
     ``OSError`` if the tunnel breaks.
     """
-    of_holder = hmac.digest(secret, b"holder", "sha256")
-    of_reader = hmac.digest(secret, b"reader", "sha256")
-    expected = of_holder if is_reader else of_reader
-    chosen: asyncio.Future[Connection] = asyncio.Future()
+    holder_greeting = hmac.digest(secret, b"holder", "sha256")
+    reader_greeting = hmac.digest(secret, b"reader", "sha256")
+    expected = holder_greeting if is_reader else reader_greeting
+    winner: asyncio.Future[Connection] = asyncio.Future()
     num_opened = 0
 
-    def on_tunnels_port() -> Connection:
+    def bind_tunnel_port() -> Connection:
         connection = sockets.enter_context(closing(Connection(socket.socket(tunnel.sock.family))))
         connection.share_port()
         connection.sock.bind(tunnel.sock.getsockname())
@@ -121,25 +122,25 @@ async def punch(
         connection = sockets.enter_context(closing(connection.hand_over()))
         with suppress(OSError):
             if not is_reader:
-                await connection.send(of_holder)
+                await connection.send(holder_greeting)
             if await connection.receive_exactly(len(expected)) == expected:
                 await choose(connection)
 
     async def choose(connection: Connection) -> None:
-        if not chosen.done():
-            chosen.set_result(connection)
+        if not winner.done():
+            winner.set_result(connection)
             if is_reader:
-                await connection.send(of_reader)
+                await connection.send(reader_greeting)
 
     async def accept(port: OpenPort) -> None:
-        connection = sockets.enter_context(closing(await port.accept(of_holder)))
+        connection = sockets.enter_context(closing(await port.accept(holder_greeting)))
         with suppress(OSError):
             if connection.other_address[0] in dict(addresses):
                 await choose(connection)
 
     async def dial(address: Address) -> None:
         for _ in range(MAX_DIALS):
-            with suppress(OSError), closing(on_tunnels_port()) as connection:
+            with suppress(OSError), closing(bind_tunnel_port()) as connection:
                 await asyncio.get_running_loop().sock_connect(connection.sock, address)
                 return await greet(connection, address[0])
             await asyncio.sleep(_RETRY_S)
@@ -149,7 +150,7 @@ async def punch(
         try:
             if addresses:
                 with suppress(OSError):  # dialling may still succeed
-                    listener = on_tunnels_port().sock
+                    listener = bind_tunnel_port().sock
                     listener.listen()
                     tasks.start(serve(listener, greet))
             if open_port and is_reader:
@@ -160,9 +161,9 @@ async def punch(
                 async with asyncio.timeout(VERDICT_S):
                     verdict = await tunnel.receive_exactly(1)
             else:
-                await asyncio.wait([chosen], timeout=limit_s if addresses else 0)
-                verdict = _DIRECT if chosen.done() else _RELAYED
+                await asyncio.wait([winner], timeout=limit_s if addresses else 0)
+                verdict = _DIRECT if winner.done() else _RELAYED
                 await tunnel.send(verdict)
         finally:
             await tasks.cancel()  # before their sockets are closed
-        return chosen.result().hand_over() if verdict == _DIRECT and chosen.done() else None
+        return winner.result().hand_over() if verdict == _DIRECT and winner.done() else None

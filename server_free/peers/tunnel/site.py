@@ -1,12 +1,13 @@
-"""A site's end of the tunnels, which runs in its peer.
+"""A site's end of the tunnels through relays, which connect sites that have no open port.
 
-For each run it stays registered at the relays, answers their calls by connecting to the peer's own
-port, and offers a gateway through which the site's client reaches the other nodes.
+It runs in the site's peer. For each run, it stays registered at the relays with the ServerApp's
+*tickets*, and forwards incoming tunnels to the peer's port. It also offers a *gateway*, an HTTP
+CONNECT proxy through which the site's client reaches the other nodes.
 
-The gateway listens on loopback, with a random password for each run. A hash of the pair chooses
-among several relays. A site dials a relay that refuses it at least every two seconds, and one that
-is silent every seven. If it hears nothing from one for five seconds, it registers anew, and prefers
-the others meanwhile.
+The gateway listens on loopback, with a random password for each run. A hash of the two nodes
+chooses among several relays. A site redials a refusing relay at least every two seconds, and a
+silent relay every seven. If a relay sends nothing for five seconds, the site registers again, and
+prefers the other relays meanwhile.
 """
 
 from __future__ import annotations
@@ -52,10 +53,10 @@ from .proxies import ConnectRequest
 from .tickets import Ticket
 
 HOLDER_WAIT_S = 30.0
-"""Sites get their messages at different times, so a holder that is not registered is waited for."""
+"""How long to retry an unregistered node, since sites get their messages at different times."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 2.0
 MAX_ANSWERS = 1024
-"""Tunnels that other nodes of a run may have to this site at a time."""
+"""The most tunnels that other nodes of a run may have to this site at a time."""
 REQUEST_S = 5.0
 SLOW_S = 1.0
 """Once a tunnel has been opening for this long, further requests for its node count as retries."""
@@ -78,15 +79,16 @@ def gateway_channel(url: str, node: int) -> tuple[str, tuple[tuple[str, str | in
 
 
 class Site:
-    """The tunnels of the peer that listens at ``own``. All methods belong to one event loop.
+    """The tunnels of the peer at ``peer_address``. All methods belong to one event loop.
 
     ``direct`` is the operator's consent to replace tunnels with direct connections. These can also
-    use this site's ``open_port``, or another site's: ``addresses`` returns those that a run lists.
+    use this site's ``open_port``, or another site's. ``addresses(run)`` returns the peers'
+    addresses by node.
     """
 
     def __init__(
         self,
-        own: HostPort,
+        peer_address: HostPort,
         direct: bool = False,
         open_port: OpenPort | None = None,
         addresses: Callable[[str], Sequence[str]] = lambda run: (),
@@ -94,8 +96,10 @@ class Site:
         self._direct = direct
         self._open_port = open_port
         self._addresses = addresses
-        loopback = "::1" if ":" in own.host else "127.0.0.1"
-        self._own = HostPort(loopback, own.port) if own.is_wildcard else own
+        loopback = "::1" if ":" in peer_address.host else "127.0.0.1"
+        self._own = (
+            HostPort(loopback, peer_address.port) if peer_address.is_wildcard else peer_address
+        )
         self._runs: dict[str, _Run] = {}
 
     async def join(self, tickets: Sequence[Ticket]) -> str:
@@ -115,11 +119,11 @@ class Site:
 
     async def leave(self, run: str) -> None:
         """Close the gateway and all connections of ``run``."""
-        if left := self._runs.pop(run, None):
-            await left.close()
+        if joined := self._runs.pop(run, None):
+            await joined.close()
 
     def lacks_relay(self, run: str) -> bool:
-        """Return whether this site has joined a run, but no relay answers it; for any thread."""
+        """Return whether this site has joined a run, but no relay answers it. Thread-safe."""
         joined = self._runs.get(run)
         return joined is not None and not joined.is_connected
 
@@ -136,7 +140,9 @@ class Site:
         usable: dict[str, Ticket] = {}
         with suppress(TimeoutError):
             usable = await asyncio.wait_for(joined.wait_for_relays(), DIAL_S)
-        reasons = [f"the relay {one}: {NO_ANSWER}" for one in joined.tickets if one not in usable]
+        reasons = [
+            f"the relay {relay}: {NO_ANSWER}" for relay in joined.tickets if relay not in usable
+        ]
         if usable:
             reason = await try_relays([Read(ticket, node) for ticket in usable.values()])
             if reason is None:
@@ -155,23 +161,24 @@ class _Run:
 
     def __init__(
         self,
-        own: HostPort,
+        peer_address: HostPort,
         direct: bool,
         open_port: OpenPort | None,
         addresses: Callable[[], Sequence[str]],
     ) -> None:
         self.tickets: dict[str, Ticket] = {}  # by relay
-        self.direct_ports: set[str] = set()  # from which direct connections are led to the peer
-        self._own = own
+        # source ports that forward direct connections to the peer
+        self.direct_ports: set[str] = set()
+        self._own = peer_address
         self._direct = direct
         self._addresses = addresses
         self._paths: defaultdict[int, DirectPath] = defaultdict(lambda: DirectPath(open_port))
         self._warned: set[str] = set()  # the relays that cannot introduce this site
         self._holding: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
         self._connected: set[str] = set()
-        self._silent: set[str] = set()  # the latest attempt to register has timed out
+        self._silent: set[str] = set()  # relays whose latest registration has timed out
         self._relays_changed = asyncio.Event()
-        # relay -> node -> since when each tunnel to it is being opened
+        # relay -> node -> the start times of the pending tunnel requests
         self._asked_at: defaultdict[str, dict[int, list[float]]] = defaultdict(dict)
         self._tasks = Tasks()
         self._log = RateLimitedLog()
@@ -184,7 +191,7 @@ class _Run:
 
     @property
     def is_connected(self) -> bool:
-        """True if it is registered at a relay."""
+        """True if the site is registered at a relay."""
         return bool(self._connected)
 
     async def wait_for_relays(self) -> dict[str, Ticket]:
@@ -196,20 +203,20 @@ class _Run:
         while self._silent.issuperset(self.tickets):
             self._relays_changed.clear()
             await self._relays_changed.wait()
-        return {relay: one for relay, one in self.tickets.items() if relay not in self._silent}
+        return {relay: t for relay, t in self.tickets.items() if relay not in self._silent}
 
     def use(self, tickets: Sequence[Ticket]) -> None:
-        """Replace the tickets. Register anew only if a relay has something to learn from them."""
+        """Replace the tickets. Register again only if the relay, pin, node or removals changed."""
         self.tickets = {ticket.relay: ticket for ticket in tickets}
         self._relays_changed.set()
-        wanted = {(one.relay, one.pin, one.node, one.removed) for one in tickets}
-        for key in self._holding.keys() - wanted:
+        keys = {(t.relay, t.pin, t.node, t.removed) for t in tickets}
+        for key in self._holding.keys() - keys:
             self._holding.pop(key).cancel()
-        for key in wanted - self._holding.keys():
+        for key in keys - self._holding.keys():
             self._holding[key] = self._tasks.start(self._hold(key[0]))
 
     async def close(self) -> None:
-        """End everything."""
+        """Close the gateway and all connections."""
         with self._listener:
             await self._tasks.cancel()
 
@@ -218,7 +225,7 @@ class _Run:
         self._relays_changed.set()
 
     async def _hold(self, relay: str) -> None:
-        """Stay registered at a relay, also across its restarts and if a connection is forgotten.
+        """Stay registered at a relay, also if it restarts or a NAT forgets the connection.
 
         A silent connection may be merely slow, so it takes calls until a new one is registered.
         """
@@ -248,7 +255,7 @@ class _Run:
                     is_lost = asyncio.Event()
                     listening = [self._listen(relay, connection, is_lost)]
                     self._connected.add(relay)
-                    self._asked_at.pop(relay, None)  # those may be lost, like the last connection
+                    self._asked_at.pop(relay, None)  # pending requests may have been lost too
                     await is_lost.wait()
                     self._connected.discard(relay)
                     dialled_at = time.monotonic()
@@ -262,10 +269,10 @@ class _Run:
     def _listen(
         self, relay: str, connection: Connection, is_lost: asyncio.Event
     ) -> asyncio.Task[None]:
-        """Start to take calls on ``connection``; set ``is_lost`` when it ends or falls silent."""
+        """Start answering calls on ``connection``; set ``is_lost`` when it ends or is silent."""
 
         async def take_calls() -> None:
-            with suppress(*FAULTS):  # the next attempt to connect tells what is wrong
+            with suppress(*FAULTS):  # the next attempt to connect reports the error
                 while True:
                     alarm = asyncio.get_running_loop().call_later(REDIAL_S, is_lost.set)
                     async with asyncio.timeout(SILENCE_S):
@@ -283,30 +290,30 @@ class _Run:
 
     async def _answer(self, answer: Answer) -> None:
         with suppress(*FAULTS), ExitStack() as stack:
-            outer, is_direct = await self._open(answer, self._direct)
-            stack.callback(outer.close)
+            remote, is_direct = await self._open(answer, self._direct)
+            stack.callback(remote.close)
             # The peer is dialled last, since it allows only a short time for the TLS handshake.
-            inner = stack.enter_context(closing(await Connection.open(self._own)))
+            local = stack.enter_context(closing(await Connection.open(self._own)))
             if is_direct:
-                port = str(inner.own_address[1])
+                port = str(local.own_address[1])
                 self.direct_ports.add(port)
                 stack.callback(self.direct_ports.discard, port)
-            await forward(outer, inner)
+            await forward(remote, local)
 
     async def _open(self, hello: Read | Answer, direct: bool) -> tuple[Connection, bool]:
         """Return a connection to the other end of a new tunnel, and whether it is a direct one."""
         dialled_at = time.monotonic()
         try:
-            tunnel, other = await dial(hello, direct)
+            tunnel, remote = await dial(hello, direct)
         except OnlyRelayed as error:
             warn_once(self._warned, hello.ticket.relay, "--direct has no effect with %s.", error)
-            tunnel, other = await dial(hello)
+            tunnel, remote = await dial(hello)
         with closing(tunnel):
-            if other:
-                path, is_reader = self._paths[other.node], isinstance(hello, Read)
-                listed = self._addresses()
-                port = open_port_of(listed[other.node]) if other.node < len(listed) else 0
-                if connection := await path.connect(tunnel, other, is_reader, dialled_at, port):
+            if remote:
+                path, is_reader = self._paths[remote.node], isinstance(hello, Read)
+                addresses = self._addresses()
+                port = open_port_of(addresses[remote.node]) if remote.node < len(addresses) else 0
+                if connection := await path.connect(tunnel, remote, is_reader, dialled_at, port):
                     return connection, True
             return tunnel.hand_over(), False
 
@@ -319,15 +326,15 @@ class _Run:
                 await request.reply(HTTPStatus.PROXY_AUTHENTICATION_REQUIRED)
             elif not (match := _TARGET.fullmatch(target)):
                 await request.reply(HTTPStatus.NOT_FOUND)
-            elif not (outer := await self._reach(int(match[1]), client)):
+            elif not (remote := await self._reach(int(match[1]), client)):
                 await request.reply(HTTPStatus.SERVICE_UNAVAILABLE)
             else:
-                with closing(outer):
+                with closing(remote):
                     await request.reply(HTTPStatus.OK)
                     try:
-                        await forward(client, outer)
+                        await forward(client, remote)
                     except OSError:
-                        self._paths[int(match[1])].note_end(outer, client)
+                        self._paths[int(match[1])].note_end(remote, client)
 
     async def _reach(self, node: int, client: Connection) -> Connection | None:
         """Return a connection to ``node``; try the relays in turn for ``HOLDER_WAIT_S``."""
@@ -354,17 +361,17 @@ class _Run:
     async def _read(self, ticket: Ticket, node: int) -> Connection:
         """Return a new connection to ``node``; raises ``FAULTS``, also if an earlier one is slow.
 
-        A client dials again when it hears nothing. If the relay or a site is merely busy, those
-        requests would make it slower still, until none succeeds.
+        A client redials when it gets no answer. If the relay or a site is merely busy, those
+        retries would make it slower still, until none succeeds.
         """
-        asked_at, now = self._asked_at[ticket.relay].setdefault(node, []), time.monotonic()
-        slow = [now - one for one in asked_at if now - one > SLOW_S]
-        if slow and (len(asked_at) > 1 or slow[0] < LOST_S):
+        pending, now = self._asked_at[ticket.relay].setdefault(node, []), time.monotonic()
+        slow_ages = [now - start for start in pending if now - start > SLOW_S]
+        if slow_ages and (len(pending) > 1 or slow_ages[0] < LOST_S):
             raise TunnelError("an earlier request is still under way")
-        asked_at.append(now)
+        pending.append(now)
         try:
             direct = self._direct and self._paths[node].is_worth_trying()
             connection, _ = await self._open(Read(ticket, node), direct)
             return connection
         finally:
-            asked_at.remove(now)
+            pending.remove(now)

@@ -1,11 +1,12 @@
-"""Admission to a relay: its operator's token, and the tickets that a ServerApp derives from it.
+"""Authentication at a relay, the server that connects sites without open ports.
 
-The token has the hash of the relay's certificate and a secret. A ticket is valid for one node of
-one run, for seven days.
+The relay's operator gives the ServerApp a *token*: the hash of the relay's certificate and a
+secret. With it, the ServerApp signs *tickets* (HMAC), each valid for one node of one run, for seven
+days.
 
-After a removal, the new tickets of the others name the removed node. The relay then closes its
-tunnels and opens no more for it; members can still read its last model. A restarted relay learns of
-this when a member registers. Tickets name at most 100 removed nodes; peers refuse all of them.
+After a node is removed, the other nodes' new tickets name it. The relay then closes its tunnels and
+opens no more for it; members can still read its last model. A restarted relay learns of this when a
+member registers. Tickets name at most 100 removed nodes, but peers refuse all removed nodes.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ TOKEN_FILE = "token"
 VALID_S = 7 * 24 * 3600
 """Every message brings a new ticket, so one has to outlast only the longest segment."""
 MAX_REMOVED = 100
-"""Removed nodes that a ticket names; more would not fit into a message to the relay."""
+"""The most removed nodes in a ticket; more would not fit into a message to the relay."""
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Node = Annotated[int, Meta(ge=0, lt=1 << 31)]
@@ -41,7 +42,7 @@ Node = Annotated[int, Meta(ge=0, lt=1 << 31)]
 class Ticket(msgspec.Struct, frozen=True, array_like=True):
     """One node's admission to one relay; ``pin`` is the SHA-256 of the relay's certificate.
 
-    ``removed`` tells the relay whose older tickets open no more tunnels.
+    ``removed`` lists the nodes whose older tickets may open no more tunnels.
     """
 
     relay: Annotated[str, Meta(pattern=r"\A[!-~]{1,260}\Z")]
@@ -59,12 +60,12 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
         return f"Ticket(relay={self.relay!r}, run={self.run!r}, node={self.node})"
 
     def encode(self) -> bytes:
-        """Return the ticket for a message."""
+        """Serialize the ticket."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Ticket:
-        """Return the ticket in a message; raises ``WireError``."""
+        """Deserialize a ticket; raises ``WireError``."""
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -101,9 +102,9 @@ class Token:
     def ticket(self, relay: str, run: str, node: int, removed: Collection[int] = ()) -> Ticket:
         """Return a ticket for ``node`` of ``run`` to the relay at the address ``relay``."""
         expires = int(time.time()) + VALID_S
-        named = tuple(sorted(removed)[-MAX_REMOVED:])
-        mac = self._mac(run, node, expires, named)
-        return Ticket(relay, self.pin, run, node, expires, mac, named)
+        removed_nodes = tuple(sorted(removed)[-MAX_REMOVED:])
+        mac = self._mac(run, node, expires, removed_nodes)
+        return Ticket(relay, self.pin, run, node, expires, mac, removed_nodes)
 
     def has_issued(self, ticket: Ticket) -> bool:
         """Return True if ``ticket`` was made with this token; it may have expired."""
@@ -124,16 +125,16 @@ def default_folder() -> Path:
 def find_token(relay: str, position: int = 0, count: int = 1) -> Token:
     """Return the token for ``relay``, which has ``position`` among the ``count`` relays of a run.
 
-    The environment has one token for all relays or one for each. An empty one stands for the relay
-    of this user on this machine. Raises ``PlanError``.
+    ``TOKEN_VARIABLE`` has one token for all relays or one for each. An empty entry selects the
+    token of this user's relay on this machine. Raises ``PlanError``.
     """
-    given = os.environ.get(TOKEN_VARIABLE, "").split(",")
-    if len(given) not in (1, count):
+    tokens = os.environ.get(TOKEN_VARIABLE, "").split(",")
+    if len(tokens) not in (1, count):
         raise PlanError(
-            f"{TOKEN_VARIABLE} has {len(given)} tokens, but relay names {count}. Give one token "
+            f"{TOKEN_VARIABLE} has {len(tokens)} tokens, but relay names {count}. Give one token "
             "for each relay, in the same order and separated by commas."
         )
-    if text := given[position % len(given)].strip():
+    if text := tokens[position % len(tokens)].strip():
         return Token.parse(text, f"The entry for {relay} in {TOKEN_VARIABLE}")
     folder = default_folder()
     if not os.path.exists(folder / TOKEN_FILE):
