@@ -1,9 +1,10 @@
 """Decentralized algorithms: what a slot publishes after its local training, and what it remembers.
 
-Without one, a slot publishes the model that it has trained (D-SGD). Algorithms change only arrays
-with the role "weights". They are told the rounding error of a codec, so that it does not add up in
-the momentum or the corrections. All but exact diffusion work on directed graphs, because the
-ServerApp chooses weights with which all nodes count alike.
+The default is decentralized SGD (D-SGD): a slot publishes the model that it has trained. Algorithms
+change only arrays with the role "weights", as opposed to statistics or counters. They receive a
+codec's rounding error, so that it does not accumulate in the momentum or the drift corrections. All
+but exact diffusion work on directed graphs, because the ServerApp chooses weights with which all
+nodes count equally.
 
 When something fails:
 
@@ -22,8 +23,8 @@ When something fails:
 - A run is resumed. It continues with the momentum and the corrections, which the peers store with
   the models.
 
-To add one, write a module with a subclass of :class:`Algorithm`, and list it in ``registry.py``.
-All runtimes then know it, and users choose it by its name.
+To add an algorithm, write a module with a subclass of :class:`Algorithm`, and list the class in
+``registry.py``. All runtimes then know it, and users choose it by its name.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from .algorithm import Algorithm, State, Vector
 
 @dataclass(frozen=True)
 class DSGD(Algorithm):
-    """The plain case, which keeps no state beside the model."""
+    """The default algorithm, which keeps no state besides the model."""
 
     name: ClassVar[str] = "d-sgd"
 

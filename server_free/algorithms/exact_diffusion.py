@@ -31,7 +31,7 @@ LOWEST_EIGENVALUE = -1 / 3
 """With a smaller eigenvalue of W the corrections grow without bound (Tang et al., Assumption 1)."""
 ROUNDING = 1e-9
 MOST_DENSE = 2_000
-"""For more nodes, the eigenvalue is computed without a dense matrix."""
+"""The maximum number of nodes for which the eigenvalue is computed from a dense matrix."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class ExactDiffusion(Algorithm):
         return State(model, own={"trained": model})
 
     def before_training(self, state: State) -> tuple[Vector, Vector]:
-        """Compute the correction c; keep it."""
+        """Train from the mixed model, and save the correction c."""
         return state.model, self.keep * (state.model - state.own["trained"])
 
     def after_training(self, trained: Vector, kept: Vector) -> State:

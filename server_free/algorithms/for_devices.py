@@ -1,21 +1,25 @@
-"""The rules of ``Teleportation.for_devices``, with which a slow device uploads one model in a turn.
+"""The algorithm of ``Teleportation.for_devices``: momentum, on a graph that spares slow uplinks.
 
-**Momentum stays on the device.** It keeps v, and the mixed model z0 of its last turn, g rounds ago.
-With g = 1, this is the formula of :mod:`.momentum`::
+A slow device uploads only one model in a *turn*, a round in which it trains. Below, z is the mixed
+model, h the trained model, and W the mixing matrix.
+
+**Momentum stays on the device.** A device keeps the velocity v, and the mixed model z0 of its last
+turn, g rounds ago. With g = 1, this is the quasi-global momentum of :mod:`.momentum`::
 
     v <- beta^g v + (1 - beta^g) (z - z0) / g;   v = 0 in its first turn
 
-**Fast uplinks send the second models.** In the one-peer exponential graph, each model has two
-readers. The slowest holder passes its second one to the fastest holder, the next slowest to the
-next fastest, and so on, as long as three uploads there take less time than two here. A node
-that was not timed yet counts with the lower quartile of the others' speeds. While there are fewer
-live nodes than slots, the graph stays as it is.
+**Fast uplinks serve the second readers.** In the one-peer exponential graph, each model has two
+readers. The slowest holder's second reader is reassigned to the fastest holder, the next slowest's
+to the next fastest, and so on, as long as three uploads of the fast holder take less time than two
+of the slow one. A node that was not timed yet is assumed to have the lower quartile of the others'
+speeds. While there are fewer live nodes than slots, the graph stays as it is.
 
 **All devices count alike.** A slot's column of W then sums to c = 0.5, 1 or 1.5, so it publishes::
 
     p = z + (h - z) / c + beta v
 
-Only weights are divided. In statistics such as BatchNorm's, fast devices count more.
+Only the update of the weights is divided by c. In statistics such as BatchNorm's, fast devices
+count more.
 
 So that the measured speeds can be used, all slots wait for each other after rounds 1, 3, 9, 27 and
 so on.
@@ -45,13 +49,13 @@ PEER_TIMEOUT_S = 2.0
 
 
 def num_slots(num_nodes: int) -> int:
-    """Return the default for so many nodes. Half are idle, so that uploads seldom queue up."""
+    """Return the default number of slots. Half the nodes are idle, so uploads seldom queue up."""
     return min(MAX_SLOTS, num_nodes, max(2, num_nodes // 2))
 
 
 @dataclass(frozen=True)
 class ForDevices(Algorithm):
-    """Momentum at the nodes, on a graph that follows their speeds; ``beta`` is as in Momentum."""
+    """Momentum at the nodes, on a graph adapted to their speeds; ``beta`` is as in Momentum."""
 
     beta: float = 0.8
 
@@ -68,33 +72,33 @@ class ForDevices(Algorithm):
         return {"algorithm": DSGD.name, "momentum": self.beta}
 
     def works_with(self, topology: Topology) -> bool:
-        """Return whether each slot reads one other."""
+        """Return whether the topology is "one-peer-exponential", where a slot reads one other."""
         return topology.spec == TOPOLOGY
 
     def by_speed(self, topology: Topology, round: int, speeds: Sequence[float | None]) -> Topology:
-        """Return the graph of a round in which fast holders have the slow ones' second readers."""
-        known = sorted(filter(None, speeds))
-        # It costs little to spare a node that is fast after all.
-        speed = [one or known[(len(known) - 1) // 4] for one in speeds]
-        slots = sorted(range(len(speed)), key=speed.__getitem__)
-        moved: dict[int, int] = {}
+        """Return one round's graph, with slow holders' second readers moved to fast holders."""
+        measured = sorted(filter(None, speeds))
+        # Assume that an unmeasured node is slow: sparing a node that turns out fast costs little.
+        estimates = [speed or measured[(len(measured) - 1) // 4] for speed in speeds]
+        slots = sorted(range(len(estimates)), key=estimates.__getitem__)
+        new_partners: dict[int, int] = {}
         for slow, fast in zip(slots, reversed(slots), strict=True):
-            if 2 * speed[fast] <= 3 * speed[slow]:
+            if 2 * estimates[fast] <= 3 * estimates[slow]:
                 break
             (reader,) = topology.readers(slow, round)
             if reader != fast:
-                moved[reader] = fast
-        return _with_partners(topology, round, moved) if moved else topology
+                new_partners[reader] = fast
+        return _with_partners(topology, round, new_partners) if new_partners else topology
 
     def init(self, model: Vector) -> State:
-        """Return the state of a node that has not seen the model move."""
+        """Return the state with zero velocity. Its entry "seen" is z0."""
         return State(model, local={"velocity": elementwise(np.zeros_like, model), "seen": model})
 
     def before_training(self, state: State) -> tuple[Vector, State]:
         """Compute the momentum from the movement of the mixed model since the node's last turn."""
-        z, kept = state.model, self.beta**state.gap
-        moved = (1.0 - kept) / state.gap * (z - state.local["seen"])
-        local = {"velocity": kept * state.local["velocity"] + moved, "seen": z}
+        z, decay = state.model, self.beta**state.gap
+        movement = (1.0 - decay) / state.gap * (z - state.local["seen"])
+        local = {"velocity": decay * state.local["velocity"] + movement, "seen": z}
         return z, replace(state, local=local)
 
     def after_training(self, trained: Vector, kept: State) -> State:
@@ -105,11 +109,13 @@ class ForDevices(Algorithm):
         return State(zero_where(published, trained), local=kept.local)
 
 
-def _with_partners(topology: Topology, round: int, moved: dict[int, int]) -> Topology:
-    """Return one round of a one-peer graph, in which the slots of ``moved`` read other ones."""
+def _with_partners(topology: Topology, round: int, new_partners: dict[int, int]) -> Topology:
+    """Return one round of a one-peer graph; ``new_partners`` maps a slot to the slot it reads."""
     size = topology.num_nodes
     partners = [
-        moved[slot] if slot in moved else max(topology.weights(slot, round).keys() - {slot})
+        new_partners[slot]
+        if slot in new_partners
+        else max(topology.weights(slot, round).keys() - {slot})
         for slot in range(size)
     ]
     readers: list[list[int]] = [[] for _ in partners]

@@ -2,8 +2,8 @@
 
 A. Nedic, A. Olshevsky, W. Shi, "Achieving Geometric Convergence for Distributed Optimization over
 Time-Varying Graphs", SIAM J. Optim. 2017, arXiv:1607.03218 (DIGing), with the updates of local
-training in place of gradients. From the mixed model z,
-the slot trains h and publishes p and a tracker y::
+training in place of gradients. From the mixed model z, the slot trains h and publishes p and a
+tracker y::
 
     u = h - z;   y <- W y + u - u_before;   p = z + y;   z' = W p;   y = u_before = 0 at first
 
@@ -53,16 +53,17 @@ class GradientTracking(Algorithm):
         return State(model, {"tracker": zero}, {"update": zero})
 
     def before_training(self, state: State) -> tuple[Vector, tuple[Vector, Vector]]:
-        """Keep z and the tracker without the previous update."""
+        """Train from z; save z and the correction, the mixed tracker minus the previous update."""
         correction = self.keep * (state.mixed["tracker"] - state.own["update"])
         return state.model, (state.model, correction)
 
     def after_training(self, trained: Vector, kept: tuple[Vector, Vector]) -> State:
         """Publish the mixed model, moved by the tracked average update."""
-        z, others = kept
+        z, correction = kept
         update = trained - z
-        # This is z plus the new tracker, written such that all but the weights is from ``trained``.
-        return State(trained + others, {"tracker": others + update}, {"update": update})
+        # This equals z plus the new tracker. Written this way, non-weight arrays come from
+        # ``trained``.
+        return State(trained + correction, {"tracker": correction + update}, {"update": update})
 
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Count the tracker's error as part of u, so that the next round takes it out again."""

@@ -1,4 +1,4 @@
-"""Quasi-global momentum: every slot goes on in the direction in which its mixed model moves.
+"""Quasi-global momentum: every slot continues in the direction in which its mixed model moves.
 
 T. Lin, S. P. Karimireddy, S. U. Stich, M. Jaggi, "Quasi-Global Momentum: Accelerating Decentralized
 Deep Learning on Heterogeneous Data", ICML 2021, arXiv:2102.04761. From the mixed model z, the slot
@@ -6,11 +6,11 @@ trains h and publishes p::
 
     p = h + beta v;   z' = W p;   v <- beta v + (1 - beta) (z' - z);   v = 0 at first
 
-Local momentum follows the data of one node. This one follows the average of the neighbours, which
-is why it helps most when the data of the nodes differ. Lin et al. found the same on CIFAR-10.
+Local momentum follows the data of one node. Quasi-global momentum follows the average of the
+neighbours, so it helps most when the nodes' data differ. Lin et al. found the same on CIFAR-10.
 
-It is independent of a momentum in the user's own optimizer. It sends nothing more in Gossip, and in
-Teleportation one more model each time a slot changes its node.
+It is independent of any momentum in the user's optimizer. It adds no traffic in Gossip. In
+Teleportation, it costs one more model each time a slot changes its node.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Momentum(Algorithm):
     beta: float = 0.9
 
     name: ClassVar[str] = "momentum"
-    # beta v - (1 - beta) z. The next momentum is this plus (1 - beta) z', so one array is enough.
+    # Stores beta v - (1 - beta) z. The next v is this plus (1 - beta) z', so one array is enough.
     own: ClassVar[tuple[str, ...]] = ("momentum",)
     spares_frozen: ClassVar[bool] = True
 
@@ -46,7 +46,7 @@ class Momentum(Algorithm):
 
     @property
     def initial_factors(self) -> tuple[float, ...]:
-        """That of the state without momentum."""
+        """The multiple of the model that :meth:`init` stores to represent v = 0."""
         return (self.beta - 1.0,)
 
     def init(self, model: Vector) -> State:
@@ -54,15 +54,15 @@ class Momentum(Algorithm):
         return State(model, own={"momentum": (self.beta - 1.0) * model})
 
     def before_training(self, state: State) -> tuple[Vector, tuple[Vector, Vector]]:
-        """Compute the momentum v from the movement of the mixed model; keep beta v."""
-        z = (1.0 - self.beta) * state.model
-        carried = self.beta * (state.own["momentum"] + z)
-        return state.model, (carried, carried - z)
+        """Update v from the mixed model's movement; save beta v and the next array to store."""
+        scaled_z = (1.0 - self.beta) * state.model
+        beta_v = self.beta * (state.own["momentum"] + scaled_z)
+        return state.model, (beta_v, beta_v - scaled_z)
 
     def after_training(self, trained: Vector, kept: tuple[Vector, Vector]) -> State:
         """Publish the trained model, moved by beta v, except for its pruned weights."""
-        carried, own = kept
-        return State(zero_where(trained + carried, trained), own={"momentum": own})
+        beta_v, stored = kept
+        return State(zero_where(trained + beta_v, trained), own={"momentum": stored})
 
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Leave the error out of the movement z' - z."""

@@ -1,4 +1,7 @@
-"""The algorithms by name, and their form in a plan."""
+"""The registry of algorithms: looks them up by name, and validates a user's algorithm.
+
+A serialized plan has only an algorithm's name and options, from which each client recreates it.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,8 @@ from .momentum import Momentum
 from .push_sum import PushSum
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
-    one.name: one for one in (DSGD, Momentum, ExactDiffusion, GradientTracking, PushSum, ForDevices)
+    algorithm_type.name: algorithm_type
+    for algorithm_type in (DSGD, Momentum, ExactDiffusion, GradientTracking, PushSum, ForDevices)
 }
 
 
@@ -32,74 +36,74 @@ def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Alg
     """Return the algorithm that :func:`name_of` and :func:`options_of` describe.
 
     A name such as ``my_app.algorithms:Mine`` is imported, within the limits of
-    :mod:`..approved_site`. So it must come from the ServerApp or the user. Raises ``PlanError`` if
-    there is no such algorithm.
+    :mod:`..sites.approved_site`. So the name must come from the ServerApp or the user. Raises
+    ``PlanError`` if there is no such algorithm.
     """
     if isinstance(name, type) and issubclass(name, Algorithm):
         raise PlanError(f"algorithm must be an instance, got a class: write {name.__name__}().")
-    kind = ALGORITHMS.get(str(name))
-    if kind is None:
+    algorithm_type = ALGORITHMS.get(str(name))
+    if algorithm_type is None:
         if ":" not in str(name):
             raise PlanError(
                 f"algorithm must be one of {', '.join(ALGORITHMS)} or an instance of your own "
                 f"subclass of flwr_gossip.server_free.algorithms.Algorithm, got {name!r}."
             )
-        kind = imported("algorithm", str(name))
-    if not (isinstance(kind, type) and issubclass(kind, Algorithm)):
+        algorithm_type = imported("algorithm", str(name))
+    if not (isinstance(algorithm_type, type) and issubclass(algorithm_type, Algorithm)):
         raise PlanError(
             f"{name!r} is not a subclass of flwr_gossip.server_free.algorithms.Algorithm."
         )
     try:
-        return kind(**(options or {}))
+        return algorithm_type(**(options or {}))
     except TypeError as error:
         raise PlanError(f"algorithm {name!r} has other options here: {error}") from None
 
 
 def check_algorithm(algorithm: Algorithm, model: Vector) -> None:
-    """Try an algorithm with the initial model, and raise ``PlanError`` for a mistake in it.
+    """Dry-run an algorithm on the initial model, and raise ``PlanError`` if it is faulty.
 
-    Otherwise all nodes would make the mistake, or go on without a part of the algorithm.
+    Otherwise all nodes would hit the same error, or would run without a part of the algorithm.
     """
     name = type(algorithm).__name__
-    if lost := vars(algorithm).keys() - options_of(algorithm).keys():
+    if unsent := vars(algorithm).keys() - options_of(algorithm).keys():
         raise PlanError(
-            f"algorithm {name} has the parameters {', '.join(lost)}, which clients get only from a "
-            "dataclass. Write @dataclass(frozen=True) above the class, with the "
+            f"algorithm {name} has the parameters {', '.join(unsent)}, which clients get only from "
+            "a dataclass. Write @dataclass(frozen=True) above the class, with the "
             "parameters as its fields."
         )
     try:
-        msgspec.json.encode(options_of(algorithm), enc_hook=_number)
-        state = _checked(algorithm, "init", algorithm.init(model))
-        begun = algorithm.before_training(state)
-        if not isinstance(begun, tuple) or len(begun) != 2:
+        msgspec.json.encode(options_of(algorithm), enc_hook=_encode_number)
+        state = _check_state(algorithm, "init", algorithm.init(model))
+        prepared = algorithm.before_training(state)
+        if not isinstance(prepared, tuple) or len(prepared) != 2:
             raise PlanError(
                 f"algorithm {name}: before_training must return two values, got a "
-                f"{type(begun).__name__}. Return the model to train and what after_training needs "
-                "(or None)."
+                f"{type(prepared).__name__}. Return the model to train and what after_training "
+                "needs (or None)."
             )
-        _checked(algorithm, "after_training", algorithm.after_training(*begun))
+        _check_state(algorithm, "after_training", algorithm.after_training(*prepared))
     except PlanError:
         raise
     except Exception as error:
         raise PlanError(f"algorithm {name} does not work: {with_location(error)}") from None
 
 
-def _checked(algorithm: Algorithm, function: str, state: Any) -> State:
-    """Return the state that a function has returned; raise ``PlanError`` if it is not complete."""
-    where = f"algorithm {type(algorithm).__name__}: {function} returned"
+def _check_state(algorithm: Algorithm, method: str, state: Any) -> State:
+    """Return the result of the algorithm's ``method``; raise ``PlanError`` if it is malformed."""
+    prefix = f"algorithm {type(algorithm).__name__}: {method} returned"
     if not isinstance(state, State):
-        raise PlanError(f"{where} a {type(state).__name__}, but must return a State(model).")
+        raise PlanError(f"{prefix} a {type(state).__name__}, but must return a State(model).")
     for kind in ("mixed", "own", "local"):
-        found, declared = tuple(getattr(state, kind)), getattr(algorithm, kind)
-        if set(found) != set(declared):
+        returned, declared = tuple(getattr(state, kind)), getattr(algorithm, kind)
+        if set(returned) != set(declared):
             raise PlanError(
-                f"{where} a State with {kind} {found}, but the class has {kind} = {declared}. "
+                f"{prefix} a State with {kind} {returned}, but the class has {kind} = {declared}. "
                 "Both must have the same names."
             )
     return state
 
 
-def _number(value: Any) -> Any:
+def _encode_number(value: Any) -> Any:
     """Return the Python number of a numpy scalar, for msgspec."""
     if isinstance(value, np.generic):
         return value.item()
@@ -118,9 +122,9 @@ def warn_of_bias(algorithm: Algorithm) -> None:
     """Warn that models were missing, if the algorithm's corrections need all of them."""
     if not algorithm.kept_bias:
         return
-    lasts = algorithm.kept_bias == 1
-    effect = "for good" if lasts else "until the error has faded"
-    advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if lasts else ""
+    is_permanent = algorithm.kept_bias == 1
+    effect = "for good" if is_permanent else "until the error has faded"
+    advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if is_permanent else ""
     text = (
         "Models were missing, or nodes were away. With algorithm %r, this shifts the global model "
         "%s. If nodes or links are unreliable, use momentum=0.7 instead%s."
@@ -129,11 +133,11 @@ def warn_of_bias(algorithm: Algorithm) -> None:
 
 
 def name_of(algorithm: Algorithm) -> str:
-    """Return the name of a built-in algorithm, or ``module:class`` of the user's own."""
-    kind = type(algorithm)
-    if ALGORITHMS.get(algorithm.name) is kind:
+    """Return the name of a built-in algorithm, or ``module:class`` for a custom one."""
+    algorithm_type = type(algorithm)
+    if ALGORITHMS.get(algorithm.name) is algorithm_type:
         return algorithm.name
-    return f"{kind.__module__}:{kind.__qualname__}"
+    return f"{algorithm_type.__module__}:{algorithm_type.__qualname__}"
 
 
 def options_of(algorithm: Algorithm) -> dict[str, Any]:

@@ -4,8 +4,8 @@ T.-M. H. Hsu, H. Qi, M. Brown, arXiv:1909.06335 (FedAvgM), and S. Reddi et al., 
 Optimization", ICLR 2021, arXiv:2003.00295. The formulas are those of Flower's strategies, with the
 model x from which a round began, and d = mean - x. All slots have the same state.
 
-Only ``serverless`` uses these classes. They are here and not in its folder because stored plans
-name them by the path of this module.
+Only ``serverless`` uses these classes. They are not in its folder because stored plans refer to
+them by the path of this module.
 
 Given Flower's ``FedAvgM``, ``FedAdam``, ``FedYogi`` or ``FedAdagrad``, of either API,
 ``serverless`` has the nodes take the step with the class of the same name in this file. The result
@@ -13,13 +13,13 @@ of the step is the model that is trained next, evaluated and saved. For a subcla
 method, Flower's own code takes the step in the ServerApp instead, which costs the server two models
 in each round. With a checkpoint, the nodes always take it.
 
-The ServerApp's model reaches the nodes uncompressed. Its optimizer would take a rounding error in
-that model for a part of the next d, and an adaptive step can be much larger than d.
+The ServerApp's model reaches the nodes uncompressed. Its optimizer would mistake a rounding error
+in that model for a part of the next d, and an adaptive step can be much larger than d.
 
 All nodes need the same exact average. So topologies other than "complete", ``weighting="equal"``,
-``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation. Of the codecs,
-only "update:..." works, whose errors are small beside d. A secure sum rounds all numbers of an
-array to the same grid instead, so there it works only with FedAvgM, which is linear in d.
+``robust`` and ``max_staleness`` are refused, and so is the vectorized simulation. The only codecs
+that work are "update:...", whose errors are small compared with d. A secure sum rounds all numbers
+of an array to the same grid instead, so it works only with FedAvgM, which is linear in d.
 
 If the nodes take the step, these points matter in a comparison with Flower:
 
@@ -35,8 +35,8 @@ If the nodes take the step, these points matter in a comparison with Flower:
   in different orders.
 
 The state is x and the moments: two models' worth for FedAvgM, and three for the others. Each node
-puts it into its own peer in every round, which needs that much more memory. A node that was active
-in the previous round fetches nothing but the average. One that is newly sampled, or returns, also
+stores it at its own peer in every round, which needs that much more memory. A node that was active
+in the previous round fetches only the average. A node that is newly sampled, or returns, also
 fetches the state from any node of the previous round. No codec compresses that state.
 """
 
@@ -57,7 +57,10 @@ Array = NDArray[Any]
 
 
 class ServerOptimizer(Algorithm):
-    """Carries the state through a training for :mod:`.server_step`, which calls the step."""
+    """Base class that carries the optimizer's state unchanged through a local update.
+
+    The clients of ``serverless`` call :meth:`step` after mixing, in :mod:`.server_step`.
+    """
 
     own: ClassVar[tuple[str, ...]] = (START, "server-momentum")
     steps_after_mixing: ClassVar[bool] = True
@@ -76,7 +79,7 @@ class ServerOptimizer(Algorithm):
 
     @abstractmethod
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
-        """Return the state of one array after ``round``; both are in the order of ``own``."""
+        """Return one array's state after ``round``. Both states are in the order of ``own``."""
 
 
 @dataclass(frozen=True)
@@ -102,9 +105,9 @@ class FedAdagrad(ServerOptimizer):
     beta_1: float
     beta_2: float
 
-    # The last one is sqrt(v), since v itself would underflow in half precision.
+    # "server-scale" is sqrt(v), since v itself would underflow in half precision.
     own: ClassVar[tuple[str, ...]] = (*ServerOptimizer.own, "server-scale")
-    _is_adaptive: ClassVar[bool] = True  # read by the rules for options
+    _is_adaptive: ClassVar[bool] = True  # read by the compatibility rules for options
 
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
         """Return x, m and sqrt(v)."""
@@ -122,14 +125,14 @@ class FedAdagrad(ServerOptimizer):
 
 
 class FedYogi(FedAdagrad):
-    """The same with v <- v - (1 - beta_2) d^2 sign(v - d^2)."""
+    """Like FedAdagrad, with v <- v - (1 - beta_2) d^2 sign(v - d^2)."""
 
     def _second_moment(self, v: Array, square: Array) -> Array:
         return np.asarray(v - (1 - self.beta_2) * square * np.sign(v - square))
 
 
 class FedAdam(FedAdagrad):
-    """The same with v <- beta_2 v + (1 - beta_2) d^2, and a bias correction of eta."""
+    """Like FedAdagrad, with v <- beta_2 v + (1 - beta_2) d^2, and a bias correction of eta."""
 
     def _second_moment(self, v: Array, square: Array) -> Array:
         return np.asarray(self.beta_2 * v + (1 - self.beta_2) * square)

@@ -1,4 +1,9 @@
-"""Applies an algorithm to the weights of a model, and to none of its other arrays."""
+"""Adapts an algorithm for the clients, so that it changes only the weights of a model.
+
+Each array has a *role*, such as weights, statistics (BatchNorm's) or counters. Roles may be
+guessed, so the wrappers also return *findings*: (kind, array name) pairs that report where a guess
+has affected the result.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from .overlap import START, is_partly_pruned
 
 
 class Begun(NamedTuple):
-    """The model to train, and what ``after_training`` needs."""
+    """The result of ``before_training``: the model to train, and what ``after_training`` needs."""
 
     start: Model
     saved_state: Any
@@ -27,21 +32,21 @@ class Begun(NamedTuple):
 
 
 class Finished(NamedTuple):
-    """The state that a slot publishes and keeps."""
+    """The result of ``after_training``: the state that a slot publishes and keeps."""
 
     state: State
     findings: Findings = frozenset()
 
 
 class Represented(NamedTuple):
-    """The model that a mixed state stands for."""
+    """The result of ``model``: the model that a mixed state stands for."""
 
     model: Model
     findings: Findings = frozenset()
 
 
 def for_clients(algorithm: Algorithm, roles: Roles) -> ClientAlgorithm:
-    """Return the algorithm in the form in which clients run it."""
+    """Wrap the algorithm in the :class:`ClientAlgorithm` that suits it."""
     if algorithm.overlaps:
         return _Overlapping(algorithm, roles)
     if type(algorithm) is DSGD:  # it changes no array, but a subclass may
@@ -51,9 +56,9 @@ def for_clients(algorithm: Algorithm, roles: Roles) -> ClientAlgorithm:
 
 @dataclass(frozen=True)
 class ClientAlgorithm:
-    """The functions of an :class:`.Algorithm`, which also return where a guess has mattered.
+    """The methods of an :class:`.Algorithm` for a client's models, with findings in their results.
 
-    This class itself applies the algorithm as it is, so it finds nothing.
+    This base class applies the algorithm unchanged, so it has no findings.
     """
 
     inner: Algorithm
@@ -67,12 +72,12 @@ class ClientAlgorithm:
         """Return the model to train."""
         return Begun(*self.inner.before_training(state))
 
-    def after_training(self, trained: Model, kept: Any) -> Finished:
+    def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish."""
-        return Finished(self.inner.after_training(self._tensors(trained), kept))
+        return Finished(self.inner.after_training(self._tensors(trained), saved_state))
 
     def after_rounding(self, own: Mapping[str, Model], error: State) -> Mapping[str, Model]:
-        """Return the slot's own arrays, corrected for the error of a codec."""
+        """Return the slot's unmixed arrays, ``State.own``, corrected for the error of a codec."""
         state = self._state(replace(error, own=own))
         return self.inner.after_rounding(state.own, replace(state, own={}))
 
@@ -81,11 +86,12 @@ class ClientAlgorithm:
         return Represented(self.inner.model(state))
 
     def _state(self, state: State) -> State:
-        mixed, own, local = (
-            {key: self._tensors(one) for key, one in part.items()}
-            for part in (state.mixed, state.own, state.local)
+        """Return the state with its models as :class:`.Tensors`, which support arithmetic."""
+        mixed, unmixed, local = (
+            {key: self._tensors(model) for key, model in models.items()}
+            for models in (state.mixed, state.own, state.local)
         )
-        return State(self._tensors(state.model), mixed, own, state.mass, local, state.gap)
+        return State(self._tensors(state.model), mixed, unmixed, state.mass, local, state.gap)
 
     def _tensors(self, model: Model) -> Tensors:
         tensors = Tensors(model)
@@ -94,108 +100,117 @@ class ClientAlgorithm:
 
 
 class WeightsOnly(ClientAlgorithm):
-    """Wraps an algorithm, which may be the user's own and compute anything with any array.
+    """Wraps an algorithm, which may be a custom one that computes anything with any array.
 
-    Whatever it returns, arrays that are no weights and those that no training has changed yet are
-    mixed as in D-SGD. The findings are the presumed variances whose step was left out.
+    Whatever the algorithm returns, non-weight arrays and arrays that no training has changed yet
+    are mixed as in D-SGD. The findings name the presumed variances whose step was skipped to keep
+    them positive.
     """
 
     def before_training(self, state: State) -> Begun:
-        """Return the model to train; keep the names of the arrays that are still constants."""
+        """Return the model to train, and save the names of the arrays that are still unchanged."""
         unchanged = self._unchanged(state.model, state.model)
-        moved, kept = self.inner.before_training(self._state(state))
-        start, findings = self._restored(moved, state.model, unchanged)
-        return Begun(start, (kept, unchanged), findings)
+        proposed, inner_state = self.inner.before_training(self._state(state))
+        start, findings = self._restored(proposed, state.model, unchanged)
+        return Begun(start, (inner_state, unchanged), findings)
 
-    def after_training(self, trained: Model, kept: Any) -> Finished:
-        """Return the state to publish, which has further arrays only for weights."""
-        inner_kept, unchanged = kept
-        state = self.inner.after_training(self._tensors(trained), inner_kept)
-        others = {name for name, array in trained.items() if not self.roles.is_trained(name, array)}
-        mixed, own, local = (
-            {key: {n: a for n, a in one.items() if n not in others} for key, one in part.items()}
-            for part in (state.mixed, state.own, state.local)
+    def after_training(self, trained: Model, saved_state: Any) -> Finished:
+        """Return the state to publish, whose extra arrays cover only the weights."""
+        inner_state, unchanged = saved_state
+        state = self.inner.after_training(self._tensors(trained), inner_state)
+        non_weights = {
+            name for name, array in trained.items() if not self.roles.is_trained(name, array)
+        }
+        mixed, unmixed, local = (
+            {
+                key: {n: a for n, a in arrays.items() if n not in non_weights}
+                for key, arrays in models.items()
+            }
+            for models in (state.mixed, state.own, state.local)
         )
         model, findings = self._restored(state.model, trained, self._unchanged(trained, unchanged))
-        return Finished(State(model, mixed, own, local=local), findings)
+        return Finished(State(model, mixed, unmixed, local=local), findings)
 
     def model(self, state: State) -> Represented:
         """Return the model that a mixed state stands for."""
-        moved = self.inner.model(self._state(state))
+        proposed = self.inner.model(self._state(state))
         unchanged = self._unchanged(state.model, state.model)
-        return Represented(*self._restored(moved, state.model, unchanged))
+        return Represented(*self._restored(proposed, state.model, unchanged))
 
     def _unchanged(self, model: Model, names: Collection[str]) -> set[str]:
         return {name for name in names if self.roles.is_unchanged(name, model[name])}
 
     def _restored(
-        self, moved: Model, plain: Model, unchanged: Collection[str]
+        self, proposed: Model, original: Model, unchanged: Collection[str]
     ) -> tuple[Tensors, Findings]:
-        """Return the weights of ``moved`` with all other arrays of ``plain``."""
-        restored = self._tensors(plain)
+        """Return ``original`` with the ``proposed`` weights, except for ``unchanged`` arrays."""
+        merged = self._tensors(original)
         findings: set[tuple[Finding, str]] = set()
-        for name, array in plain.items():
+        for name, array in original.items():
             is_weight = self.roles.is_trained(name, array) and name not in unchanged
-            if is_weight and moved[name] is not array:
-                restored[name] = self.roles.kept_positive(name, moved[name], array)
-                if restored[name] is not moved[name]:
+            if is_weight and proposed[name] is not array:
+                merged[name] = self.roles.kept_positive(name, proposed[name], array)
+                if merged[name] is not proposed[name]:
                     findings.add(("kept positive", name))
-        return restored, frozenset(findings)
+        return merged, frozenset(findings)
 
 
 class _Overlapping(WeightsOnly):
-    """Wraps :class:`.Overlap`, whose start is a whole model that must not wait for the mixed one.
+    """Wraps :class:`.Overlap`, whose start is a full model that must not wait for the mixed model.
 
-    Arrays that are no weights are published as they were trained. Their next start is the mean of
-    that and the mixed array, so they stay valid. Statistics go on from whichever of the two is
-    further ahead, and counters from their own value. Further findings are the arrays in which a
-    slot has kept a zero that others do not have.
+    Non-weight arrays are published as trained. Their next start is the mean of the trained and the
+    mixed array, so they stay valid. Statistics continue from whichever of the two is further ahead,
+    and counters from their trained value. The findings also name the arrays in which this slot has
+    pruned a weight that other slots have kept.
     """
 
     def before_training(self, state: State) -> Begun:
-        """Train from the slot's own start; keep the state."""
+        """Train from the slot's start model, and save the whole state."""
         return Begun(state.own[START], state)
 
-    def after_training(self, trained: Model, kept: Any) -> Finished:
+    def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish."""
-        roles, z, given = self.roles, kept.model, kept.own[START]
-        state = self.inner.after_training(self._tensors(trained), self._state(kept))
-        others = {name for name, array in trained.items() if not roles.is_trained(name, array)}
-        weights = trained.keys() - others
+        roles, z, start = self.roles, saved_state.model, saved_state.own[START]
+        state = self.inner.after_training(self._tensors(trained), self._state(saved_state))
+        non_weights = {name for name, array in trained.items() if not roles.is_trained(name, array)}
+        weights = trained.keys() - non_weights
         pruned: Findings = frozenset(
-            ("partly pruned", name) for name in weights if is_partly_pruned(given[name], z[name])
+            ("partly pruned", name) for name in weights if is_partly_pruned(start[name], z[name])
         )
-        shared = [name for name in others if roles.of(name, trained[name]) != Role.COUNTERS]
-        halves = {0: {n: trained[n] for n in shared}, 1: {n: z[n] for n in shared}}
-        # A frozen array takes the mixed value, and so comes to rest. The rule would change its last
-        # bits, and the momentum would move it on.
-        same = [name for name, array in trained.items() if same_bits(array, given[name])]
-        resting = {
+        averaged = [name for name in non_weights if roles.of(name, trained[name]) != Role.COUNTERS]
+        halves = {0: {n: trained[n] for n in averaged}, 1: {n: z[n] for n in averaged}}
+        # A frozen array takes the mixed value, and so stops changing. Overlap's formula would alter
+        # its last bits, and the momentum would keep moving it.
+        untouched = [name for name, array in trained.items() if same_bits(array, start[name])]
+        frozen = {
             name: z[name]
-            for name in same
+            for name in untouched
             if roles.is_averaged(name, z[name])
-            if len(same) < len(trained) or roles.is_unchanged(name, z[name])
+            if len(untouched) < len(trained) or roles.is_unchanged(name, z[name])
         }
-        own = {
-            key: {n: a for n, a in one.items() if n not in others} for key, one in state.own.items()
+        unmixed = {
+            key: {n: a for n, a in arrays.items() if n not in non_weights}
+            for key, arrays in state.own.items()
         }
-        own[START], in_start = self._restored(state.own[START], trained, ())
+        unmixed[START], start_findings = self._restored(state.own[START], trained, ())
         ahead = {
-            name: _further(given[name], trained[name], z[name])
-            for name in shared
+            name: _further_ahead(start[name], trained[name], z[name])
+            for name in averaged
             if roles.of(name, trained[name]) == Role.STATISTICS
-            if given[name].shape == trained[name].shape == z[name].shape  # observers may grow
+            if start[name].shape == trained[name].shape == z[name].shape  # observers may grow
         }
-        own[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | ahead | resting
-        model, in_model = self._restored(state.model, trained, ())
-        return Finished(State(model | resting, own=own), pruned | in_start | in_model)
+        unmixed[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | ahead | frozen
+        model, model_findings = self._restored(state.model, trained, ())
+        return Finished(
+            State(model | frozen, own=unmixed), pruned | start_findings | model_findings
+        )
 
 
-def _further(given: Array, trained: Array, mixed: Array) -> Array:
-    """Return the trained numbers, or the mixed ones if these lie further in the same direction.
+def _further_ahead(start: Array, trained: Array, mixed: Array) -> Array:
+    """Return, per element, ``trained``, or ``mixed`` if it is further in the training's direction.
 
-    The mixed statistics are a round older, so a node with many steps would lose speed by them. A
-    node with few steps would keep much of the initial values without them.
+    The mixed statistics are a round older, so they would slow down a node with many steps. Without
+    them, a node with few steps would keep much of the initial values.
     """
-    is_ahead = (given < trained) & (trained < mixed) | (given > trained) & (trained > mixed)
+    is_ahead = (start < trained) & (trained < mixed) | (start > trained) & (trained > mixed)
     return np.where(is_ahead, mixed, trained)

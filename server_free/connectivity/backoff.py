@@ -1,4 +1,7 @@
-"""The growing pause of a node that keeps failing, at the client and at the ServerApp."""
+"""Exponential backoff, in rounds, for a node whose training keeps failing.
+
+The client and the ServerApp both use it to determine the rounds in which that node pauses.
+"""
 
 from __future__ import annotations
 
@@ -7,28 +10,28 @@ from dataclasses import dataclass
 from flwr_gossip.server_free.plans import VACANT, Plan
 
 PATIENCE = 5
-"""Failures in a row after which a node pauses. Until then it tries every round, as with FedAvg."""
+"""Consecutive failures after which a node pauses. Until then it tries every round, as in FedAvg."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
     """The failures of a node since its last successful training.
 
-    Each pause has half as many rounds as have passed since the first of them.
+    Each pause lasts half as many rounds as have passed since the first failure.
 
     Attributes
     ----------
     count : int
         The number of failures.
     since : int
-        The round of the first one.
+        The round of the first failure.
     paused_until : int
         The last round of the current pause.
     is_harmless : bool
         Whether the latest failure has cost the other nodes nothing, so that no pause follows.
     has_crashed : bool
         Whether the latest failure has ended the node's client. Such a node is absent during its
-        pause; any other one passes models on.
+        pause, whereas other pausing nodes still pass models on.
     """
 
     count: int = 0
@@ -42,15 +45,16 @@ class Backoff:
         return round <= self.paused_until
 
     def after_failure(self, plan: Plan, round: int, has_crashed: bool = False) -> Backoff:
-        """Return the failures with one more, in ``round``.
+        """Return the backoff after another failure, in ``round``.
 
-        If all active nodes average exactly, the others count alike without this node's model, as
-        with FedAvg. Only a crash does harm then, since they may have to wait for the node.
+        If all active nodes average exactly, the others keep equal weights without this node's
+        model, as with FedAvg. Only a crash does harm then, since they may have to wait for the
+        node.
         """
         active = plan.active(round)
-        first = next(slot for slot, node in enumerate(active) if node != VACANT)
-        num_held = len(active) - active.count(VACANT)
-        is_harmless = not has_crashed and len(plan.group(first, round, least=2)) == num_held
+        first_slot = next(slot for slot, node in enumerate(active) if node != VACANT)
+        num_holders = len(active) - active.count(VACANT)
+        is_harmless = not has_crashed and len(plan.group(first_slot, round, least=2)) == num_holders
         count = self.count + 1
         since = self.since or round
         paused_until = self.paused_until

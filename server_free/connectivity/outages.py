@@ -1,4 +1,4 @@
-"""The time for which a run waits when its network or its coordinator is away."""
+"""The time limit for waiting out an outage of a run's network or coordinator."""
 
 OUTAGE_S = 6 * 3600.0
 """Seconds for which the ServerApp, or a site, waits in one outage before it gives up.

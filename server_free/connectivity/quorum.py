@@ -1,20 +1,23 @@
-"""Decides who goes on when connections are lost, as pure functions.
+"""Majority quorum rules that decide which side of a network partition continues training.
 
-The *voters* of an order are the live nodes that have had an order before. A client that misses a
-model because of silence counts them. With a majority it goes on without that model. Otherwise
-it pauses, and tells the ServerApp whom it hears. So at most one side goes on by itself, and the
-ServerApp chooses one only if none can.
+These pure functions prevent a split brain. Both the clients and the ServerApp call them.
 
-If exactly half reach each other, the ServerApp tells one half to go on, within a minute, unless the
-relay is away. If all groups are smaller, it may let the largest go on after ten minutes.
+The *voters* of an order are the live nodes that have had an order before. When a model is missing
+because its holder is silent, a client counts the voters that it can reach. With a majority, it
+continues without that model. Otherwise it pauses, and reports the reachable nodes to the ServerApp.
+So at most one side continues by itself, and the ServerApp chooses a side only if none can.
 
-The rule is the same for all topologies. Hearing a neighbour is not enough in a sparse one, since
-both arcs of a broken ring would then train on.
+If exactly half reach each other, the ServerApp tells one half to continue, within a minute, unless
+the relay is down. If all sides are smaller, it may let the largest continue after ten minutes.
 
-Pauses need leases. Without them, a site goes on with the models that it gets. So it does if a
+The rule is the same for all topologies. In a sparse one, reaching a neighbour is not enough, since
+both arcs of a broken ring would then keep training.
+
+Pauses need leases. Without them, a site continues with the models that it gets, as it does if a
 firewall refuses its connections instead of dropping them. The verdict says if two sides trained
-apart. A link that breaks within a round can leave one site with a model that another lacks. They
-then start that one round from different means, and ``result.missing_models`` says who lacked what.
+separately. A link that breaks within a round can leave one site with a model that another is
+missing. They then start that one round from different means, which ``result.missing_models``
+records.
 
 While the ServerApp is away, a strategy that orders each round waits, as under FedAvg. It still
 samples from all nodes. Pauses and outages do not count toward ``timeout``.
@@ -32,20 +35,20 @@ from flwr_gossip.server_free.support.logs import node_list
 Nodes = frozenset[int]
 
 NO_MAJORITY_S = 600.0
-"""Seconds after which the ServerApp lets a side go on that has less than half of the voters."""
+"""Seconds after which the ServerApp lets a side with less than half of the voters continue."""
 
 
 @dataclass(frozen=True, slots=True)
 class Headcount:
-    """The answers that one node has got from the peers of others; it always hears itself."""
+    """The result of one node's poll of the other peers. The caller always reaches itself."""
 
     reachable: Nodes
     down: Nodes = frozenset()
-    """Their machines refuse the connection. So they train on no side, and are not counted."""
+    """Nodes whose machines refuse the connection. They train on no side, and are not counted."""
     gone_on: Nodes = frozenset()
-    """Those of ``reachable`` that have done without the caller's models, or have a later order."""
+    """The reachable nodes that went on without the caller's models, or have a later order."""
     in_step: Nodes = frozenset()
-    """Those of ``reachable`` that work on the caller's order, and count on the caller."""
+    """The reachable nodes that work on the caller's order, and still expect the caller's models."""
     lacks_relay: bool = False
     """True if the run has relays, and none of them leads to the caller."""
 
@@ -53,7 +56,7 @@ class Headcount:
 class PauseState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of a client that waits for the models of ``round`` from the nodes ``awaited``.
 
-    The other fields are those of its latest :class:`Headcount`.
+    The other fields come from its latest :class:`Headcount`; ``heard`` is the reachable nodes.
     """
 
     round: int
@@ -69,71 +72,73 @@ class PauseState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return f"no relay leads to it, and {side}" if self.lacks_relay else side
 
 
-def has_majority(voters: Set[int], heard: Set[int], down: Set[int] = frozenset()) -> bool:
-    """Return whether more than half of the voters that are not ``down`` are ``heard``."""
-    counted = voters - down
-    return 2 * len(counted & heard) > len(counted)
+def has_majority(voters: Set[int], reachable: Set[int], down: Set[int] = frozenset()) -> bool:
+    """Return whether more than half of the voters that are not ``down`` are ``reachable``."""
+    eligible = voters - down
+    return 2 * len(eligible & reachable) > len(eligible)
 
 
 def may_go_on(voters: Set[int], count: Headcount, holder: int) -> bool:
-    """Return whether a client may do without the model of a silent ``holder``."""
+    """Return whether a client may continue without the model of a silent ``holder``."""
     return holder in count.down or has_majority(voters, count.reachable, count.down)
 
 
 def is_cut_off(voters: Set[int], count: Headcount, unreached: Set[int]) -> bool:
-    """Return whether a client without a vote must wait for the voters that its probes have missed.
+    """Return whether a non-voting client must wait for ``unreached``, voters whose probes failed.
 
-    Hearing one voter is enough, since the client then belongs to that one's side.
+    Reaching one voter is enough to continue, since the client then belongs to that voter's side.
     """
     return voters.isdisjoint(count.reachable) and not unreached <= count.down
 
 
 def is_left_behind(count: Headcount, has_paused: bool) -> bool:
-    """Return whether a client whose neighbour has dropped a model must end its order.
+    """Return whether a client must end its order because a neighbour has evicted a needed model.
 
-    The others must outnumber it and its side, or a single faulty node could end the order of any
-    reader. After a pause two are enough: in a large ring, only the nodes nearby know of it yet.
+    The nodes that went on must outnumber the client's side, itself included, or a single faulty
+    node could end the order of any reader. After a pause, two are enough: in a large ring, only the
+    nearby nodes know of it yet.
     """
     return len(count.gone_on) > len(count.in_step) or (has_paused and len(count.gone_on) >= 2)
 
 
 @dataclass(frozen=True, slots=True)
 class Standstill:
-    """All that the ServerApp knows about an order in which nodes have paused."""
+    """The ServerApp's view of an order in which nodes have paused."""
 
     voters: Nodes
-    """Without those that have become absent, unless they may train on unheard."""
+    """The voters, without nodes that have become absent, unless these may train out of contact."""
     reached: Nodes
-    """The live nodes that the ServerApp hears, also those that have no vote."""
+    """The live nodes that the ServerApp is in contact with, including non-voters."""
     pauses: Mapping[int, PauseState]
-    """Node -> its pause, for those among ``reached``."""
+    """Node -> its pause, for the paused nodes in ``reached``."""
     is_standing: bool
-    """True if the order has further rounds, which a majority could train unheard."""
+    """True if the order has further rounds, which a majority could train out of contact."""
     is_settled: bool
-    """True if the pauses have not changed for long enough to be more than a short break."""
+    """True if the pauses have been stable for long enough to rule out a short interruption."""
     paused_s: float
     """The age of the oldest pause."""
     finished: Nodes = frozenset()
-    """The voters that have replied. Those without a part count only once no voter is awaited."""
+    """The voters that have replied. Voters not sent the order count once no voter is awaited."""
 
 
 def side_to_go_on(state: Standstill) -> Nodes | None:
-    """Return the nodes that the ServerApp lets go on without all others, or None to wait."""
+    """Return the side that the ServerApp lets continue without the other nodes, or None to wait."""
     if not (state.pauses and state.is_settled):
         return None
-    down = frozenset().union(*(one.down for one in state.pauses.values())) - state.reached
+    down = frozenset().union(*(pause.down for pause in state.pauses.values())) - state.reached
     voters = (state.voters or state.reached) - down
     working = state.reached - state.pauses.keys()
 
     def rank(side: Nodes) -> tuple[int, bool, int]:
+        # Prefer more voters, then the side that has not paused, then the lowest node.
         return len(side & voters), side == working, -min(side, default=0)
 
     sides = _sides(state.pauses, state.reached)
     largest = max(sides, key=rank)
     if has_majority(voters, largest):
         return largest
-    # A relay says nothing about its sites.
-    lacks_relay = any(one.lacks_relay for one in state.pauses.values())
+    # A relay's outage says nothing about the sites behind it, so it suspends the next two rules.
+    lacks_relay = any(pause.lacks_relay for pause in state.pauses.values())
     if not lacks_relay and has_majority(voters, state.finished & working):
         return working
     # A node that has not paused may belong to a majority.
@@ -142,37 +147,39 @@ def side_to_go_on(state: Standstill) -> Nodes | None:
         return largest
     if state.paused_s < NO_MAJORITY_S:
         return None
+    # A majority that the ServerApp cannot reach may still be training.
     if state.is_standing and has_majority(voters, voters - state.reached):
         return None
     return max([*sides, working], key=rank)
 
 
 def _sides(pauses: Mapping[int, PauseState], reached: Nodes) -> list[Nodes]:
-    """Return the groups around paused nodes in which models can get from each node to any other.
+    """Return the strongly connected components of the ``reached`` nodes that have a paused node.
 
-    A node that has not paused is taken to hear those that hear it.
+    Within a component, models can get from each node to any other. A node that has not paused is
+    assumed to reach the nodes that reach it.
     """
-    hears: dict[int, set[int]] = {node: set() for node in reached}
-    heard_by: dict[int, set[int]] = {node: set() for node in reached}
+    reaches: dict[int, set[int]] = {node: set() for node in reached}
+    reached_by: dict[int, set[int]] = {node: set() for node in reached}
     for node, pause in pauses.items():
         for other in pause.heard & reached:
-            hears[node].add(other)
-            heard_by[other].add(node)
+            reaches[node].add(other)
+            reached_by[other].add(node)
             if other not in pauses:
-                hears[other].add(node)
-                heard_by[node].add(other)
+                reaches[other].add(node)
+                reached_by[node].add(other)
     sides: list[Nodes] = []
     for node in sorted(pauses):
         if not any(node in side for side in sides):
-            sides.append(_closure(node, hears) & _closure(node, heard_by))
+            sides.append(_closure(node, reaches) & _closure(node, reached_by))
     return sides
 
 
 def _closure(start: int, edges: Mapping[int, Set[int]]) -> Nodes:
-    found = {start}
+    reachable = {start}
     unvisited = [start]
     while unvisited:
-        new = edges[unvisited.pop()] - found
-        found |= new
+        new = edges[unvisited.pop()] - reachable
+        reachable |= new
         unvisited += new
-    return frozenset(found)
+    return frozenset(reachable)

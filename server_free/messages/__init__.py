@@ -1,6 +1,9 @@
 """Messages between the ServerApp and the clients.
 
-This file has what all share; :mod:`.requests` and :mod:`.reports` have those about work.
+This file has the encoding, the join handshake, and the types that several messages share, such as
+exchange options and records of missing models. :mod:`.requests` has the ServerApp's requests for
+work, and :mod:`.reports` the nodes' replies. In this package, "the project" is the user's Flower
+app.
 
 Each message is a msgspec struct. :meth:`Payload.to_values` turns it into the values of one
 Flower record, and :func:`read` checks the type of every field on arrival. A record cannot be
@@ -39,25 +42,25 @@ INITIAL_RECORD = "flwr-gossip.initial"
 """Key of the ArrayRecord with the initial arrays in a node's first message."""
 
 PRIVATE_RECORD = "flwr-gossip.private"
-"""Key of the private layers in a node's first message, and name of them in its Flower context."""
+"""Key of the private layers in a node's first message, and their name in its Flower context."""
 
 GIVEN_RECORD = "flwr-gossip.given"
-"""Key of the arrays that round 1 hands out, if others stand in for them in ``INITIAL_RECORD``."""
+"""Key of the user's original arrays for round 1, if ``INITIAL_RECORD`` has placeholders."""
 
 UPLOAD_RECORD = "flwr-gossip.upload"
 """Key of a model that the project's strategy has changed, in the message that delivers it."""
 
 CHANGE_RECORD = "flwr-gossip.change"
-"""In a reply: the mean for the ServerApp, as in :mod:`.compression.changes`."""
+"""Key of the mean for the ServerApp in a reply, encoded as in :mod:`.compression.changes`."""
 
 FIRST_REPLY_RECORD = "flwr-gossip.first-reply"
-"""Name of the kept calls of a first segment that may begin again, in the node's Flower context."""
+"""Name, in a node's Flower context, of the cached calls of a first segment that may restart."""
 
 BUDGET_RECORD = "flwr-gossip.budget"
 """Name of a copy of the node's privacy budget in its Flower context."""
 
 CHECKPOINT_REF_RECORD = "flwr-gossip.bookmark"
-"""Name of the note in a node's Flower context that says which saved state it has."""
+"""Name, in a node's Flower context, of the reference to the saved state that the node has."""
 
 STAMP_RECORD = "flwr-gossip.stamp"
 """Key of the :class:`Stamp` in a message of the project."""
@@ -76,11 +79,12 @@ SERVER = "the ServerApp"
 MAX_COUNT = 2**63 - 1
 Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
 MAX_SECONDS = 1e11
-"""As a Unix time, this is the year 5138."""
+"""The upper bound of durations and timestamps. As a Unix time, this is the year 5138."""
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=MAX_SECONDS)]
 NonNegative = Annotated[float, msgspec.Meta(ge=0)]
 
 MOST_MIXER_METRICS, MAX_METRIC_NAME = 1000, 200
+"""The maximum number of a mixer's metrics in one round, and the maximum length of their names."""
 
 
 PlainRecords = dict[str, tuple[Literal["metrics", "config", "arrays"], dict[str, Any]]]
@@ -91,7 +95,7 @@ ReplyForm = tuple[str, tuple[tuple[str, str, tuple[Count, ...], Count], ...]]
 
 
 class _MissingRow(NamedTuple):
-    """A :class:`MissingModel` whose ``reason`` and ``used`` are places in a list of texts."""
+    """A :class:`MissingModel` whose ``reason`` and ``used`` are indices into a list of texts."""
 
     round: int
     slot: int
@@ -112,9 +116,12 @@ MissingTable = tuple[list[str], list[_MissingRow]]
 Finding = Literal[
     "kept positive", "update kept positive", "made negative", "partly pruned", "rounded to float16"
 ]
-"""An algorithm's step or a late node's update was left out for a presumed variance, a server
-optimizer took one below zero, overlap took a zero for pruned although other nodes train it, or a
-training returned more precision than the initial array has."""
+"""Something noteworthy that happened to an array during training.
+
+In order: an algorithm's step, or a late node's update, was skipped for a presumed variance; a
+server optimizer made a presumed variance negative; overlap treated a zero as pruned although other
+nodes train that weight; a training returned more precision than the initial array has.
+"""
 
 Findings = frozenset[tuple[Finding, str]]
 """Findings, each with the name of its array."""
@@ -133,16 +140,16 @@ def encoded(payload: msgspec.Struct) -> bytes:
     try:
         return msgspec.msgpack.encode(payload)
     except (TypeError, OverflowError, UnicodeEncodeError):  # rare, in users' metrics and errors
-        fields = msgspec.to_builtins(payload, builtin_types=(bytes,), enc_hook=_plain)
-        return msgspec.msgpack.encode(_plain(fields))
+        fields = msgspec.to_builtins(payload, builtin_types=(bytes,), enc_hook=_make_encodable)
+        return msgspec.msgpack.encode(_make_encodable(fields))
 
 
-def _plain(value: Any) -> Any:
-    """Return a value without subclasses, half surrogate pairs, or integers beyond 64 bits."""
+def _make_encodable(value: Any) -> Any:
+    """Return a value without subclasses, lone surrogates, or integers beyond 64 bits."""
     if isinstance(value, dict):
-        return {_plain(key): _plain(inner) for key, inner in value.items()}
+        return {_make_encodable(key): _make_encodable(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(inner) for inner in value]
+        return [_make_encodable(inner) for inner in value]
     if isinstance(value, str):
         return value.encode(errors="backslashreplace").decode()
     if isinstance(value, int) and not isinstance(value, bool):
@@ -151,15 +158,18 @@ def _plain(value: Any) -> Any:
 
 
 class Payload(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Base class of all messages; fields that were left at their default are not sent."""
+    """Base class of all messages; fields that were left at their default are not sent.
+
+    ``KIND`` tags the message's type, and ``READER`` names its recipient in errors.
+    """
 
     KIND: ClassVar[str] = ""
     READER: ClassVar[str] = "this ClientApp"
 
     def to_values(self) -> dict[str, Any]:
         """Return the fields, with the kind, the protocol and the plugin version."""
-        head = {"kind": self.KIND, "protocol": PROTOCOL, "version": plugin_version()}
-        return head | self._fields()
+        header = {"kind": self.KIND, "protocol": PROTOCOL, "version": plugin_version()}
+        return header | self._fields()
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": encoded(self)}
@@ -170,6 +180,8 @@ class Payload(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class _Plain(Payload, frozen=True, kw_only=True):
+    """A message whose fields are plain record values, which any release can read."""
+
     def _fields(self) -> dict[str, Any]:
         return dict(msgspec.to_builtins(self))
 
@@ -181,7 +193,7 @@ class _Plain(Payload, frozen=True, kw_only=True):
 class JoinRequest(_Plain, frozen=True, kw_only=True):
     """Asks a client for its identity and the address of its peer.
 
-    With ``tickets``, the reply has a failure unless one of their relays admits that peer.
+    With relay ``tickets``, the reply has a failure unless one of their relays admits that peer.
     """
 
     KIND: ClassVar[str] = "join request"
@@ -190,16 +202,17 @@ class JoinRequest(_Plain, frozen=True, kw_only=True):
 
 
 class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The division of the work of an exact average in one order; see :mod:`.arrays.trees`.
+    """How the nodes divide the work of an all-reduce in one order; see :mod:`.arrays.trees`.
 
     Attributes
     ----------
     speeds : dict of int to float
-        Node -> the speed of its line, if that is not 1.
+        Node -> its relative bandwidth, if that is not 1.
     is_flat : bool
-        Whether they do without levels, in which each broken link costs all nodes a model.
+        Whether to use a single level. With several levels, each broken link costs all nodes a
+        model.
     one_part_each : bool
-        As in :func:`.parts.count`.
+        Whether there is a part for each slot, as before version 0.9; see :func:`.parts.count`.
     is_uncompressed : bool
         True if no round of the run has a codec; see :func:`.parts.group`.
     """
@@ -211,7 +224,10 @@ class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class MeanTeam(msgspec.Struct, frozen=True):
-    """The ``slots`` whose mixed models go into a mean, and the nodes that may add up its parts."""
+    """The reduce group of a mean: the ``slots`` to average, and the nodes that may sum its parts.
+
+    The mean is taken over the mixed models of these slots.
+    """
 
     slots: list[Count]
     adders: list[Count]
@@ -221,7 +237,7 @@ MeanParts = Annotated[
     tuple[tuple[Count, Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]], ...],
     msgspec.Meta(max_length=MAX_SUBGROUP_SIZE),
 ]
-"""For each part of a mean, the node that has added it up, and the number in the id of that sum."""
+"""For each part of a mean, the node that has summed it, and the number in that sum's id."""
 
 
 class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -234,15 +250,15 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     max_staleness, travelling, seed
         The options of the strategy. The seed is for stochastic rounding and the sketches.
     weighted_by : str
-        The train metric by which the models are weighted; "" if they count alike.
+        The train metric by which the models are weighted; "" for equal weights.
     roles : Roles
-        The roles of the arrays.
+        The roles of the arrays, such as weights, statistics or counters.
     in_parts : bool
-        Whether nodes that average exactly exchange large models in parts.
+        Whether nodes that average exactly all-reduce large models in parts.
     sharing : Sharing
-        Who adds up these parts.
+        Which nodes sum these parts.
     cuttings : dict of int to Cutting
-        First round -> the facts by which the models are cut from then on.
+        First round -> the sizes and bandwidth that determine the split into parts from then on.
     mean_in_parts : bool
         Whether large mixed models are offered in parts, so that nodes can share the work of a mean.
     secure : Secure, optional
@@ -290,10 +306,10 @@ class Arrived(msgspec.Struct, frozen=True):
 
 
 class Stamp(Payload, frozen=True, kw_only=True):
-    """Tells a client at which point of a run with a checkpoint the project has sent a message.
+    """The position of a checkpointed run, attached to a message that the project's code sends.
 
-    ``round`` is the last one so far, and ``address`` that of the node's peer. The other fields are
-    as in a :class:`Request` and its :class:`RunSetup`.
+    ``round`` is the latest round so far, and ``address`` is the address of the node's peer. The
+    other fields are as in a :class:`Request` and its :class:`RunSetup`.
     """
 
     KIND: ClassVar[str] = "stamp"
@@ -315,15 +331,18 @@ class JoinReply(_Plain, frozen=True, kw_only=True):
 
     If the node-config lacks them, ``partition`` and ``num_partitions`` are -1, and ``name`` and
     ``peer`` are "". ``process`` is a random number that identifies the client's process.
-    ``evaluates`` is True if the ClientApp has an evaluate function, and ``saves``
-    if the peer has a folder for final models. ``certificate_ends`` is the Unix time until which the
-    peer's certificate is valid, or 0. ``closed`` is True if the peer has no public port.
-    ``certificate`` is the peer's self-made one, or "", and ``tls`` is False for plain text.
-    ``authority`` is the certificate of the CA with which the ServerApp can check an issued one.
-    ``fingerprint`` identifies the key of that issued one.
-    ``min_group`` is the smallest secure sum that the site joins, or 0 if it does not insist on any.
-    ``direct`` is True if the peer has ``--direct``. If the request has tickets, ``only_relayed``
-    is the reason why that has no effect with their relays, or "".
+    ``evaluates`` is True if the ClientApp has an evaluate function, and ``saves`` if the peer has a
+    folder for final models. ``min_group`` is the size of the smallest secure sum that the site
+    joins, or 0 if it does not insist on any.
+
+    ``tls`` is False for plain text. ``certificate`` is the peer's self-signed certificate, or "".
+    For a certificate issued by a CA, ``authority`` is the CA's certificate, with which the
+    ServerApp can verify it, and ``fingerprint`` identifies its key. ``certificate_ends`` is the
+    Unix time at which the peer's certificate expires, or 0.
+
+    ``closed`` is True if the peer has no public port, and ``direct`` if it has ``--direct``. If the
+    request has tickets, ``only_relayed`` is the reason why ``--direct`` has no effect with their
+    relays, or "".
     """
 
     KIND: ClassVar[str] = "join reply"
@@ -358,7 +377,7 @@ class JoinReply(_Plain, frozen=True, kw_only=True):
 
 
 MAX_TEXT = 500
-"""Characters of a reason in a report."""
+"""The maximum number of characters of a reason in a report."""
 
 WITHHELD = "the simulated network has not delivered it"
 """The reason for a missing model that the ServerApp has named in ``Arrived``."""
@@ -373,10 +392,11 @@ OUTVOTED = "the average of other nodes"
 
 
 def replaced_by(has_own: bool, is_exact: bool) -> Replacement:
-    """Return the replacement if other models of the row have arrived.
+    """Return what replaces a missing model if other models of the mixing row have arrived.
 
-    An average that ``is_exact`` gives the own model no more weight than the others. That holds for
-    a global average, and for a group that averages by examples.
+    ``has_own`` says whether the slot's own model is among them. An exact average gives that model
+    no more weight than the others. ``is_exact`` holds for a global average, and for a group that
+    averages by examples.
     """
     return Replacement(OWN_MODEL if has_own and not is_exact else OTHER_MODELS)
 
@@ -396,7 +416,7 @@ class Replacement(NamedTuple):
 
     @staticmethod
     def untrained(slot: int) -> Replacement:
-        """Return the replacement of a whole row by the start of a failed training."""
+        """Return the replacement of a whole row by the starting model of a failed training."""
         return Replacement(f"the untrained model of slot {slot}", untrained_slot=slot)
 
     @staticmethod
@@ -409,11 +429,11 @@ NO_ANSWER = frozenset({"unreachable", "silent"})
 """Values of ``MissingModel.kind`` if nothing was heard of the holder's peer."""
 
 SITS_OUT = "configure_train has left it out"
-"""The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
+"""The end of ``MissingModel.reason`` if nothing has failed: the node was not meant to train."""
 OVERDUE = "it has not replied in time"
 """The end of ``MissingModel.reason`` if the ServerApp has gone on without the holder's reply."""
 OTHER_SHAPES = "the first training returns other shapes than the initial ones"
-"""The end of ``MissingModel.reason`` if the ServerApp is likely to begin the segment again."""
+"""The end of ``MissingModel.reason`` if the ServerApp is likely to restart the segment."""
 MIXER_FAILED = "the mixer has failed"
 """The start of the reason for a training that has failed before it began."""
 HAS_FAILED = "it has failed"
@@ -421,7 +441,10 @@ HAS_FAILED = "it has failed"
 FOR_ALL_NODES = ", as all nodes did"
 """The end of ``MissingModel.used`` if one simulated node reports for all readers."""
 MOST_READERS = 256
-"""If more simulated nodes average exactly, one of them always reports for all."""
+"""The maximum group size in which simulated nodes may report missing models individually.
+
+If more nodes average exactly, one of them always reports for all.
+"""
 
 
 Mechanism = Literal["LocalDpMod", "Opacus", "adding or removing a site", "replacing a site's data"]
@@ -445,14 +468,14 @@ class PrivacySpent(msgspec.Struct, frozen=True):
         the node together and the second each single example, so they cannot be added. The noise of
         a central DP strategy has two entries: "adding or removing a site", which Flower counts, and
         "replacing a site's data", as for "LocalDpMod". Epsilon is infinite if something has left
-        the node that no count covers.
+        the node that the accounting does not cover.
     rounds_left : int, optional
         How many of the remaining rounds the node can train before it reaches ``max_epsilon``; None
         without a maximum.
     rounds : int
         The number of rounds that the node has counted.
     warnings : tuple of str
-        Limits of this count, for the log.
+        The limitations of this accounting, for the log.
     is_silent : bool
         True if the ServerApp has raised epsilon only because the node's next report is missing.
     """
@@ -472,9 +495,9 @@ class MissingModel:
     Attributes
     ----------
     round, slot, holder : int
-        The missing model is that of ``slot`` after ``round``, which node ``holder`` had.
+        The missing model belongs to ``slot`` after ``round``, and node ``holder`` had it.
     reader, reader_slot : int
-        The node that needed it, and the slot for which it did.
+        The node that needed the model, and the slot for which it was mixing.
     kind, reason : str
         The kind of failure and its details.
     used : str
@@ -484,7 +507,8 @@ class MissingModel:
     used_node, used_round : int, optional
         If a single trained model has replaced the whole row: the node that published it, and when.
     untrained_slot : int, optional
-        If the model with which a failed training of ``round`` began has done so: its slot.
+        If the starting model of a failed training of ``round`` has replaced the whole row: its
+        slot.
     """
 
     round: int
@@ -506,7 +530,7 @@ class MissingModel:
                 object.__setattr__(self, name, value)
 
     def fits(self, last: int, num_nodes: int, num_slots: int) -> bool:
-        """Return whether the entry is possible in a run that has got to round ``last``."""
+        """Return whether the entry is possible in a run that has reached round ``last``."""
         nodes = [self.holder, self.reader]
         slots = [self.slot, self.reader_slot]
         if self.untrained_slot is not None:
@@ -525,7 +549,7 @@ class MissingModel:
     def dump(missing: list[MissingModel]) -> str:
         """Return the table of missing models as JSON."""
         texts, rows = missing_to_table(missing)
-        # Most rows need none of the optional fields, and then keep the form that stores contain.
+        # Most rows need none of the optional fields, and keep the short form that stores contain.
         short = [row[:8] if row[8:] == (None, None, None) else row for row in rows]
         return to_json((texts, short)).decode()
 
@@ -539,17 +563,19 @@ class MissingModel:
 
 
 def blamed_node(missing: MissingModel) -> int:
-    """Return the node because of which a model is missing: its holder, or an offline reader."""
+    """Return the node responsible for a missing model: its holder, or an offline reader."""
     return missing.reader if missing.reason == "simulated: receiver offline" else missing.holder
 
 
 def missing_to_table(missing: Sequence[MissingModel]) -> MissingTable:
-    """Return missing models in a short form, which has each of their texts once."""
-    texts = dict.fromkeys(text for one in missing for text in (one.reason, one.used))
-    places = {text: place for place, text in enumerate(texts)}
+    """Return missing models as a compact table, which stores each distinct text once."""
+    texts = dict.fromkeys(text for model in missing for text in (model.reason, model.used))
+    indices = {text: index for index, text in enumerate(texts)}
     rows = [
-        _MissingRow(*astuple(one))._replace(reason=places[one.reason], used=places[one.used])
-        for one in missing
+        _MissingRow(*astuple(model))._replace(
+            reason=indices[model.reason], used=indices[model.used]
+        )
+        for model in missing
     ]
     return list(texts), rows
 
@@ -560,7 +586,7 @@ def missing_from_table(table: MissingTable) -> list[MissingModel]:
     Other machines wrote the texts, so they are cut to one printable line.
     """
     texts, rows = table
-    lines = [one and sanitize(one, MAX_TEXT) for one in texts]
+    lines = [text and sanitize(text, MAX_TEXT) for text in texts]
     return [
         MissingModel(*row[:5], sanitize(row[5]), lines[row[6]], lines[row[7]], *row[8:])
         for row in rows
@@ -569,16 +595,16 @@ def missing_from_table(table: MissingTable) -> list[MissingModel]:
 
 @dataclass(frozen=True, slots=True)
 class StaleModel(OldStaleModel):
-    """A model of another round, which a node mixed since the one of this round was not there.
+    """A model from another round, which a node mixed because the expected model was unavailable.
 
     Attributes
     ----------
     reader : int
         The node that mixed it.
     round, slot : int
-        It took the place of the model of ``slot`` after ``round``.
+        The stale model replaced the model of ``slot`` after ``round``.
     used : int
-        The round of the model. It is older, or newer if the reader itself had fallen behind.
+        The stale model's round. It is older, or newer if the reader itself had fallen behind.
     next_round : int
         The round that the reader trained next: ``round + 1``, or a later one if it skipped some.
     """
@@ -610,8 +636,8 @@ def read(kind: type[T], values: Mapping[str, Any], sender: str) -> T:
     is missing or invalid.
     """
     if values.get("protocol") != PROTOCOL:
-        theirs = values.get("protocol", "?")
-        text = mixed_versions(sender, values.get("version"), theirs, kind.READER, PROTOCOL)
+        sender_protocol = values.get("protocol", "?")
+        text = mixed_versions(sender, values.get("version"), sender_protocol, kind.READER, PROTOCOL)
         raise PlanMismatch(f"{text}.")
     if values.get("kind") != kind.KIND:
         raise PlanError(f"{sender} sent a {values.get('kind')!r}, expected {kind.KIND!r}.")

@@ -14,44 +14,51 @@ import msgspec
 from . import SERVER, Count, Payload, Seconds
 
 LAST_REPLY = "flwr-gossip.last-reply"
-"""The key of the array that carries ``LeaseReply.reply``. A proxy would refuse so large a value."""
+"""Key of the array that carries ``LeaseReply.reply``. A proxy would refuse it as a plain value."""
 
 Ending = Literal["told", "uncalled", "silent", "cut"]
-"""The ServerApp has ended a lease, has never reached the client, or has fallen silent later; or the
-client has had an error."""
+"""Why a lease has ended.
+
+The ServerApp ended it ("told"), never reached the client ("uncalled") or fell silent later
+("silent"), or the client had an error ("cut").
+"""
 
 
 class Absences(msgspec.Struct, frozen=True):
-    """The ServerApp's note to a client at work. It replaces the earlier ones on the same order."""
+    """The ServerApp's notice of absent nodes to a working client.
+
+    It replaces earlier notices about the same order.
+    """
 
     given_up: frozenset[int] = frozenset()
-    """The nodes without which a client that pauses is to go on."""
+    """The nodes without which a paused client is to continue."""
     unheard: frozenset[int] = frozenset()
-    """Those of which the ServerApp hears nothing now, although it hears most others."""
+    """The nodes that the ServerApp currently hears nothing from, although it hears most others."""
     failed: frozenset[int] = frozenset()
-    """Those that have failed in this order, so that no further client of theirs will begin it."""
+    """The nodes that have failed in this order, so that no new client of theirs will begin it."""
 
 
 class LeaseRequest(Payload, frozen=True, kw_only=True):
     """Asks a client to take its further messages from its peer.
 
-    Its message may also have ``INITIAL_RECORD``. A peer takes large messages slowly on far links,
-    so the one that needs these arrays then has an empty ``ConfigRecord`` in their place.
+    The Flower message may also carry the initial arrays (``INITIAL_RECORD``), because a peer
+    receives large messages slowly over long distances. The later message that needs these arrays
+    then has an empty ``ConfigRecord`` in their place.
 
     Attributes
     ----------
     invitation : bytes
         The keys with which the client and the ServerApp find and trust each other.
     address, certificate : str
-        Those of the peer that the ServerApp calls.
+        The address and certificate of the peer that the ServerApp calls.
     call_s : float
         Seconds for which the client waits for the ServerApp's first call.
     silence_s : float
         Seconds without a word from the ServerApp after which an idle client ends the lease.
     hung_up_s : float
-        The same if the ServerApp's connection was closed.
+        The same timeout if the ServerApp's connection was closed.
     return_s : float
-        Seconds for which the client's own peer may be away.
+        Seconds for which the client's own peer may be unavailable.
     """
 
     KIND: ClassVar[str] = "lease request"
@@ -71,11 +78,11 @@ class LeaseReply(Payload, frozen=True, kw_only=True):
     Attributes
     ----------
     ending : Ending
-        The way in which it has ended.
+        Why the lease has ended.
     reason : str
         The client's error, if it had one.
     taken : int
-        The number of messages that the client has taken. Later ones can be sent again.
+        The number of messages that the client has received. Later ones can safely be resent.
     reply : bytes
         The packed reply to the last of them, if the ServerApp may not have it.
     """

@@ -1,7 +1,10 @@
-"""A node's reports to the ServerApp.
+"""The schema of the report with which a node answers the ServerApp's request for work.
 
-The rounds of a segment have the same form in an interim report as in the reply. They are columns,
-since a reply may cover tens of thousands of rounds.
+A :class:`Report` has one ``*Facts`` struct of statistics for each topic. During a segment, a node
+may also send *interim* reports on its progress.
+
+The rounds of a segment have the same form in an interim report as in the final reply. They are
+stored in columns, since a reply may cover tens of thousands of rounds.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from . import (
 )
 
 OddMetrics = dict[str, dict[int, int | float | list[int | float]]]
-"""Metric -> round -> value, for metrics that are lists or absent in some rounds."""
+"""Metric -> round -> value, for irregular metrics: lists, or metrics absent in some rounds."""
 
 MixerMetrics = Annotated[
     dict[Annotated[str, msgspec.Meta(max_length=MAX_METRIC_NAME)], float],
@@ -51,23 +54,23 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     Attributes
     ----------
     rounds_s : list of float
-        Seconds of each round, from the moment when all models were there until the own one was
-        published. They include neither the wait for other nodes nor evaluations. A secure sum,
-        with its wait, is part of a round and of an evaluation.
+        Seconds of each round, from the arrival of all models until the node has published its own.
+        They include neither the wait for other nodes nor evaluations. A secure sum, with its wait,
+        is part of a round and of an evaluation.
     evaluation_s : float
         Seconds of the longest call of the evaluate function.
     links : dict of int to (int, float)
         Holder -> the number of models that it sent as a stream, and the seconds that this took from
         the moment when they were ready. Empty if the models stay in one process.
     rates : dict of int to float
-        Holder -> the bytes per second of the parts that it has sent, as far as they were timed.
+        Holder -> the bytes per second of the parts that it has sent, where these were timed.
     peak_rates : dict of int to float
         Holder -> the bytes per second of its quickest transfer, with the time for the request.
     fetches, bytes_fetched : int
         The number and size of all models that were fetched from other nodes for mixing. Here and in
         ``links``, each message of a secure sum counts as one, however small.
     memory, peer_memory : int
-        The peak memory of the client's process, and that of its peer in this run, in bytes; 0 in a
+        The peak memory of the client's process, and of its peer in this run, in bytes; 0 in a
         simulation, whose processes work for several nodes.
     """
 
@@ -83,12 +86,12 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TrainFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The calls of the train function. Their usual metrics are lists in the record "metrics".
+    """Statistics of the train function's calls. Regular metrics are lists in the record "metrics".
 
     Attributes
     ----------
     odd_metrics : OddMetrics
-        The metrics of the completed rounds that are not in those lists.
+        The irregular metrics of the completed rounds, which are not in those lists.
     train_records : dict of int to PlainRecords
         Round -> the reply of the user's function without the model, if the ServerApp wants it. Left
         out if it has only one MetricRecord, named "metrics".
@@ -114,7 +117,7 @@ class TrainFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class EvaluationFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The calls of the evaluate function.
+    """Statistics of the evaluate function's calls.
 
     Attributes
     ----------
@@ -122,11 +125,11 @@ class EvaluationFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         The rounds after which the node evaluated within a segment, in the order of the lists in
         ``EVALUATION_RECORD``.
     odd_evaluations, evaluate_records
-        As for the trainings.
+        Like ``odd_metrics`` and ``train_records`` of :class:`TrainFacts`.
     evaluation_failure : str
         The newest error in such an evaluation, or "". The node goes on training.
     lacks_mean : bool
-        Whether the mean model did not arrive, so that the node evaluated or saved another one.
+        Whether the mean model did not arrive, so that the node evaluated or saved another model.
     """
 
     evaluated: list[int] = []
@@ -137,7 +140,7 @@ class EvaluationFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
 
 class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The averages that a node has computed.
+    """Statistics of the averages that a node has computed.
 
     Attributes
     ----------
@@ -153,13 +156,14 @@ class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     averaged : list of int
         The slots whose models are in the mean that the node returns.
     lacking : list of int
-        The slots whose models are not in the ordered mean that the node has computed or fetched.
+        The slots whose models are missing from the server-directed mean that the node has computed
+        or fetched.
     mean_parts : MeanParts
-        Where others can get that mean in parts, if they can.
+        Where other nodes can fetch that mean in parts, if they can.
     mixer_metrics : dict of int to dict
-        Round -> those of the user's mixer before its training.
+        Round -> the metrics that the user's mixer returned before that round's training.
     findings : dict of Finding to list of str
-        The arrays in which a rule that rests on a guess has mattered.
+        Finding -> the arrays in which a heuristic, such as a guessed role, has affected the result.
     """
 
     missing_models: MissingTable = ([], [])
@@ -174,23 +178,24 @@ class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The form of a node's latest trained model.
+    """The size and layout of a node's latest trained model.
 
     Attributes
     ----------
     published : (int, int)
-        Its bytes as it was published, and those of the slot's private arrays.
+        The size in bytes of the published model, and of the slot's private arrays.
     omitted : list of str
         The unchanged and tied arrays that the model of the segment's last round has left out.
     returned : Names, optional
         The names in the reply of the last training whose model counts; None if there was none.
     checksums : dict of str to int
-        The CRC-32 of each of ``Roles.watched`` after that training.
+        The CRC-32 after that training of each array whose change calls for a warning
+        (``Roles.watched``).
     form : ReplyForm, optional
-        That of the last completed training's reply, for a project's strategy.
+        The array layout of the last completed training's reply, for a project's strategy.
     shapes : tuple of TensorSpec
         The arrays that the training of round 1 has returned, if they do not fit the initial ones
-        and the run may follow them.
+        and the run may adopt their shapes.
     """
 
     published: tuple[Count, Count] = (0, 0)
@@ -202,22 +207,22 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's traffic, and its connections.
+    """Statistics of a node's traffic and connections.
 
     Attributes
     ----------
     bytes_fetched, bytes_published : int
-        An interim report has the first for the whole segment so far.
+        In an interim report, ``bytes_fetched`` covers the whole segment so far.
     relayed : dict of int to int
         Holder -> the part of ``bytes_fetched`` that came from it through a relay.
     is_relayed : dict of int to bool
-        Holder -> whether its latest model came through a relay; empty in a run without one.
+        Holder -> whether its latest model came through a relay; empty in a run without a relay.
     indirect : tuple of int
         The nodes that have a public port, but that this node does not reach there.
     probed : Probed
         The results of the node's connection probes.
     repeated_s : float
-        The time in which it has computed averages again, since their parts lacked different models.
+        Seconds spent repeating averages because their parts were missing different models.
     """
 
     bytes_fetched: Count = 0
@@ -230,12 +235,12 @@ class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class DiskFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The files that a site could not write.
+    """Statistics of a site's failed disk writes.
 
     Attributes
     ----------
     failed_writes : (int, int)
-        Those of its peer's store since that was started, before and after this work.
+        The failed writes of the peer's store since it started, counted before and after this work.
     about_saving : str
         A warning about the file with the final model, or "".
     """
@@ -249,7 +254,7 @@ _Encoded = Annotated[bytes, msgspec.Meta(max_length=2**22)]
 Sections = Annotated[
     dict[Annotated[str, msgspec.Meta(max_length=64)], _Encoded], msgspec.Meta(max_length=16)
 ]
-"""The name of an add-on -> its part of a report, which it validates when it reads it."""
+"""The name of an add-on -> its encoded section of a report, which is validated when read."""
 
 
 class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
@@ -263,8 +268,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     failed_rounds : dict of int to str
         Round -> the error of its training. The node has gone on with the next round.
     reached : int
-        Only in an interim report, which is about the node's turns since the one before: the round
-        of the latest turn.
+        Only in an interim report, which covers the node's rounds since the previous report: the
+        latest of these rounds.
     failure : str
         The error that has ended the node's work, in one line, or "".
     traceback : str
@@ -275,7 +280,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     privacy : PrivacySpent, optional
         None if the node has trained without noise.
     secure_sums : dict of int to SumReport
-        Round -> the secure sum of its training, or in the report on an evaluation, of that.
+        Round -> the secure sum of that round's training, or of the evaluation if the report is on
+        one.
     """
 
     KIND: ClassVar[str] = "report"
@@ -298,7 +304,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     sections: Sections = msgspec.field(default_factory=dict)
 
     def section(self, name: str, kind: type[Section]) -> Section | None:
-        """Return the part of an add-on, if there is one; raise ``PlanError`` if it is invalid."""
+        """Decode an add-on's section, if there is one; raise ``PlanError`` if it is invalid."""
         if name not in self.sections:
             return None
         try:
@@ -309,7 +315,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
 
 
 class PauseReport(Payload, frozen=True, kw_only=True):
-    """Says in the middle of a segment that a node waits for its connections, or no longer does."""
+    """Reports mid-segment that a node has paused because of lost connections, or has resumed."""
 
     KIND: ClassVar[str] = "pause report"
     READER: ClassVar[str] = SERVER

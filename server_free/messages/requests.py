@@ -1,4 +1,9 @@
-"""The ServerApp's requests for work, and the setup of the run that goes with each."""
+"""The schema of the requests that the ServerApp sends to each node of an order.
+
+A request asks the node to train a segment, to evaluate, or to fetch the initial model. It consists
+of the :class:`RunSetup`, which all nodes share, and the node's task. To *offer* a model is to store
+it at the node's peer for other nodes to fetch.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +30,10 @@ _MAX_SETUP_BYTES = 1 << 30
 
 
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Tells this run from the earlier ones of its training; see :class:`.RunContext`.
+    """Distinguishes this run from the earlier runs of a resumed training; see :class:`.RunContext`.
 
-    ``discarded`` is the training that this one has replaced to take other shapes, or "". That one
-    has no final model.
+    ``discarded`` is the id of a training that was restarted as this one with other array shapes, or
+    "". The discarded training has no final model.
     """
 
     key: bytes
@@ -44,13 +49,15 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes
     ----------
     addresses, members
-        As in :class:`.RunContext`.
+        The address of each node's peer, and the member list; see :class:`.RunContext`.
     lost : dict of int to str
         Node -> reason, of the nodes that are considered dead and not waited for.
     voters : tuple of int
-        The nodes that a client counts when its connections are lost. Without any, it never pauses.
+        The nodes that count toward a client's quorum when its connections are lost. Without any, it
+        never pauses.
     has_returns : bool
-        Whether some nodes have not finished the segment before, and so lack its last models.
+        Whether some nodes have not finished the previous segment, and so are missing its last
+        models.
     names : dict of int to str
         Node -> the name of its site, for the sites' own logs.
     """
@@ -64,7 +71,7 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The optional contents of a report, and when it is due.
+    """The ServerApp's options for what a report contains, and when it is due.
 
     Attributes
     ----------
@@ -75,7 +82,8 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     as_sent : bool
         Whether a ``client_fn`` gets its config without "server-round", and reports its results too.
     awaits_vote : bool
-        Whether it reports at once, without calling the user, if an ordered mean lacks a model.
+        Whether the client reports at once, without calling the user's code, if a model is missing
+        from a server-directed mean.
     """
 
     measures: bool = False
@@ -105,7 +113,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     layout : ArrayLayout
         The form in which the user's functions get a model, as far as the ServerApp knows it.
     ordered : ModelOrder, optional
-        The model to train, evaluate or return, in place of the one that the plan would mix.
+        In a server-directed run, the model to train, evaluate or return instead of the plan's mixed
+        model.
     evaluators : tuple of int
         The nodes that sum their metrics, in the evaluation of a secure run.
     stored_rounds : tuple of int
@@ -148,7 +157,11 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
 
 class Routes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's ways to the others, as in :class:`.RunContext`, and the peers to ``probe`` first."""
+    """A node's routes to other peers, as in :class:`.RunContext`, and the peers to ``probe`` first.
+
+    The node does not read the nodes in ``cut``, since they cannot connect, and is not read by
+    ``unread_by``.
+    """
 
     probe: list[int] = []
     cut: dict[int, str] = {}
@@ -164,7 +177,8 @@ class Request(Payload, frozen=True, kw_only=True):
     Attributes
     ----------
     node, checkpoint
-        As in :class:`.RunContext`.
+        The recipient's index, and the round of the run's checkpoint or -1; see
+        :class:`.RunContext`.
     arrived : Arrived, optional
         The models to mix, if a simulated network has not delivered those of the plan.
     """
@@ -176,8 +190,8 @@ class Request(Payload, frozen=True, kw_only=True):
     arrived: Arrived | None = None
 
     def _fields(self) -> dict[str, Any]:
-        own = msgspec.structs.replace(self, run=None)
-        return {"run": self.run.encoded, "fields": encoded(own)}
+        without_setup = msgspec.structs.replace(self, run=None)
+        return {"run": self.run.encoded, "fields": encoded(without_setup)}
 
     @classmethod
     def _fields_in(cls, values: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -185,7 +199,7 @@ class Request(Payload, frozen=True, kw_only=True):
 
 
 class Train(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's work in its turns of a segment.
+    """A node's instructions for the rounds that it trains in a segment.
 
     Attributes
     ----------
@@ -193,15 +207,16 @@ class Train(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The client evaluates the mixed model of each of these rounds, or returns a count-sketch of
         it, before it trains that model in the next round.
     evaluate_idle : list of int
-        It evaluates these after that training: it is idle then, so nobody waits.
+        The client evaluates these rounds after that training instead, when it is idle and nobody
+        waits.
     sits_out : bool
-        Whether it does not train. Its readers then do without its models.
+        Whether the node skips training. Its readers then mix without its models.
     all_sit_out : bool
         Whether no node trains. A periodic average then takes the unchanged models.
     trains_slot : int
         A node that holds several slots in a round gets a request for each, which names it here.
     backoff : Backoff, optional
-        The node's failures in a row before the segment, so that a pause outlasts one.
+        The node's consecutive failures before the segment, so that a pause can outlast a segment.
     max_epsilon : float
         The option of the strategy, or 0 without a maximum.
     order : str
@@ -220,14 +235,15 @@ class Train(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Mix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A node's work on the models of a segment's last round.
+    """A node's instructions for the models of a segment's last round.
 
-    If ``slot`` is set, the client mixes once more, for this slot; if it ``closes``, together with
-    all holders of that round. It returns a count-sketch of the mixed model (``sketch``) or the
-    model itself (``collect``), or stores it for others (``offer``).
+    If ``slot`` is set, the client mixes once more, for this slot. With ``closes``, all holders of
+    that round mix together. The client returns a count-sketch of the mixed model (``sketch``) or
+    the model itself (``collect``), or stores it for others (``offer``).
 
     The node that gets slots in ``average`` returns the mean of their models. With ``offer``, it
-    also offers the mean to all others. The nodes that get a ``team`` share the work.
+    also offers the mean to all others. The nodes that get a reduce group in ``team`` share that
+    work.
     """
 
     slot: int = -1
@@ -242,9 +258,9 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Save(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Lets a site get the final model even if it, or the ServerApp, is away at the end.
 
-    ``final_key`` is the public key with which the ServerApp signs that model (Ed25519). In the last
-    segment, ``mean_holder`` computes it. If the ServerApp then falls silent, the client saves it
-    under the name of the strategy, ``save_as``.
+    ``final_key`` is the public Ed25519 key for the ServerApp's signature of that model. In the last
+    segment, the node ``mean_holder`` computes the model. If the ServerApp then falls silent, the
+    client saves the model under the name of the strategy, ``save_as``.
     """
 
     final_key: bytes = b""
@@ -256,7 +272,7 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     """Asks a client to run the rounds from ``first`` to ``last`` (none if last < first).
 
     ``digest`` is ``Plan.digest`` of these rounds as computed by the ServerApp. With ``survey``, the
-    client reports how far it has come for an earlier run.
+    client reports how far it got in an earlier run.
     """
 
     KIND: ClassVar[str] = "segment"
@@ -274,15 +290,15 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
 class EvaluationRequest(Request, frozen=True, kw_only=True):
     """Asks a client to evaluate a model after ``round``.
 
-    This is the mean model, from the first of the nodes ``holders`` that has it. The last of them
-    computed it. ``digest`` is its ``content_digest``, and ``final_signature`` that of
-    :func:`.late_models.signed_text`. If none has it, it is the mixed model of ``slot``. The client
-    computes that one, unless it ``is_offered`` by the slot's holder. It tries the
-    ``routes.mean_parts`` before the ``holders``.
+    The client tries to fetch the mean model, first from ``routes.mean_parts`` and then from each of
+    the ``holders``, the last of which computed it. ``digest`` is the mean's ``content_digest``, and
+    ``final_signature`` signs :func:`.late_models.signed_text`. If no holder has the mean, the
+    client uses the mixed model of ``slot``. It computes that model itself, unless the slot's holder
+    offers it (``is_offered``).
 
-    After the last round, ``save_as`` is the name of the strategy. If its peer names a folder, the
-    client then saves the model there; a simulated one does so in ``save_in``. Without ``evaluate``
-    it does nothing else. With ``collect``, the reply has the model.
+    After the last round, ``save_as`` is the name of the strategy. The client then saves the model
+    in its peer's folder, if the peer names one, or in ``save_in`` in a simulation. Without
+    ``evaluate`` it does nothing else. With ``collect``, the reply has the model.
 
     If ``save_as`` is :data:`.late_models.RELEASE`, the client only releases its store, as far as
     the mark in ``checkpoint`` says. Without a ``digest``, each site has a final model of its own.
@@ -333,9 +349,10 @@ def read_request(values: Mapping[str, Any]) -> WorkRequest:
 
 @lru_cache(maxsize=2)
 def _read_plan(run_key: bytes, content: bytes) -> Plan:
-    """Return a plan. Most orders of a run have the same, which then keeps its cached rows.
+    """Decode a plan. Most orders of a run have the same plan, which thus keeps its cached rows.
 
-    Each run gets its own, since a name in it may stand for other code of the user by then.
+    ``run_key`` is part of the cache key, since a name in the plan may refer to other user code in a
+    later run.
     """
     return msgspec.json.decode(content, type=PlanContent).to_plan(Plan)
 
@@ -344,5 +361,5 @@ def _read_plan(run_key: bytes, content: bytes) -> Plan:
 def _read_setup(encoded: bytes) -> RunSetup:
     content = zlib.decompressobj().decompress(encoded, _MAX_SETUP_BYTES)
     setup = msgspec.json.decode(content, type=RunSetup)
-    vars(setup)["encoded"] = encoded  # the members of a secure sum compare these very bytes
+    vars(setup)["encoded"] = encoded  # the members of a secure sum compare exactly these bytes
     return setup

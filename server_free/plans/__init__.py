@@ -1,7 +1,13 @@
-"""The plan of a training run: its validation, its changes, and what follows from its rounds.
+"""The plan of a run: which nodes train in each round, and whose models they mix.
 
-Read :mod:`.plan_rounds` first, which defines a round. :mod:`.plan_content` serializes a plan. A
-plan is immutable, so each change returns a new one.
+The ServerApp and every client compute their work from the same :class:`Plan`. Its base class in
+:mod:`.rounds` defines a round. This module adds validation, changes during a run, such as nodes
+leaving or joining, and derived queries. A plan is immutable, so each change returns a new plan.
+:mod:`.serialization` encodes it.
+
+A *live list* names the live nodes from some round on. A *phase* is a round's position in a periodic
+topology. ``VACANT`` marks a slot without a holder. A ``Chosen`` schedule lists its active sets, its
+*turns*, instead of drawing them.
 """
 
 from __future__ import annotations
@@ -64,8 +70,8 @@ class Plan(BasePlan):
     is_known_ahead : bool (default: True)
         False if ``configure_round`` may change each round just before it begins.
     decided : tuple of Decision
-        The rounds that it has changed, or in which nodes have rested, sorted. They take the place
-        of schedule and topology.
+        The rounds that ``configure_round`` has changed, or in which nodes have sat out, sorted.
+        They override the schedule and the topology.
     speeds : mapping of node to tuple of (first round, float)
         The models per second that a node uploads, as measured before each of these rounds; sorted.
         Only for an algorithm that ``uses_speeds``.
@@ -74,10 +80,10 @@ class Plan(BasePlan):
     also_averaged : tuple of int
         Further rounds with the complete graph: the planned last round of this and of earlier runs.
     in_phase_from : int, optional
-        A topology over a live list from this round on has the phase of the run's round. Earlier
-        ones begin with their first phase. :meth:`with_live` sets it once lists change so quickly
-        that the later phases would never come, and at once for a sequence of graphs that the user
-        has given.
+        When the live nodes change, the topology is rebuilt over them. If that happens in this round
+        or later, it keeps the phase of the run's round; otherwise it restarts at its first phase.
+        :meth:`with_live` sets this field once the live nodes change so quickly that the later
+        phases would never come, and at once for a sequence of graphs that the user has given.
     """
 
     def __post_init__(self) -> None:
@@ -99,23 +105,23 @@ class Plan(BasePlan):
         if self.joined and self.decided and len(self.decided[0].active) < self.num_slots:
             decided = tuple(decision.padded(self.num_slots) for decision in self.decided)
             object.__setattr__(self, "decided", decided)
-        firsts = [first for first, _ in self.live]
-        if firsts and (firsts[0] != 1 or firsts != sorted(set(firsts))):
+        first_rounds = [first for first, _ in self.live]
+        if first_rounds and (first_rounds[0] != 1 or first_rounds != sorted(set(first_rounds))):
             raise PlanError(
-                f"live lists must start at increasing rounds, beginning with 1, got {firsts}."
+                f"live lists must start at increasing rounds, beginning with 1, got {first_rounds}."
             )
-        is_valid = firsts and len(self.joined) < self.num_nodes
+        is_valid = first_rounds and len(self.joined) < self.num_nodes
         if self.joined and not (is_valid and list(self.joined) == sorted(self.joined)):
             raise PlanError(
                 f"the rounds in which nodes joined must be sorted, fewer than {self.num_nodes}, "
                 f"and in a plan with live lists, got {self.joined}."
             )
         for first, nodes in self.live:
-            rising, count = all(map(lt, nodes, nodes[1:])), self._num_admitted(first)
-            if not rising or (nodes and not 0 <= nodes[0] <= nodes[-1] < count):
+            is_sorted, num_admitted = all(map(lt, nodes, nodes[1:])), self._num_admitted(first)
+            if not is_sorted or (nodes and not 0 <= nodes[0] <= nodes[-1] < num_admitted):
                 raise PlanError(
                     f"the live nodes from round {first} on must be distinct, sorted and between 0 "
-                    f"and {count - 1}, got {nodes}."
+                    f"and {num_admitted - 1}, got {nodes}."
                 )
 
     # Changes during a run.
@@ -125,22 +131,24 @@ class Plan(BasePlan):
         if self._keeps(first_round, live):
             return self
         nodes, everyone = tuple(sorted(live)), tuple(range(self.num_nodes))
-        earlier = tuple(entry for entry in self.live if entry[0] < first_round)
-        in_phase = self.in_phase_from if (self.in_phase_from or 0) < first_round else None
-        if nodes == (earlier[-1][1] if earlier else everyone) and (earlier or not self.joined):
-            if earlier == self.live:
+        past_lists = tuple(entry for entry in self.live if entry[0] < first_round)
+        in_phase_from = self.in_phase_from if (self.in_phase_from or 0) < first_round else None
+        if nodes == (past_lists[-1][1] if past_lists else everyone) and (
+            past_lists or not self.joined
+        ):
+            if past_lists == self.live:
                 return self
-            return replace(self, live=earlier, in_phase_from=in_phase)
+            return replace(self, live=past_lists, in_phase_from=in_phase_from)
         period = self.topology.period or NEAR_PHASES
-        changes_quickly = len(earlier) > 1 and first_round - earlier[-1][0] < period
+        changes_quickly = len(past_lists) > 1 and first_round - past_lists[-1][0] < period
         if changes_quickly or is_given_sequence(self.topology):
-            in_phase = in_phase or first_round
-        if not earlier and first_round > 1:
-            earlier = ((1, everyone),)
-        return replace(self, live=(*earlier, (first_round, nodes)), in_phase_from=in_phase)
+            in_phase_from = in_phase_from or first_round
+        if not past_lists and first_round > 1:
+            past_lists = ((1, everyone),)
+        return replace(self, live=(*past_lists, (first_round, nodes)), in_phase_from=in_phase_from)
 
     def _keeps(self, first_round: int, live: Iterable[int]) -> bool:
-        """Return True if it is quickly seen that the live nodes stay, as they do in most rounds."""
+        """Return True if a quick check shows that the live nodes are unchanged, the usual case."""
         if not self.live:
             return isinstance(live, set) and len(live) == self.num_nodes
         return self.live[-1][0] < first_round and self.live[-1][1] == live
@@ -148,19 +156,19 @@ class Plan(BasePlan):
     def with_newcomers(self, joined: Sequence[int]) -> Plan:
         """Return this plan with a further node for each of the rounds ``joined``.
 
-        They are absent until :meth:`with_live` names them, so no round changes for the others.
-        Raises ``PlanError`` if the topology does not exist for that many nodes.
+        The new nodes are absent until :meth:`with_live` names them, so no round changes for the
+        others. Raises ``PlanError`` if the topology does not exist for that many nodes.
         """
         if not joined:
             return self
-        count = self.num_nodes + len(joined)
+        num_nodes = self.num_nodes + len(joined)
         schedule = self.schedule
         if isinstance(schedule, Batches):
-            schedule = replace(schedule, num_nodes=count, joined=(*self.joined, *joined))
+            schedule = replace(schedule, num_nodes=num_nodes, joined=(*self.joined, *joined))
         elif isinstance(schedule, Teleport | Chosen):
-            schedule = replace(schedule, num_nodes=count)
+            schedule = replace(schedule, num_nodes=num_nodes)
         else:
-            schedule = AllActive(count)
+            schedule = AllActive(num_nodes)
         return replace(
             self,
             topology=self._topology_for(schedule.num_slots),
@@ -175,22 +183,22 @@ class Plan(BasePlan):
         The result is valid from ``round`` on only: it no longer knows the earlier live nodes.
         """
         plan, schedule = self, self.schedule
-        if older := bisect_left(self.decided, round, key=attrgetter("round")):
-            plan = replace(plan, decided=self.decided[older:])
-        if isinstance(schedule, Chosen) and (ended := schedule.place(round) - 1) > 0:
-            plan = replace(plan, schedule=replace(schedule, turns=schedule.turns[ended:]))
-        place = bisect_right(self.live, round, key=itemgetter(0))
-        if place < 3:
+        if num_older := bisect_left(self.decided, round, key=attrgetter("round")):
+            plan = replace(plan, decided=self.decided[num_older:])
+        if isinstance(schedule, Chosen) and (num_ended := schedule.place(round) - 1) > 0:
+            plan = replace(plan, schedule=replace(schedule, turns=schedule.turns[num_ended:]))
+        num_begun = bisect_right(self.live, round, key=itemgetter(0))
+        if num_begun < 3:
             return plan
         # The first round of the current list stays, since the topology over it begins there.
-        return replace(plan, live=(self.live[0], *self.live[place - 1 :]))
+        return replace(plan, live=(self.live[0], *self.live[num_begun - 1 :]))
 
     def _with_averages(self, every: int | None) -> Plan:
         """Return this plan with the complete graph in every ``every``-th round, and in the last.
 
         This is periodic global averaging (Y. Chen et al., ICML 2021, arXiv:2105.09080). All other
-        rounds keep their phase. The last round is listed, so that cutting a run short changes no
-        round that the nodes have already published or mixed.
+        rounds keep their phase. The last round is stored explicitly, so that cutting a run short
+        changes no round that the nodes have already published or mixed.
         """
         if every is None:
             return self
@@ -214,13 +222,13 @@ class Plan(BasePlan):
 
     @property
     def _is_linear(self) -> bool:
-        """True if a mixed model is the weighted sum. Only then can nodes share the work on it."""
+        """True if a mixed model is the weighted sum. Only then can nodes split that computation."""
         return not (self.robust or self.mixer)
 
     @property
     def _has_decided_rows(self) -> bool:
         """True if ``configure_round`` has written weights in any round."""
-        return any(one.rows and not one.is_fitted for one in self.decided)
+        return any(decision.rows and not decision.is_fitted for decision in self.decided)
 
     # Facts that follow from the rounds.
 
@@ -229,9 +237,9 @@ class Plan(BasePlan):
         return self.average_every is not None and self._is_global(round)
 
     def masses(self, round: int) -> NDArray[np.float64] | None:
-        """Return the weight of each slot during ``round``, (k,); None if all are equal."""
-        topology, own_round = self.topology_in(round)
-        return topology.masses_of(topology.phase(own_round)) if topology.masses_of else None
+        """Return each slot's weight in the mean that W preserves, (k,); None if all are equal."""
+        topology, topology_round = self.topology_in(round)
+        return topology.masses_of(topology.phase(topology_round)) if topology.masses_of else None
 
     def group(self, slot: int, round: int, least: int = 3) -> tuple[int, ...]:
         """Return the slots that average exactly with ``slot`` in ``round``, itself included.
@@ -240,18 +248,18 @@ class Plan(BasePlan):
         than ``least`` slots, the result is empty.
         """
         if self._is_complete_in(round):
-            held = self._members(round).slots
-            return held if len(held) >= least and self.active(round)[slot] != VACANT else ()
+            occupied = self._members(round).slots
+            return occupied if len(occupied) >= least and self.active(round)[slot] != VACANT else ()
         slots = self._equal_sources(slot, round)
-        # A node that returns reads a group of which its own slot was no member.
+        # A returning node may read a group of which its own slot was not a member.
         if slot not in slots or len(slots) < least:
             return ()
-        topology, own_round = self.topology_in(round)
-        key = (slots, self._active_key(round), topology.phase(own_round))
+        topology, topology_round = self.topology_in(round)
+        key = (slots, self._active_key(round), topology.phase(topology_round))
         if (group := self._cache.groups.get(key)) is not None:
             return group
-        closed = all(self._equal_sources(other, round) == slots for other in slots)
-        return self._cache.groups.keep(key, slots if closed else ())
+        is_closed = all(self._equal_sources(other, round) == slots for other in slots)
+        return self._cache.groups.keep(key, slots if is_closed else ())
 
     def _equal_sources(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots that ``slot`` mixes if their weights are equal, else nothing."""
@@ -261,7 +269,7 @@ class Plan(BasePlan):
 
     def next_holder(self, slot: int, round: int) -> int:
         """Return the node that holds ``slot`` in the next round; ``VACANT`` if there is none."""
-        # Chosen nodes share the average of the last round too.
+        # With a Chosen schedule, nodes also share the averaging of the last round.
         has_next = round < self.num_rounds or isinstance(self.schedule, Chosen)
         return self.active(round + 1)[slot] if has_next else VACANT
 
@@ -271,8 +279,8 @@ class Plan(BasePlan):
         If no model of a row arrives, the slot's latest model may still be at one of these nodes.
         """
         rounds = range(round - 1, max(0, round - 1 - reach), -1)
-        held = ((earlier, self.active(earlier)[slot]) for earlier in rounds)
-        return tuple((earlier, node) for earlier, node in held if node != VACANT)
+        past_holders = ((t, self.active(t)[slot]) for t in rounds)
+        return tuple((t, node) for t, node in past_holders if node != VACANT)
 
     def next_evaluations(self, first: int, last: int, every: int) -> range:
         """Return the evaluation rounds from ``first`` up to the first one at or after ``last``.
@@ -295,9 +303,9 @@ class Plan(BasePlan):
         for turn in range(round, covered, -1):
             if not unseen:  # evaluations may be millions of rounds apart
                 break
-            found = unseen.intersection(self.active(turn))
-            turns |= dict.fromkeys(found, turn)
-            unseen -= found
+            trained = unseen.intersection(self.active(turn))
+            turns |= dict.fromkeys(trained, turn)
+            unseen -= trained
         return turns
 
     # Sharing a plan between processes.
@@ -316,12 +324,12 @@ class Plan(BasePlan):
             # The active sets then determine the sources and readers, of which there may be many.
             is_complete = self._is_complete_in(round) and self._is_complete_in(round - 1)
             if is_complete or self._averages(round - 1):
-                near = range(max(1, round - 1), min(self.num_rounds, round + 1) + 1)
-                digests = [self._members(one).digest for one in near]
+                nearby_rounds = range(max(1, round - 1), min(self.num_rounds, round + 1) + 1)
+                digests = [self._members(t).digest for t in nearby_rounds]
                 hasher.update(repr((round, slot, digests)).encode())
                 continue
-            terms = [(s.slot, s.node, f"{s.weight:.12e}") for s in self.sources(node, round)]
-            hasher.update(repr((round, slot, terms, self.readers(node, round))).encode())
+            sources = [(s.slot, s.node, f"{s.weight:.12e}") for s in self.sources(node, round)]
+            hasher.update(repr((round, slot, sources, self.readers(node, round))).encode())
         return hasher.hexdigest()
 
     def to_json(self) -> str:
@@ -332,7 +340,7 @@ class Plan(BasePlan):
     def from_json(text: str, algorithm: Algorithm | None = None) -> Plan:
         """Return the plan that :meth:`to_json` wrote; raises ``PlanError`` for anything else.
 
-        With an ``algorithm``, that one is used, and the one in the text is not looked up.
+        If ``algorithm`` is given, it is used, and the algorithm named in the text is not looked up.
         """
         try:
             fields = msgspec.json.decode(text, type=dict)
@@ -345,7 +353,7 @@ class Plan(BasePlan):
 
 
 def with_turn(plan: Plan, round: int, nodes: Sequence[int]) -> Plan:
-    """Return a plan of chosen nodes in which ``nodes`` hold the slots from ``round`` on."""
+    """Return a plan with a ``Chosen`` schedule in which ``nodes`` are active from ``round`` on."""
     if not isinstance(plan.schedule, Chosen):
         raise PlanError("the nodes of this plan are drawn, so nobody can choose them.")
     schedule = plan.schedule.with_turn(round, nodes)
@@ -355,12 +363,12 @@ def with_turn(plan: Plan, round: int, nodes: Sequence[int]) -> Plan:
 
 
 def turns_of(plan: Plan) -> Turns:
-    """Return the active sets that were chosen; none if the plan draws them."""
+    """Return the active sets of a ``Chosen`` schedule; empty for any other schedule."""
     return plan.schedule.turns if isinstance(plan.schedule, Chosen) else ()
 
 
 def with_turns(plan: Plan, turns: Turns) -> Plan:
-    """Return the plan with these active sets instead of its own, unless it draws them."""
+    """Return the plan with these active sets if its schedule is ``Chosen``, otherwise unchanged."""
     if not isinstance(plan.schedule, Chosen):
         return plan
     schedule = replace(plan.schedule, turns=turns)
@@ -384,23 +392,25 @@ def holders(plan: Plan, round: int) -> dict[int, int]:
 def in_fetch_order(sources: tuple[Source, ...], slot: int) -> tuple[Source, ...]:
     """Return the sources in the order in which the holder of ``slot`` fetches their models.
 
-    The own model comes first, then those of the next slots. If all nodes began with the same large
-    model, its holder would have to send it to everybody, while nobody fetches the others.
+    The slot's own model comes first, followed cyclically by the next slots' models. If all nodes
+    began with the same large model, its holder would have to send it to everybody, while nobody
+    fetches the others.
     """
-    place = bisect_left(sources, slot, key=attrgetter("slot"))
-    return sources[place:] + sources[:place]
+    start = bisect_left(sources, slot, key=attrgetter("slot"))
+    return sources[start:] + sources[:start]
 
 
 def further_away(plan: Plan, slot: int, round: int) -> Iterator[int]:
-    """Yield the live nodes of Gossip outside the row of ``slot``, the nearest first.
+    """Yield Gossip's live nodes outside the row of ``slot``, in breadth-first order.
 
-    Only nodes whose models reach the slot in the course of the run: others train another model. A
-    sequence of graphs that the user has given has no links beyond those of the round.
+    A reader falls back on these nodes if its whole row is missing. Only nodes whose models reach
+    the slot in the course of the run count, since the others train a different model. A sequence of
+    graphs that the user has given yields nothing: it has no links beyond the round's own.
     """
     topology = plan.topology
     if not isinstance(plan.schedule, AllActive) or is_given_sequence(topology):
         return
-    asked = {source.slot for source in plan.row(slot, round)}
+    in_row = {source.slot for source in plan.row(slot, round)}
     active = plan.active(round)
     phases = range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1)
     seen, queue = {slot}, deque([slot])
@@ -410,7 +420,7 @@ def further_away(plan: Plan, slot: int, round: int) -> Iterator[int]:
         for other in sorted(sources - seen):
             seen.add(other)
             queue.append(other)
-            if other not in asked and active[other] != VACANT:
+            if other not in in_row and active[other] != VACANT:
                 yield other
 
 
@@ -420,10 +430,10 @@ def auto_period(num_rounds: int) -> int:
 
 
 def num_first_nodes(plan: Plan) -> int:
-    """Return the number of nodes with which the run has begun. It decides on the batches."""
+    """Return the number of nodes with which the run began, which determines the batches."""
     return plan.num_nodes - len(plan.joined)
 
 
 def batches_of(plan: Plan, size: int, seed: int) -> Batches:
-    """Return batches of the plan's nodes, for turns that the plan itself does not decide."""
+    """Return a ``Batches`` schedule over the plan's nodes, for sampling outside the plan."""
     return Batches(plan.num_nodes, size, seed, plan.joined)

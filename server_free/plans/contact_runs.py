@@ -1,4 +1,8 @@
-"""Checks a run along a contact trace, and says how its devices and its times are read."""
+"""Validation and log messages for a run whose topology is a contact trace.
+
+A contact trace records when moving devices can reach each other. It is cut into windows of equal
+length, and round t uses the links of the t-th window.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ def check_contacts(plan: Plan) -> None:
 
 
 def ids_text(names: Sequence[str]) -> str:
-    """Return a sentence on which id of a trace is which node."""
+    """Return a sentence that maps the trace's device ids to node numbers."""
     pairs = [f"{sanitize(name)} is node {node}" for node, name in enumerate(names) if name]
     if len(pairs) > 4:
         pairs[2:-1] = ["..."]
@@ -60,13 +64,13 @@ def ids_text(names: Sequence[str]) -> str:
     return f"Of the ids, {', '.join(pairs)}." if pairs else ""
 
 
-def warn_if_behind(warned: set[str], plan: Plan, round: int, began_s: float) -> None:
+def warn_if_behind(warned: set[str], plan: Plan, round: int, start_s: float) -> None:
     """Warn once if a simulated round begins only after its window of contacts has ended."""
     window_s = plan.topology._gossip_window_s
-    if window_s and began_s >= round * window_s:
+    if window_s and start_s >= round * window_s:
         text = (
             "Round %d begins after %s, when its window of contacts is over. While the run is "
             "behind, its contacts and its outages are of different times. Choose a longer window, "
             "or keep a device online."
         )
-        warn_once(warned, "behind", text, round, time_text(began_s))
+        warn_once(warned, "behind", text, round, time_text(start_s))

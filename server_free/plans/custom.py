@@ -1,4 +1,9 @@
-"""Prepares a plan with a user's own topology or schedule, and says what such a graph does."""
+"""Validates a plan with a custom topology or schedule, before a run starts.
+
+Nodes receive a plan as data, so a topology given by the user's function is tabulated, with a mixing
+matrix for each *phase* (each round of its period). The checks warn about graphs that are
+disconnected or weight the nodes unequally.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +30,16 @@ from .contact_runs import check_contacts
 
 _PACKAGE = __name__.partition(".")[0] + "."
 _MOST_ROWS = MAX_WEIGHTS // 100
+"""The maximum number of rows to tabulate: nodes times phases."""
 _MOST_ROUNDS = 1000
-"""The rounds over which the nodes' shares are computed."""
+"""The maximum number of rounds over which the nodes' shares of the mean are computed."""
 
 
 def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
     """Return the plan in a form that the nodes can follow without the user's functions.
 
-    Unless the run ``chooses_nodes`` as it goes, a :class:`.Chosen` is a user's list.
+    ``chooses_nodes`` means that the run picks its nodes as it goes. Otherwise a :class:`.Chosen`
+    schedule is a fixed list from the user.
     """
     if isinstance(plan.schedule, Chosen) and not chooses_nodes:
         plan.schedule.check()
@@ -53,13 +60,13 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
     if has_original_rows(topology) or (topology.payload and not _has_users_rows(topology)):
         return plan
     phases = topology.period or max(1, plan.num_rounds)
-    what = f"{topology.spec}: nodes times phases"
-    check_size(what, phases * topology.num_nodes, _MOST_ROWS, "; use configure_round")
-    return replace(plan, topology=_tabulated(topology, phases))
+    label = f"{topology.spec}: nodes times phases"
+    check_size(label, phases * topology.num_nodes, _MOST_ROWS, "; use configure_round")
+    return replace(plan, topology=_tabulate(topology, phases))
 
 
 def warn_of_dropped(plan: Plan, algorithm: Algorithm, robust: int) -> None:
-    """Warn if a user's plan lacks what the strategy's options ask for."""
+    """Warn if a custom ``plan()`` has dropped the strategy's algorithm or robust mixing."""
     text = (
         "Your plan() lacks %s, so the run goes without it. Return "
         "dataclasses.replace(super().plan(num_nodes, num_rounds), ...), which keeps it."
@@ -71,34 +78,36 @@ def warn_of_dropped(plan: Plan, algorithm: Algorithm, robust: int) -> None:
 
 
 def _has_users_rows(topology: Topology) -> bool:
+    """Return whether the rows of W come from a function outside this package."""
     return not getattr(topology.row_of, "__module__", "").startswith(_PACKAGE)
 
 
-def _tabulated(topology: Topology, num_phases: int) -> Topology:
+def _tabulate(topology: Topology, num_phases: int) -> Topology:
+    """Return a topology that stores the validated rows of the first ``num_phases`` phases."""
     spec, nodes, phases = topology.spec, range(topology.num_nodes), range(num_phases)
 
     def row(node: int, phase: int) -> Weights:
-        where = f"topology {spec!r} in round {phase + 1}"
-        return checked_row(topology.row_of(node, phase), node, nodes, where)
+        location = f"topology {spec!r} in round {phase + 1}"
+        return checked_row(topology.row_of(node, phase), node, nodes, location)
 
-    # The brackets keep it from being taken for a built-in topology of the same name.
+    # The brackets distinguish it from a built-in topology of the same name.
     name = spec if spec.startswith("<") else f"<{spec}>"
     return from_rows(name, [[row(node, phase) for node in nodes] for phase in phases])
 
 
-def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
-    """Warn once if a user's graph has islands or favours nodes; raise ``PlanError`` if it is unfit.
+def check_graph(plan: Plan, options: ChosenOptions) -> None:
+    """Warn once if a custom graph is disconnected or favours some nodes.
 
-    ``chosen`` are the options of the run.
+    Raises ``PlanError`` if the graph does not work with the run's ``options`` or algorithm.
     """
-    topology, is_corrected = plan.topology, isinstance(plan.algorithm, PushSum)
-    if _has_users_rows(topology) and not is_corrected:  # the vectorized simulation calls them
+    topology, is_push_sum = plan.topology, isinstance(plan.algorithm, PushSum)
+    if _has_users_rows(topology) and not is_push_sum:  # the vectorized simulation does not tabulate
         phases = min(topology.period or plan.num_rounds, _MOST_ROWS // topology.num_nodes)
-        topology = _tabulated(topology, max(1, phases))
+        topology = _tabulate(topology, max(1, phases))
     if not topology.payload:
         return
-    refuse({**chosen, "topology": topology})
-    if topology._sums == "columns" and not is_corrected:
+    refuse({**options, "topology": topology})
+    if topology._sums == "columns" and not is_push_sum:
         raise PlanError(
             f"only the columns of topology {topology.spec!r} sum to 1, which needs "
             "algorithm='push-sum'. Otherwise transpose the matrix, or divide each row by its sum."
@@ -113,7 +122,7 @@ def check_graph(plan: Plan, chosen: ChosenOptions) -> None:
             f"It has {parts} parts that do not all reach each other{within}, so the {noun}s may "
             "never agree. Each node keeps its own model, and result.arrays is the mean of these."
         )
-    if topology._sums == "rows" and not is_corrected:
+    if topology._sums == "rows" and not is_push_sum:
         shares = 100 * _shares(topology, min(max(1, plan.num_rounds), _MOST_ROUNDS))
         effects.append(
             f"Its columns do not sum to 1, so the {noun}s do not have equal weight: {noun} "

@@ -6,9 +6,13 @@ slot's *holder*, to each slot in each round. In round t, for each slot s::
     h[s] = train(z[s])                at the node active(t)[s]
     z'[s] = sum_r W[s, r] h[r]        at the node active(t + 1)[s]
 
-W comes from ``topology_in(t)``. ``row(s, t)`` lists the terms of the sum, with the node that has
-each of them. Everything here is a pure function of the plan and the round, so the ServerApp and all
-clients get the same results from the same plan.
+z is the mixed model, h the trained model, and the mixing matrix W comes from ``topology_in(t)``.
+``row(s, t)`` lists the terms of the sum, with the node that has each model. Everything here is a
+pure function of the plan and the round, so the ServerApp and all clients get the same results from
+the same plan.
+
+A slot without a holder is ``VACANT``. A *live list* names the live nodes from some round on, and a
+*phase* is a round's position in a periodic topology.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.live import extended
 
 _MOST_BY_SPEED = 1024
-"""Limit on the cached topologies of single rounds."""
+"""The maximum number of cached per-round topologies from ``Algorithm.by_speed``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +59,8 @@ class Source:
 def weights_read(topology: Topology, slot: int, round: int) -> dict[int, float]:
     """Return slot -> weight for the models that ``slot`` reads.
 
-    The own one is among them even if W gives it weight 0, because its integer tensors are kept.
+    The slot's own model is included even if W gives it weight 0, because its integer tensors are
+    kept.
     """
     return {slot: 0.0} | topology.weights(slot, round)
 
@@ -67,7 +72,7 @@ class BasePlan:
     Its only subclass is :class:`.plans.Plan`, which describes and validates the fields.
     """
 
-    # Pickles have the fields by position, so a new one goes last.
+    # Pickles store the fields by position, so a new field goes last.
     topology: Topology
     schedule: Schedule
     num_rounds: int
@@ -90,7 +95,7 @@ class BasePlan:
 
     @property
     def num_nodes(self) -> int:
-        """Number of nodes n, including those that are absent or have joined later."""
+        """Number of nodes n, including absent nodes and nodes that have joined later."""
         return self.schedule.num_nodes
 
     @property
@@ -111,14 +116,14 @@ class BasePlan:
             raise PlanError(f"node must be between 0 and {self.num_nodes - 1}, got {node}.")
         key = self._active_key(round)
         if (slots := self._cache.slots.get(key)) is None:
-            held = {node: slot for slot, node in enumerate(self.active(round))}
-            slots = self._cache.slots.keep(key, held)
+            slot_by_node = {node: slot for slot, node in enumerate(self.active(round))}
+            slots = self._cache.slots.keep(key, slot_by_node)
         return slots.get(node)
 
     def live_in(self, round: int) -> tuple[int, ...] | None:
         """Return the live nodes of a round, sorted; None means all nodes."""
-        place = bisect_right(self.live, round, key=itemgetter(0))
-        return self.live[place - 1][1] if place else None
+        num_begun = bisect_right(self.live, round, key=itemgetter(0))
+        return self.live[num_begun - 1][1] if num_begun else None
 
     # The models that they mix.
 
@@ -135,14 +140,15 @@ class BasePlan:
         The own slot is always included if it has a node, even if W gives it weight 0. The result
         is empty if no slot of the row has a node.
         """
-        topology, own_round = self.topology_in(round)
+        topology, topology_round = self.topology_in(round)
         # With AllActive and a periodic topology, keys recur.
         is_complete = self._is_complete_in(round)
-        kind = self.active(round)[slot] == VACANT if is_complete else slot
-        key = (is_complete, kind, self._active_key(round), topology.phase(own_round))
+        # In a complete round, all occupied slots share one cached row, and so do all vacant slots.
+        row_key = self.active(round)[slot] == VACANT if is_complete else slot
+        key = (is_complete, row_key, self._active_key(round), topology.phase(topology_round))
         if (row := self._cache.rows.get(key)) is not None:
             return row
-        weights = weights_read(topology, slot, own_round)
+        weights = weights_read(topology, slot, topology_round)
         active = self.active(round)
         row = tuple(
             Source(r, active[r], weights[r]) for r in sorted(weights) if active[r] != VACANT
@@ -154,53 +160,56 @@ class BasePlan:
         slot = self.slot(node, round)
         if slot is None or round >= self.num_rounds:
             return ()
-        topology, own_round = self.topology_in(round)
-        now, later = self._active_key(round), self._active_key(round + 1)
+        topology, topology_round = self.topology_in(round)
+        active_key, next_key = self._active_key(round), self._active_key(round + 1)
         if self._is_complete_in(round):
             nodes = self._members(round + 1).nodes
             return nodes[: bisect_left(nodes, node)] + nodes[bisect_right(nodes, node) :]
-        key = (node, now, topology.phase(own_round), later)
+        key = (node, active_key, topology.phase(topology_round), next_key)
         if (readers := self._cache.readers.get(key)) is not None:
             return readers
-        after = self.active(round + 1)
-        receivers = {after[s] for s in (slot, *topology.readers(slot, own_round))}
+        next_active = self.active(round + 1)
+        receivers = {next_active[s] for s in (slot, *topology.readers(slot, topology_round))}
         readers = tuple(sorted(receivers - {node, VACANT}))
         return self._cache.readers.keep(key, readers)
 
     def topology_in(self, round: int) -> tuple[Topology, int]:
-        """Return the topology over the slots that have a node in ``round``, and its own round.
+        """Return the topology over the occupied slots of ``round``, and the round to look up in it.
 
-        If all slots have one, these are :attr:`topology` with the algorithm's weights, and
-        ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
-        starts as ``in_phase_from`` says. The slots of nodes that join later do not count. With
-        ``speeds``, it may be one for this round alone.
+        If all slots have a node, the result is :attr:`topology` with the algorithm's weights, and
+        ``round``. Otherwise the topology is :func:`.topologies.restricted` to the occupied slots,
+        and counts its rounds as ``in_phase_from`` says. The slots of nodes that join later do not
+        count. With ``speeds``, the topology may be valid for this round alone.
         """
         if (decision := self._decision(round)) and decision.rows:
             return decision.topology, 1
         if self._averages(round):
             return _complete_over(self._members(round).slots, self.num_slots), 1
         varies = type(self.schedule) in (Chosen, Batches)  # each round has other vacant slots
-        place = 0 if varies else bisect_right(self.live, round, key=itemgetter(0))
-        key: Hashable = place
+        # Count the live lists that have begun by this round. The last of them is in force.
+        num_begun = 0 if varies else bisect_right(self.live, round, key=itemgetter(0))
+        key: Hashable = num_begun
         if self._has_own_schedule:
-            key = place, tuple(node == VACANT for node in self._scheduled(round))
-        if (found := self._cache.topologies.get(key)) is None:
+            key = num_begun, tuple(node == VACANT for node in self._scheduled(round))
+        if (cached := self._cache.topologies.get(key)) is None:
             active = self._scheduled(round) if key else ()
-            held = [slot for slot, node in enumerate(active) if node != VACANT]
-            begins = self.live[place - 1][0] if place else 1
-            later = [t for t in self.joined if t > begins and isinstance(self.schedule, AllActive)]
-            topology = self._topology_for(self.num_slots - len(later))
-            if 0 < len(held) < topology.num_nodes:
+            occupied = [slot for slot, node in enumerate(active) if node != VACANT]
+            live_from = self.live[num_begun - 1][0] if num_begun else 1
+            later_joins = [
+                t for t in self.joined if t > live_from and isinstance(self.schedule, AllActive)
+            ]
+            topology = self._topology_for(self.num_slots - len(later_joins))
+            if 0 < len(occupied) < topology.num_nodes:
                 is_trace = topology._gossip_window_s > 0
-                is_in_phase = is_trace or begins >= (self.in_phase_from or math.inf)
-                found = topologies.restricted(topology, held), 1 if is_in_phase else begins
+                is_in_phase = is_trace or live_from >= (self.in_phase_from or math.inf)
+                cached = topologies.restricted(topology, occupied), 1 if is_in_phase else live_from
             else:
-                found = self.algorithm.reweighted(topology), 1
-            if later:
-                entered = [self._topology_for(self._num_admitted(t)) for t in later]
-                found = extended(found[0], held, entered), found[1]
-            self._cache.topologies[key] = found
-        topology, first = found
+                cached = self.algorithm.reweighted(topology), 1
+            if later_joins:
+                join_topologies = [self._topology_for(self._num_admitted(t)) for t in later_joins]
+                cached = extended(cached[0], occupied, join_topologies), cached[1]
+            self._cache.topologies[key] = cached
+        topology, first = cached
         if self.speeds and VACANT not in self.active(round):
             topology = self._by_speed(topology, round)
         return topology, round - first + 1
@@ -209,11 +218,11 @@ class BasePlan:
 
     @property
     def is_complete(self) -> bool:
-        """True if all slots give all models the same weight, so that one row serves them all."""
+        """True if every slot weights all models equally, so that all slots share one row of W."""
         cache = self._cache
         if cache.is_complete is None:
             cache.is_complete = self._has_complete_graph and not any(
-                one.rows for one in self.decided
+                decision.rows for decision in self.decided
             )
         return cache.is_complete
 
@@ -235,31 +244,31 @@ class BasePlan:
         return self.is_complete or self._averages(round)
 
     def _is_complete_in(self, round: int) -> bool:
-        """Return whether this round is complete, even if ``configure_round`` has changed others."""
+        """Return whether this round's W is complete, even if ``configure_round`` changed others."""
         if self._is_global(round):
             return True
         decision = self._decision(round)
         return not (decision and decision.rows) and self._has_complete_graph
 
-    # The user's own rules, measured speeds, and nodes that join later.
+    # Custom rules, measured speeds, and nodes that join later.
 
     def _decision(self, round: int) -> Decision | None:
         """Return the change that the user's code has made to a round, if any."""
         if not self.decided:
             return None
-        place = bisect_right(self.decided, round, key=attrgetter("round"))
-        return self.decided[place - 1] if self.decided[place - 1].round == round else None
+        index = bisect_right(self.decided, round, key=attrgetter("round"))
+        return self.decided[index - 1] if self.decided[index - 1].round == round else None
 
     @property
     def _has_own_schedule(self) -> bool:
-        """True if the schedule is a user's, which only the ServerApp can compute."""
+        """True if the schedule is a custom one, which only the ServerApp can compute."""
         return type(self.schedule) not in (AllActive, Teleport, Batches, Chosen)
 
     def _by_own_schedule(self, round: int) -> tuple[int, ...]:
         """Return the live nodes that a user's schedule names, or raise ``PlanError``."""
-        where, live = f"the schedule in round {round}", self.live_in(round)
-        given = self.schedule.active(round, live)
-        nodes = checked_active(given, self.num_nodes, self.num_slots, where)
+        location, live = f"the schedule in round {round}", self.live_in(round)
+        scheduled = self.schedule.active(round, live)
+        nodes = checked_active(scheduled, self.num_nodes, self.num_slots, location)
         if live is None:
             return nodes
         present = set(nodes).intersection(live)
@@ -268,6 +277,7 @@ class BasePlan:
         return tuple(node if node in present else VACANT for node in nodes)
 
     def _by_speed(self, topology: Topology, round: int) -> Topology:
+        """Return the algorithm's topology for the upload speeds of this round's holders, cached."""
         cache = self._cache.by_speed
         if round not in cache:
             if len(cache) == _MOST_BY_SPEED:
@@ -278,7 +288,7 @@ class BasePlan:
         return cache[round]
 
     def _num_admitted(self, round: int) -> int:
-        """Return the number of nodes without those that join after ``round``."""
+        """Return the number of nodes that have joined the run by ``round``."""
         return self.num_nodes - len(self.joined) + bisect_right(self.joined, round)
 
     def _topology_for(self, num_slots: int) -> Topology:
@@ -294,13 +304,14 @@ class BasePlan:
     # Cached active sets.
 
     def _scheduled(self, round: int) -> tuple[int, ...]:
+        """Return the schedule's active set, ignoring any :class:`.Decision` for the round."""
         key = self._schedule_key(round)
         if (nodes := self._cache.active.get(key)) is not None:
             return nodes
         if self._has_own_schedule:
             return self._cache.active.keep(key, self._by_own_schedule(round))
-        always = isinstance(self.schedule, AllActive)
-        nodes = self.schedule.active(1 if always else round, self.live_in(round))
+        is_all_active = isinstance(self.schedule, AllActive)
+        nodes = self.schedule.active(1 if is_all_active else round, self.live_in(round))
         return self._cache.active.keep(key, nodes)
 
     def _active_key(self, round: int) -> int:
@@ -317,7 +328,7 @@ class BasePlan:
         return self.schedule.place(round) if type(self.schedule) is Chosen else round
 
     def _members(self, round: int) -> _Members:
-        """Return the members of a round, which all slots of a complete graph have in common."""
+        """Return a round's occupied slots and their nodes, which a complete graph's rows share."""
         key = self._active_key(round)
         if (members := self._cache.members.get(key)) is not None:
             return members
@@ -329,12 +340,12 @@ class BasePlan:
 
 
 def _speed_in(speeds: Sequence[tuple[int, float]], round: int) -> float | None:
-    place = bisect_right(speeds, round, key=itemgetter(0))
-    return speeds[place - 1][1] if place else None
+    num_begun = bisect_right(speeds, round, key=itemgetter(0))
+    return speeds[num_begun - 1][1] if num_begun else None
 
 
 @lru_cache(maxsize=4)
-def _complete_over(held: tuple[int, ...], num_slots: int) -> Topology:
-    """Return the topology in which all slots get the mean of the ``held`` ones."""
+def _complete_over(occupied: tuple[int, ...], num_slots: int) -> Topology:
+    """Return the topology in which all slots get the mean of the ``occupied`` slots."""
     complete = topologies.complete(num_slots)
-    return topologies.restricted(complete, held) if 0 < len(held) < num_slots else complete
+    return topologies.restricted(complete, occupied) if 0 < len(occupied) < num_slots else complete

@@ -1,9 +1,10 @@
-"""The search for the best number of active nodes k, as passes in which candidates train together.
+"""Builds the plans for Teleportation's hyperparameter search over the number of active nodes k.
 
 Y. Takezawa, S. U. Stich, "Scalable Decentralized Learning with Teleportation", ICLR 2025,
 arXiv:2501.15259, Algorithm 2. Each candidate is a run of Teleportation with its own k. Candidates
-whose sum is at most n train in the same pass, on disjoint groups of nodes. A pass is therefore an
-ordinary :class:`Plan` whose topology has the topologies of its candidates as separate blocks.
+whose k sum to at most the number of nodes n train at the same time, in one *pass*, on disjoint
+groups of nodes. A pass is therefore an ordinary :class:`Plan` whose topology has the topologies of
+its candidates as separate blocks.
 """
 
 from __future__ import annotations
@@ -87,10 +88,10 @@ class Search:
         a pass of its own. With ``try_all``, k = n follows if it is not a power of two.
         """
         powers = [1 << j for j in range(self.num_nodes.bit_length())]
-        together = (self.num_nodes + 1).bit_length() - 1
+        num_together = (self.num_nodes + 1).bit_length() - 1
         extra = [self.num_nodes] if self.try_all and self.num_nodes not in powers else []
-        alone = [(k,) for k in (*powers[together:], *extra)]
-        return (tuple(powers[:together]), *alone)
+        alone = [(k,) for k in (*powers[num_together:], *extra)]
+        return (tuple(powers[:num_together]), *alone)
 
     def passes(self, num_rounds: int) -> tuple[Pass, ...]:
         """Return the passes of ``num_rounds`` rounds each.
@@ -99,16 +100,16 @@ class Search:
         comes last, so it is the one affected. Raises ``PlanError`` if the topology does not allow
         a candidate's number of slots.
         """
-        maker_of(self.topology)  # an unknown spec has its own advice
+        maker_of(self.topology)  # raises for an unknown spec, with more specific advice
         passes = []
         for group in self.groups:
-            firsts = accumulate(group, initial=0)
-            candidates = tuple(map(SearchCandidate, group, firsts))
-            slots = sum(group)
+            first_slots = accumulate(group, initial=0)
+            candidates = tuple(map(SearchCandidate, group, first_slots))
+            num_slots = sum(group)
             spec = f"{SIDE_BY_SIDE}:{'+'.join(map(str, group))},{self.topology}"
-            schedule = Teleport(self.num_nodes, slots, seed=self.seed)
+            schedule = Teleport(self.num_nodes, num_slots, seed=self.seed)
             try:
-                topology = from_spec(spec, slots)
+                topology = from_spec(spec, num_slots)
             except PlanError as error:  # its advice would be for a single candidate
                 raise PlanError(
                     f"topology is {self.topology!r}, which does not exist for each of {group} "

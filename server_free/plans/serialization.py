@@ -1,4 +1,8 @@
-"""The serialization of a plan, for requests, checkpoints and run folders."""
+"""Converts a plan to and from the form that requests, checkpoints and run folders contain.
+
+Each schedule has fields of its own: ``Chosen`` lists its active sets as *turns*, (first round,
+nodes), while ``Teleport`` and ``Batches`` need only a seed and their sizes.
+"""
 
 from __future__ import annotations
 
@@ -47,11 +51,11 @@ P = TypeVar("P", bound=BasePlan)
 class PlanContent(msgspec.Struct):
     """A plan in the form in which it is sent and stored.
 
-    A topology given by a formula is written as its spec, any other one as its ``rows``. ``lost``
-    lists the nodes that are not live from a round on, which are usually few. Only a plan of chosen
-    nodes has ``turns``. Only one of batches has a ``batch_size``; its ``num_active`` is the number
-    of slots, as in the others. A user's schedule is ``listed``. The decisions of a plan that is
-    known ahead are ``rested``.
+    A topology given by a formula is written as its spec, any other as its ``rows``. ``lost`` lists
+    the nodes that are not live from a round on, which are usually few. Only a ``Chosen`` schedule
+    has ``turns``. Only ``Batches`` has a ``batch_size``; its ``num_active`` is the number of slots,
+    as for the other schedules. A custom schedule is tabulated in ``listed``. ``Plan.decided`` is
+    stored in ``rested`` if the plan is known ahead, and otherwise in ``decided``.
     """
 
     topology: str
@@ -78,9 +82,9 @@ class PlanContent(msgspec.Struct):
 
     @staticmethod
     def of(plan: BasePlan, rounds: range | None = None) -> PlanContent:
-        """Return the content of ``plan``; of a user's schedule and speeds, only these rounds."""
+        """Return the content of ``plan``, with a custom schedule and speeds only for ``rounds``."""
         schedule = plan.schedule
-        is_own = plan._has_own_schedule
+        is_custom = plan._has_own_schedule
         rounds = range(1, plan.num_rounds + 1) if rounds is None else rounds
         return PlanContent(
             topology=plan.topology.spec,
@@ -96,7 +100,7 @@ class PlanContent(msgspec.Struct):
             joined=plan.joined,
             turns=schedule.turns if isinstance(schedule, Chosen) else msgspec.UNSET,
             batch_size=schedule.num_active if isinstance(schedule, Batches) else msgspec.UNSET,
-            listed=_listed(plan, rounds) if is_own else msgspec.UNSET,
+            listed=_tabulate_schedule(plan, rounds) if is_custom else msgspec.UNSET,
             mixer=plan.mixer or msgspec.UNSET,
             decided=msgspec.UNSET if plan.is_known_ahead else plan.decided,
             speeds=_speeds_for(plan, rounds) if plan.speeds else msgspec.UNSET,
@@ -120,14 +124,15 @@ class PlanContent(msgspec.Struct):
         if self.rows:
             topology = topologies.from_bytes(self.rows.encode())
         elif "edges:" in self.topology or CONTACTS in self.topology:
-            # Such a plan brings its rows. Else another machine could make us read any file.
+            # These specs name files, so the plan must bring its rows. Otherwise another machine
+            # could make this process read any file.
             raise PlanError(f"the plan has the topology {self.topology!r} but not its rows.")
         else:
             topology = topologies.from_spec(self.topology, schedule.num_slots)
         algorithm = algorithm or get_algorithm(self.algorithm, self.options)
         live = [(first, tuple(_complement(nodes, self.num_nodes))) for first, nodes in self.lost]
-        listed = self.rested if self.decided is msgspec.UNSET else self.decided
-        decided = () if listed is msgspec.UNSET else listed
+        decisions = self.rested if self.decided is msgspec.UNSET else self.decided
+        decided = () if decisions is msgspec.UNSET else decisions
         for decision in decided:
             decision.check(self.num_nodes, schedule.num_slots)
         return kind(
@@ -156,18 +161,19 @@ class PlanContent(msgspec.Struct):
 def plan_to_json(plan: BasePlan) -> str:
     """Return the plan as JSON, in the oldest format that can express it."""
     text = to_json(PlanContent.of(plan)).decode()
-    # Earlier releases can read all other plans. These they would recompute wrongly.
+    # Earlier releases would recompute these plans wrongly, so they get a format number. All other
+    # plans need none.
     if plan.average_every or plan.in_phase_from or (plan.decided and plan.is_known_ahead):
-        number = PLAN.number
+        format_number = PLAN.number
     elif plan.mixer or plan.speeds or plan._has_own_schedule or not plan.is_known_ahead:
-        number = _WITH_RULES
+        format_number = _WITH_RULES
     elif isinstance(plan.schedule, Chosen | Batches):
-        number = _WITH_TURNS
+        format_number = _WITH_TURNS
     elif plan.joined:
-        number = _WITH_NEWCOMERS
+        format_number = _WITH_NEWCOMERS
     else:
         return text
-    return f'{{"format":{number},{text[1:]}'
+    return f'{{"format":{format_number},{text[1:]}'
 
 
 def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
@@ -176,11 +182,11 @@ def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:
         raise PlanError(
             f"nodes that are not live must be between 0 and {num_nodes - 1}, got {nodes}."
         )
-    left_out = set(nodes)
-    return [node for node in range(num_nodes) if node not in left_out]
+    excluded = set(nodes)
+    return [node for node in range(num_nodes) if node not in excluded]
 
 
-def _listed(plan: BasePlan, rounds: range) -> Turns:
+def _tabulate_schedule(plan: BasePlan, rounds: range) -> Turns:
     """Return the active sets of a user's schedule in these rounds."""
     turns: list[tuple[int, tuple[int, ...]]] = []
     for round in rounds:
@@ -191,12 +197,16 @@ def _listed(plan: BasePlan, rounds: range) -> Turns:
 
 
 def _speeds_for(plan: BasePlan, rounds: range) -> dict[int, tuple[tuple[int, float], ...]]:
-    """Return the speeds that these rounds need; of all nodes if they are fewer than the turns."""
+    """Return the speeds that these rounds need.
+
+    Inactive nodes are filtered out only if more nodes have speeds than the rounds have slots in
+    total.
+    """
     nodes: Collection[int] = plan.speeds
     if len(nodes) > len(rounds) * plan.num_slots:
         nodes = {node for round in rounds for node in plan.active(round)} & plan.speeds.keys()
-    found = {}
+    speeds = {}
     for node in sorted(nodes):
-        ended = bisect_right(plan.speeds[node], rounds.start, key=itemgetter(0)) - 1
-        found[node] = plan.speeds[node][max(0, ended) :]
-    return found
+        num_ended = bisect_right(plan.speeds[node], rounds.start, key=itemgetter(0)) - 1
+        speeds[node] = plan.speeds[node][max(0, num_ended) :]
+    return speeds

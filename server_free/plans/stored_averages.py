@@ -1,11 +1,14 @@
-"""The averages that the holders of a complete round store when the run pauses after it.
+"""Rules for reusing the averages that nodes store when the run pauses after a complete round.
 
-Evaluations and the next round start from them, so the models are averaged only once. The ServerApp,
-the clients and the simulated clock all follow the rules here.
+In a *complete* round, every holder averages the models of all slots. Evaluations and the next round
+start from the stored averages, so the models are averaged only once. If transfers have failed, the
+averages differ, and these rules pick among them. The ServerApp, the clients and the simulated clock
+all follow them.
 
-In a global average, and with weights by examples, the models that arrive share the weight of the
-missing ones. Holders that lack the same models then have the same mean, and any other node can get
-it from them. Otherwise that weight goes to the own slot, so each slot needs its own average.
+In a global average (``average_every``), and with weights by examples, the models that arrive share
+the weight of the missing ones. Holders that are missing the same models then have the same mean,
+and any other node can fetch it from them. Otherwise that weight goes to the holder's own slot, so
+each slot needs its own average.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from flwr_gossip.server_free.support.logs import node_list, warn_once
 from . import VACANT, Plan, holders
 
 _MOST_SOURCES = 3
-"""A node asks so many holders for the average. After that, it fetches all models itself."""
+"""The maximum number of holders that a node asks for the average before it mixes by itself."""
 
 _SEVERAL = (
     "Transfers have failed in round %d, so %s went on with another average than the rest. The "
@@ -29,15 +32,15 @@ _SEVERAL = (
 )
 
 MissingBySlot = Mapping[int, Collection[int]]
-"""The slot or the node of each average -> the slots that it lacks."""
+"""The slot or the node of each average -> the slots that are missing from it."""
 
 
-def unusual(lacking: MissingBySlot) -> list[int]:
+def unusual(missing: MissingBySlot) -> list[int]:
     """Return the keys of the averages that differ from the most frequent one."""
-    sets = _as_sets(lacking)
+    sets = _as_sets(missing)
     counts = Counter(sets.values())
-    usual = max(counts, key=lambda one: (counts[one], -len(one)), default=None)
-    return [key for key in sets if sets[key] != usual]
+    most_frequent = max(counts, key=lambda slots: (counts[slots], -len(slots)), default=None)
+    return [key for key in sets if sets[key] != most_frequent]
 
 
 def warn_of_several(warned: set[str], round: int, nodes: Collection[int]) -> None:
@@ -49,10 +52,10 @@ def warn_of_several(warned: set[str], round: int, nodes: Collection[int]) -> Non
 def any_holder_serves(plan: Plan, round: int) -> bool:
     """Return whether the global model has the same bits, whichever holder sends it to the server.
 
-    That holder gives it the counters of the lowest slot.
+    That holder substitutes the counter arrays of the lowest slot.
     """
-    is_plain = plan.average_every is None and type(plan.schedule) is AllActive
-    return is_plain or plan._averages(round)
+    is_plain_gossip = plan.average_every is None and type(plan.schedule) is AllActive
+    return is_plain_gossip or plan._averages(round)
 
 
 def stored_slots(plan: Plan, round: int) -> dict[int, int]:
@@ -60,17 +63,17 @@ def stored_slots(plan: Plan, round: int) -> dict[int, int]:
 
     With ``average_every``, all slots have the same bits, so a node takes its own copy.
     """
-    own, following = holders(plan, round), holders(plan, round + 1)
-    return following | own if plan._averages(round) else own | following
+    current, upcoming = holders(plan, round), holders(plan, round + 1)
+    return upcoming | current if plan._averages(round) else current | upcoming
 
 
 @dataclass(frozen=True, slots=True)
 class StoredAverages:
     """The rules for the averages of one complete ``round``.
 
-    In the methods, ``missing`` is slot -> the slots that its average lacks. It has an entry for
-    each holder that has finished the exchange. ``num_models`` is given if the average is not that
-    of all holders' models.
+    In the methods, ``missing`` maps a slot to the slots that are missing from its average. It has
+    an entry for each holder that has finished the exchange. ``is_weighted`` means weights by
+    examples. ``num_models`` is given if the average does not cover all holders' models.
     """
 
     plan: Plan
@@ -93,34 +96,35 @@ class StoredAverages:
     ) -> dict[int, set[int]]:
         """Return ``missing`` from the reports of the nodes that have ``finished``."""
         slots = {n: slot for n, slot in holders(self.plan, self.round).items() if n in finished}
-        found = {slot: set[int]() for slot in slots.values()}
-        for one in entries:
-            if one.round == self.round and slots.get(one.reader) == one.reader_slot:
-                found[one.reader_slot].add(one.slot)
-        return found
+        missing = {slot: set[int]() for slot in slots.values()}
+        for entry in entries:
+            if entry.round == self.round and slots.get(entry.reader) == entry.reader_slot:
+                missing[entry.reader_slot].add(entry.slot)
+        return missing
 
     def agreeing(self, missing: MissingBySlot) -> list[int]:
-        """Return the slots whose average is the global model; none if that has to be added up.
+        """Return the slots whose average is the global model; empty if it has yet to be computed.
 
-        It is the average that most holders have, or else the one that lacks nothing.
+        The global model is the average that a majority of the holders have, or else the average
+        without missing models.
         """
         if not self.is_common and any(missing.values()):
             return []
         usable = self._usable(missing)
         counts = Counter(usable.values())
-        usual = next((one for one in counts if 2 * counts[one] > len(missing)), frozenset())
-        return sorted(slot for slot in usable if usable[slot] == usual)
+        agreed = next((slots for slots in counts if 2 * counts[slots] > len(missing)), frozenset())
+        return sorted(slot for slot in usable if usable[slot] == agreed)
 
     def included_slots(self, missing: MissingBySlot) -> list[int]:
         """Return the slots whose averages are evaluated and trained; none if none is usable."""
         return self.agreeing(missing) or (sorted(self._usable(missing)) if self.is_common else [])
 
     def best(self, missing: MissingBySlot) -> int:
-        """Return a slot with the global model, for a strategy that cannot go on from several."""
+        """Return a slot with the global model, for a strategy that needs a single average."""
         return min(self.agreeing(missing) or missing, key=lambda slot: len(missing[slot]))
 
     def unstored(self, missing: MissingBySlot, live: Collection[int]) -> frozenset[int] | None:
-        """Return the slots whose averages the next round does without; None if it mixes again."""
+        """Return the slots whose averages the next round must not use; None if it mixes again."""
         active = self.plan.active(self.round)
         slots = self.agreeing(missing) or self._usable(missing)
         stored = {slot for slot in slots if active[slot] in live}
@@ -135,22 +139,24 @@ class StoredAverages:
         if not self.is_common:
             return [slot]
         # Only after a global average do all slots have the same bits.
-        own = node if plan._averages(self.round) else VACANT
-        # A node that waits for the next model of this one does not drop its average meanwhile.
+        preferred_node = node if plan._averages(self.round) else VACANT
+        # A node that waits for this node's next model does not evict its average meanwhile.
         waiting = set(plan.readers(node, self.round + 1))
-        in_turn = [*range(slot, len(active)), *range(slot)]
-        stored = [one for one in in_turn if active[one] != VACANT and one not in unstored]
-        stored.sort(key=lambda one: (active[one] != own, one != slot, active[one] not in waiting))
+        rotated = [*range(slot, len(active)), *range(slot)]
+        stored = [s for s in rotated if active[s] != VACANT and s not in unstored]
+        stored.sort(
+            key=lambda s: (active[s] != preferred_node, s != slot, active[s] not in waiting)
+        )
         return stored[:_MOST_SOURCES]
 
     def _usable(self, missing: MissingBySlot) -> dict[int, frozenset[int]]:
-        """Return the entries of the averages that have most of the models."""
+        """Return the entries of the averages that contain more than half of the models."""
         size = self.num_models or len(holders(self.plan, self.round))
-        return {slot: one for slot, one in _as_sets(missing).items() if 2 * len(one) < size}
+        return {slot: slots for slot, slots in _as_sets(missing).items() if 2 * len(slots) < size}
 
 
-def _as_sets(lacking: MissingBySlot) -> dict[int, frozenset[int]]:
-    # Thousands of simulated nodes may share one long entry.
-    distinct = {id(one): one for one in lacking.values()}
-    sets = {key: frozenset(one) for key, one in distinct.items()}
-    return {key: sets[id(one)] for key, one in lacking.items()}
+def _as_sets(missing: MissingBySlot) -> dict[int, frozenset[int]]:
+    # Thousands of simulated nodes may share one long entry, so convert each object only once.
+    distinct = {id(slots): slots for slots in missing.values()}
+    sets = {key: frozenset(slots) for key, slots in distinct.items()}
+    return {key: sets[id(slots)] for key, slots in missing.items()}

@@ -1,7 +1,8 @@
-"""The limits on orders at a site that has ``join --app``.
+"""Restricts which code an order can run at a site that has approved one app (``join --app``).
 
-Its SuperNode installs only the approved app. But an order can name a class, or the client's peer,
-and neither may lead to other code.
+The site's SuperNode installs only the approved app. But an order can name a class to import, or the
+peer that the client uses, and neither may lead to other code. The client checks both with these
+functions.
 """
 
 from __future__ import annotations
@@ -15,28 +16,31 @@ APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
 """The environment variable with the folder in which such a site installs its app."""
 
 DECISION_MARKER_VARIABLE = "FLWR_GOSSIP_DECISION_MARKER"
-"""The variable with a random token that marks the site's decisions in its programs' output."""
+"""The variable with a random token that marks the site's decisions in its subprocesses' output."""
 
 _BUILT_IN = "flwr_gossip.server_free.algorithms"
 
 
 def is_approving() -> bool:
-    """Return whether this process belongs to such a site."""
+    """Return whether this process belongs to a site that runs only an approved app."""
     return bool(os.environ.get(APPS_VARIABLE))
 
 
 def is_approved(module: str) -> bool:
-    """Return whether importing a module at such a site runs only the app's code, or our own."""
+    """Return whether importing ``module`` runs only the approved app's code or this package's.
+
+    A module that is already imported is always allowed.
+    """
     if module in sys.modules or module.rpartition(".")[0] == _BUILT_IN:
         return True
-    apps = Path(os.environ[APPS_VARIABLE]).resolve()
+    apps_folder = Path(os.environ[APPS_VARIABLE]).resolve()
     folders = sys.path
     for part in module.split("."):  # find_spec of importlib.util would import the parents
         spec = PathFinder.find_spec(part, folders)
         if spec is None:
             return False
         folders = list(spec.submodule_search_locations or ())
-        places = [spec.origin] if spec.origin else folders
-        if not all(Path(place).resolve().is_relative_to(apps) for place in places):
+        paths = [spec.origin] if spec.origin else folders
+        if not all(Path(path).resolve().is_relative_to(apps_folder) for path in paths):
             return False
     return True

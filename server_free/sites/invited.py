@@ -1,9 +1,12 @@
-"""The record of ``flwr-gossip coordinator``: its addresses, and the sites that it has invited.
+"""The files that ``flwr-gossip coordinator`` shares with the ServerApps of its SuperLink.
 
-The ServerApps of its SuperLink read it, so that an app needs no edit. They take its relay, number
-the nodes as a simulation does, and neither wait for a revoked site nor keep it in a run. Beside
-the record, they leave the status of each site for ``flwr-gossip sites``, and a mark for each
-site that was offline when a run began. It stays until the site connects anew, or answers a run.
+The coordinator's *record* has its addresses and the sites that it has invited. ServerApps read the
+record, so that an app needs no changes. They use its relay, number the nodes as a simulation does,
+and neither wait for a revoked site nor keep it in a run.
+
+Next to the record, ServerApps write the status of each site for ``flwr-gossip sites``, and a marker
+file for each site that was offline when a run began. The marker stays until the site reconnects, or
+answers a run.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.names import identity_of, with_names
 
 RECORD_VARIABLE = "FLWR_GOSSIP_COORDINATOR"
-"""Has the path of the record, in the environment of the SuperLink."""
+"""The variable in the SuperLink's environment that has the path of the record."""
 
 
 class InvitedSite(msgspec.Struct, frozen=True):
@@ -76,7 +79,7 @@ def invited_name(node_id: int) -> str:
 
 
 class SiteStatus(msgspec.Struct, frozen=True):
-    """The latest news of a site from any run. ``error_at`` is in seconds since 1970."""
+    """A site's latest status from any run. ``error_at`` is a Unix time."""
 
     version: str = ""
     route: str = ""
@@ -86,69 +89,72 @@ class SiteStatus(msgspec.Struct, frozen=True):
     is_slow: bool = False
 
 
-def _status_file(record: Path, node_id: int) -> Path:
-    return record.with_name(f"status-{node_id}.json")
+def _status_file(record_path: Path, node_id: int) -> Path:
+    return record_path.with_name(f"status-{node_id}.json")
 
 
-def read_status(record: Path, node_id: int) -> SiteStatus:
-    """Return the status of a site of the coordinator with this ``record``, or an empty one."""
+def read_status(record_path: Path, node_id: int) -> SiteStatus:
+    """Return a site's status, or an empty status if its file is missing or damaged."""
     try:
-        return msgspec.json.decode(_status_file(record, node_id).read_bytes(), type=SiteStatus)
+        return msgspec.json.decode(_status_file(record_path, node_id).read_bytes(), type=SiteStatus)
     except (OSError, ValueError, msgspec.DecodeError, RecursionError):
         return SiteStatus()
 
 
-def note_status(node_id: int, **news: object) -> None:
+def note_status(node_id: int, **changes: object) -> None:
     """Change fields of a site's status, if a coordinator has started this process."""
-    if record := os.environ.get(RECORD_VARIABLE):
-        status = msgspec.structs.replace(read_status(Path(record), node_id), **news)
+    if record_path := os.environ.get(RECORD_VARIABLE):
+        status = msgspec.structs.replace(read_status(Path(record_path), node_id), **changes)
         with suppress(OSError):  # a full disk must not end the run
-            write_atomic(_status_file(Path(record), node_id), [to_json(status)])
+            write_atomic(_status_file(Path(record_path), node_id), [to_json(status)])
 
 
 def note_error(node_id: int, error: str) -> None:
-    """Make this the last error in a site's status."""
+    """Record ``error`` as the latest error in a site's status."""
     note_status(node_id, error=sanitize(with_names(error), 500), error_at=time.time())
 
 
 def forget_error(node_id: int, cause: str) -> None:
-    """Remove a site's last error if it names a ``cause`` that is gone."""
-    record = os.environ.get(RECORD_VARIABLE)
-    if record and cause in read_status(Path(record), node_id).error:
+    """Clear a site's latest error if it mentions ``cause``, which has been resolved."""
+    record_path = os.environ.get(RECORD_VARIABLE)
+    if record_path and cause in read_status(Path(record_path), node_id).error:
         note_status(node_id, error="")
 
 
 def stayed_offline() -> set[int]:
     """Return the Flower node ids of the sites that have been offline since the latest run."""
-    record = Path(os.environ.get(RECORD_VARIABLE, ""))
+    record_path = Path(os.environ.get(RECORD_VARIABLE, ""))
     node_ids = (site.node_id for site in invited_sites().values())
-    return {node_id for node_id in node_ids if _offline_mark(record, node_id).exists()}
+    return {node_id for node_id in node_ids if _offline_mark(record_path, node_id).exists()}
 
 
 def note_offline(node_ids: Collection[int]) -> None:
     """Mark these sites as offline at the beginning of a run."""
-    if record := os.environ.get(RECORD_VARIABLE):
+    if record_path := os.environ.get(RECORD_VARIABLE):
         for node_id in node_ids:
             with suppress(OSError):  # the next run then waits longer
-                _offline_mark(Path(record), node_id).touch()
+                _offline_mark(Path(record_path), node_id).touch()
 
 
 def note_online(node_id: int) -> None:
-    """Unmark a site that has answered. The coordinator misses one that returns by heartbeat."""
-    if record := os.environ.get(RECORD_VARIABLE):
-        forget_offline(Path(record), node_id)
+    """Remove the offline marker of a site that has answered.
+
+    The coordinator does not notice a site that returns with just a heartbeat.
+    """
+    if record_path := os.environ.get(RECORD_VARIABLE):
+        forget_offline(Path(record_path), node_id)
 
 
-def forget_offline(record: Path, node_id: int) -> None:
-    """Let the next run of the coordinator with this ``record`` wait for a site as usual."""
+def forget_offline(record_path: Path, node_id: int) -> None:
+    """Remove a site's offline marker, so that the next run waits for the site as usual."""
     with suppress(OSError):
-        _offline_mark(record, node_id).unlink()
+        _offline_mark(record_path, node_id).unlink()
 
 
-def _offline_mark(record: Path, node_id: int) -> Path:
-    return record.with_name(f"offline-{node_id}")
+def _offline_mark(record_path: Path, node_id: int) -> Path:
+    return record_path.with_name(f"offline-{node_id}")
 
 
 def revoked_identities() -> set[str]:
-    """Return the revoked sites as a roster names them."""
+    """Return the identities of the revoked sites, in the form that a roster uses."""
     return {identity_of(name) for name, site in invited_sites().items() if site.is_revoked}

@@ -14,11 +14,12 @@ class Membership:
     version : int (default: 0)
         Grows within a run. A peer keeps the list with the highest version.
     certificates : tuple[str, ...] (default: none)
-        The self-made certificate of each node's peer, in PEM; empty in a run without own keys.
+        The self-signed certificate of each node's peer, in PEM; empty if the peers have no such
+        keys.
     removed : frozenset[int] (default: none)
-        The nodes that are served no more.
+        The nodes that peers no longer serve.
     server : str (default: "")
-        The ServerApp's self-made certificate, in a deployment. Its key may end a segment early.
+        The ServerApp's self-signed certificate, in a deployment. Its key may end a segment early.
     """
 
     version: int = 0
@@ -27,7 +28,7 @@ class Membership:
     server: str = ""
 
     def certificate_of(self, node: int) -> str:
-        """Return the self-made certificate of ``node``, or "" if it has none."""
+        """Return the self-signed certificate of ``node``, or "" if it has none."""
         return self.certificates[node] if 0 <= node < len(self.certificates) else ""
 
 
