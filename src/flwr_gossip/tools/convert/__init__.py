@@ -1,1 +1,4 @@
-"""Reads and edits a project for ``flwr-gossip convert``. Start at ``planning.py``."""
+"""``flwr-gossip convert``: edits a Flower project to train without a server.
+
+Start at ``planning.py``.
+"""

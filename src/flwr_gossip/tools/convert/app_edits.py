@@ -1,9 +1,9 @@
-"""The edits that make a ServerApp and a ClientApp decentralized.
+"""Plans the source edits with which ``flwr-gossip convert`` makes a Flower app decentralized.
 
 ``ServerAppComponents``, ``ServerApp``, ``Server`` and ``LegacyContext`` get
 ``strategy=serverless(strategy)``, or ``serverless(FedAvg())`` if they have none. With a wrapper,
-``serverless`` goes around the outermost strategy. ``secagg.py`` has the edits for secure
-aggregation.
+``serverless`` goes around the outermost strategy. The ClientApp gets ``gossip_mod`` as its first
+mod. ``secagg.py`` has the edits for secure aggregation.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ def app_modules(texts: Mapping[Path, bytes]) -> list[Path]:
 
 
 def change_apps(code: Code, conversion: Conversion, server: str, client: str) -> None:
-    """Plan the edits of a ServerApp and a ClientApp, which have these names in messages."""
-    found = find_secagg(code, strategy_places(code), is_app=True)
-    secagg = found if isinstance(found, SecAgg) else None
+    """Plan the edits of both apps. ``server`` and ``client`` are their names in messages."""
+    detected = find_secagg(code, strategy_places(code), is_app=True)
+    secagg = detected if isinstance(detected, SecAgg) else None
     if not uses(code, r"flwr_gossip\.strategies\..*"):
         scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
-        places = [place for place in strategy_places(code) if place[0] not in scripts]
-        if not places and not conversion.obstacles:
-            loops = [code.place(one) for one in _own_rounds(code)]
+        strategy_calls = [pair for pair in strategy_places(code) if pair[0] not in scripts]
+        if not strategy_calls and not conversion.obstacles:
+            loops = [code.place(loop) for loop in _custom_loops(code)]
             conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
-        for call, strategy in places:
+        for call, strategy in strategy_calls:
             _wrap_strategy(code, call, strategy, ", secure=True" if secagg else "", conversion)
     clients = code.calls(r"flwr\.(\w+\.)+ClientApp")
     if not clients and not conversion.obstacles:
@@ -63,15 +63,15 @@ def change_apps(code: Code, conversion: Conversion, server: str, client: str) ->
     conversion.write_code(code)
 
 
-def _own_rounds(code: Code) -> list[ast.AST]:
+def _custom_loops(code: Code) -> list[ast.AST]:
     """Return the outermost loop around each call that sends messages, or else the call."""
-    found: list[ast.AST] = []
+    senders: list[ast.AST] = []
     for node in code.live:
         match node:
             case ast.Call(ast.Attribute(attr="send_and_receive" | "push_messages")):
-                loops = [one for one in code.around(node) if isinstance(one, ast.For | ast.While)]
-                found.append(loops[-1] if loops else node)
-    return found
+                loops = [n for n in code.around(node) if isinstance(n, ast.For | ast.While)]
+                senders.append(loops[-1] if loops else node)
+    return senders
 
 
 def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:
@@ -86,7 +86,7 @@ def _wrap_strategy(
 ) -> None:
     """Put ``serverless`` around the strategy of a call, or around FedAvg if it has none.
 
-    ``options`` is the text of its further arguments.
+    ``options`` is the source text of further arguments for ``serverless``.
     """
     module = code.module[call]
     module.add_import("from flwr_gossip.strategies import serverless", call)
@@ -110,17 +110,17 @@ def _add_mod(code: Code, call: ast.Call, conversion: Conversion) -> None:
     module = code.module[call]
     mods = argument_of(call, "mods", 1)
     for use in uses(code, r"flwr_gossip\.clients\.(mod\.)?gossip_mod"):
-        listed, *around = code.around(use)
-        decorators = [one for outer in around for one in getattr(outer, "decorator_list", ())]
-        is_late = listed is mods and isinstance(mods, ast.List) and mods.elts[0] is not use
-        if not isinstance(listed, ast.List) or not (is_late or set(decorators) & set(around)):
+        parent, *around = code.around(use)
+        decorators = [d for outer in around for d in getattr(outer, "decorator_list", ())]
+        is_late = parent is mods and isinstance(mods, ast.List) and mods.elts[0] is not use
+        if not isinstance(parent, ast.List) or not (is_late or set(decorators) & set(around)):
             return
         # It has no effect after another mod, or as a mod of a single function.
-        other = code.module[use]
-        if len(listed.elts) == 1:
-            other.replace(*other.span(listed), "[]")
+        use_module = code.module[use]
+        if len(parent.elts) == 1:
+            use_module.replace(*use_module.span(parent), "[]")
         else:
-            other.remove_item(listed.elts, use)  # type: ignore[arg-type]
+            use_module.remove_item(parent.elts, use)  # type: ignore[arg-type]
     module.add_import("from flwr_gossip.clients import gossip_mod", call)
     if mods is None:
         if not _is_hidden(code, call, "mods", conversion):

@@ -1,4 +1,7 @@
-"""The steps of ``flwr-gossip convert``, and what it prints. ``convert/`` plans the changes.
+"""Runs ``flwr-gossip convert``, which edits a Flower project to train without a server.
+
+It plans the changes, checks the app's bundle and requirements, prints a diff with advice, and
+writes the files if ``--apply`` is given.
 
 Apart from the diff, the bundled files, the warnings and the command for an installation from Git,
 the output has at most fifteen lines.
@@ -65,10 +68,10 @@ def convert_app(
         "--client": clients,
         "--strategy": [strategy and strategy.lower()],
     }
-    again = _repeated(conversion, flags)
+    retry_command = _retry_command(conversion, flags)
     if conversion.obstacles:
         _print_advice("In the way", conversion.obstacles)
-        print(f"Nothing was changed. Once this is solved: {again}")
+        print(f"Nothing was changed. Once this is solved: {retry_command}")
         return 1
     bundle = None if conversion.is_loose else _plan_bundle(conversion)
     unresolved = "" if conversion.is_loose else _check_requirements(conversion)
@@ -89,8 +92,10 @@ def convert_app(
         is_ready &= not bundle.problems
     if unresolved:
         _print_advice("Stops `flwr run`", {unresolved: [_PROJECT]})
-    # Those on pyproject.toml are the first to be cut, since the diff shows what they say.
-    first = {text: places for text, places in conversion.notes.items() if _PROJECT not in places}
+    # Notes on pyproject.toml are the first to be cut, since the diff shows what they say.
+    first = {
+        text: locations for text, locations in conversion.notes.items() if _PROJECT not in locations
+    }
     _print_notes({**first, **(bundle.notes if bundle else {}), **conversion.notes}, shows_all=check)
     for line in dict.fromkeys(conversion.differences):
         print(line)
@@ -100,13 +105,15 @@ def convert_app(
             print(printable(_NO_COPY.format(for_shell(f"flwr-gossip @ git+{url}"))))
     code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):
-        print(f"Nothing was changed yet. To apply the changes: {again} --apply")
+        print(f"Nothing was changed yet. To apply the changes: {retry_command} --apply")
         return code
     conversion.apply()
     state = "The changes are written" if conversion.changes else "The project is converted"
     if conversion.outdated:
-        places = printable(", ".join(dict.fromkeys(conversion.outdated)))
-        print(f"{state}, but {places} will fail with this Flower. Update the code as noted above.")
+        locations = printable(", ".join(dict.fromkeys(conversion.outdated)))
+        print(
+            f"{state}, but {locations} will fail with this Flower. Update the code as noted above."
+        )
     elif is_ready:
         print("Done." if conversion.changes else "Nothing is left to do.")
     else:
@@ -120,7 +127,7 @@ def convert_app(
     return code
 
 
-def _repeated(conversion: Conversion, flags: Mapping[str, Sequence[str | None]]) -> str:
+def _retry_command(conversion: Conversion, flags: Mapping[str, Sequence[str | None]]) -> str:
     """Return the command for the next attempt, without the flags that an obstacle asks for."""
     words = ["flwr-gossip", "convert", str(conversion.folder)]
     for flag, values in flags.items():
@@ -130,7 +137,7 @@ def _repeated(conversion: Conversion, flags: Mapping[str, Sequence[str | None]])
 
 
 def _plan_bundle(conversion: Conversion) -> Bundle | None:
-    """Add .gitignore to the plan, and return the app's bundle; None if Flower cannot tell."""
+    """Plan the .gitignore, and return the app's bundle; None if Flower's API has changed."""
     try:
         files = app_files(conversion.folder)
         text, notes = plan_gitignore(conversion, files)
@@ -149,33 +156,35 @@ def _plan_bundle(conversion: Conversion) -> Bundle | None:
 
 def _check_requirements(conversion: Conversion) -> str:
     """Try to resolve the requirements; return advice if the sites certainly cannot install them."""
-    after = resolution.resolve(conversion.text(_PROJECT))
-    if after.is_solved:
-        others = f" Left out, since they have no wheel on the index: {', '.join(after.skipped)}."
-        print(f"The requirements resolve.{others if after.skipped else ''}")
+    converted = resolution.resolve(conversion.text(_PROJECT))
+    if converted.is_solved:
+        skipped = (
+            f" Left out, since they have no wheel on the index: {', '.join(converted.skipped)}."
+        )
+        print(f"The requirements resolve.{skipped if converted.skipped else ''}")
         return ""
-    if after.is_solved is None:
-        reason = printable(" ".join(after.reason.split()))
+    if converted.is_solved is None:
+        reason = printable(" ".join(converted.reason.split()))
         print(f"Could not check that the requirements resolve: {reason} {_BY_HAND}")
         return ""
     print("The requirements conflict. Waiting for uv to try them without flwr-gossip.", flush=True)
-    before = resolution.resolve(conversion.own_project, with_us=False)
-    reason = after.reason
-    if before.is_solved:
+    original = resolution.resolve(conversion.own_project, with_us=False)
+    reason = converted.reason
+    if original.is_solved:
         cause = "The requirements resolve without flwr-gossip, but not with it."
-    elif before.is_solved is None:
+    elif original.is_solved is None:
         cause = "The requirements do not resolve. Whether they did before could not be checked."
     else:
         cause = "The requirements do not resolve, and did not without flwr-gossip either."
         if "flwr-gossip" in reason:  # uv stops at the first conflict, so these are two
-            reason += f"\nWithout flwr-gossip, {before.reason}"
+            reason += f"\nWithout flwr-gossip, {original.reason}"
     return f"{cause} Change the requirements that uv names, and run this command again. {reason}"
 
 
 def _print_commands(conversion: Conversion) -> None:
     name = for_shell(str(conversion.folder))
     nodes = conversion.num_nodes or 8
-    flags = "".join(f" --node-config {for_shell(one)}" for one in conversion.node_configs)
+    flags = "".join(f" --node-config {for_shell(c)}" for c in conversion.node_configs)
     arguments = printable(f"{name} --nodes {nodes}{flags}")
     print(printable(conversion.count_source))
     print(f"To run the app: flwr-gossip simulate {arguments}")
@@ -190,18 +199,18 @@ def _print_commands(conversion: Conversion) -> None:
 
 
 def _print_notes(notes: Mapping[str, Sequence[str]], shows_all: bool) -> None:
-    lines = [f"{some_of([*dict.fromkeys(places)])}: {text}" for text, places in notes.items()]
+    lines = [f"{some_of([*dict.fromkeys(locations)])}: {text}" for text, locations in notes.items()]
     if len(lines) > _NOTE_LINES and not shows_all:
-        rest = f"--check shows all {len(lines)} notes, as long as the changes are not applied."
-        lines[_NOTE_LINES - 1 :] = [rest]
+        hint = f"--check shows all {len(lines)} notes, as long as the changes are not applied."
+        lines[_NOTE_LINES - 1 :] = [hint]
     for line in lines:
         print(printable(line))
 
 
 def _print_advice(kind: str, advice: Mapping[str, Sequence[str]]) -> None:
     color = typer.colors.YELLOW if kind == "Warning" else typer.colors.RED
-    for text, places in advice.items():
-        typer.secho(printable(f"{kind}: {', '.join(dict.fromkeys(places))}"), fg=color)
+    for text, locations in advice.items():
+        typer.secho(printable(f"{kind}: {', '.join(dict.fromkeys(locations))}"), fg=color)
         print(printable(text, "\n"), end="\n\n")
 
 

@@ -1,4 +1,8 @@
-"""Checks the ServerApp and the ClientApp that a pyproject.toml names, which may be out of date."""
+"""Checks an app's components for ``flwr-gossip convert``.
+
+The components are the ``module:attribute`` references to the ServerApp and the ClientApp in
+pyproject.toml. A component is stale if its target does not exist.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ def why_stale(folder: Path, components: Mapping[str, Any], key: str) -> str:
     return f"{text}, but there is no module {module}."
 
 
-def settle_components(file: Path, stated: Mapping[str, Any]) -> dict[str, str]:
+def settle_components(file: Path, declared: Mapping[str, Any]) -> dict[str, str]:
     """Return both components. The project's only app of a kind replaces a stale one.
 
     Raises ``PlanError``, with the apps that do exist, if a component is left without a module,
@@ -48,27 +52,27 @@ def settle_components(file: Path, stated: Mapping[str, Any]) -> dict[str, str]:
     folder = file.parent
     components = {}
     for key, kind in _CLASSES.items():
-        reference = stated.get(key)
-        _check_outside_package(file, stated, key)
+        reference = declared.get(key)
+        _check_outside_package(file, declared, key)
         apps = defined_apps(folder, kind) if is_stale(folder, reference) else []
         if len(apps) == 1:
             reference = apps[0]
         if not component_files(folder, reference):
-            choices = " or ".join(f'{key} = "{one}"' for one in apps)
+            choices = " or ".join(f'{key} = "{app}"' for app in apps)
             advice = f"Write {choices}." if apps else f"The project seems to have no {kind}."
             if key == "serverapp":
                 advice += " If a script starts the server instead, name it with --server SCRIPT."
-            raise PlanError(f"{why_stale(folder, stated, key)} {advice}")
+            raise PlanError(f"{why_stale(folder, declared, key)} {advice}")
         components[key] = str(reference)
     return components
 
 
-def _check_outside_package(file: Path, stated: Mapping[str, Any], key: str) -> None:
+def _check_outside_package(file: Path, declared: Mapping[str, Any], key: str) -> None:
     """Raise ``PlanError`` if a component's code can only be imported from a folder above."""
     folder = file.parent.resolve()
-    package, _, name = str(stated.get(key)).partition(":")[0].partition(".")
+    package, _, name = str(declared.get(key)).partition(":")[0].partition(".")
     files = find_module(name, (folder,)) if name and package == folder.name else []
-    if not files or not is_stale(folder, stated[key]):
+    if not files or not is_stale(folder, declared[key]):
         return
     modules = read_modules(files, (folder,))
     imported = [
@@ -79,14 +83,14 @@ def _check_outside_package(file: Path, stated: Mapping[str, Any], key: str) -> N
     ]
     if any(full.partition(".")[0] in ("", package) for full in imported):
         raise PlanError(
-            f"{why_stale(file.parent, stated, key)} This file lies inside the package {package}, "
+            f"{why_stale(file.parent, declared, key)} This file lies inside the package {package}, "
             f"and Flower imports an app only from the folder of its {file.name}. Move the file "
             f"to {folder.parent}, or its [tool.flwr] tables if one is there, and convert that."
         )
 
 
 def defined_apps(folder: Path, kind: str) -> list[str]:
-    """Return ``module:attribute`` for each global variable that is assigned an app of a class."""
+    """Return ``module:attribute`` for each global variable that is assigned ``kind(...)``."""
     pattern = re.compile(rf"(?m)^(\w+)(?:: *[\w.]+)? *= *(?:\w+\.)*{kind}\(")
     references = []
     for path in project_files(folder, "*.py"):

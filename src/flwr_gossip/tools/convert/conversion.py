@@ -1,4 +1,4 @@
-"""The changes that ``flwr-gossip convert`` plans for a project, and how they are written."""
+"""Collects the file changes and advice that ``flwr-gossip convert`` plans, and applies them."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ class Conversion:
     """The changes that make the project in ``folder`` decentralized, and advice for the user.
 
     ``changes`` has the old and the new text of each file; the old text of a new file is empty.
-    ``obstacles`` stand in the way of the conversion. ``warnings`` are about privacy, results, or
-    something that a run will lack, and are always shown. ``notes`` explain the changes in one line
-    each, and only the first few are shown. All three map advice to the places that it is about.
+    ``obstacles`` block the conversion. ``warnings`` are about privacy, results, or something that a
+    run will lack, and are always shown. ``notes`` explain the changes in one line each, and only
+    the first few are shown. All three map advice to the source locations that it is about.
     """
 
     folder: Path
@@ -57,7 +57,7 @@ class Conversion:
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
     outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
     code: ConfiguredCode | None = None  # before the changes, with the project's default settings
-    strategies: list[str] = field(default_factory=list)  # "serverless" or the like, after them
+    strategies: list[str] = field(default_factory=list)  # "serverless" etc., after the changes
     differences: list[str] = field(default_factory=list)  # from the original, in a line each
     warnings: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     next_step: str = ""  # a line on how to make the project faster
@@ -76,17 +76,17 @@ class Conversion:
             self.changes[path] = old, text
 
     def write_code(self, code: Code) -> None:
-        """Plan the edits of these modules, and new names for those that Flower has moved."""
+        """Plan to write the modules' pending edits, and to update code for an earlier Flower."""
         keywords = dict(renamed_keywords(code))
-        updates: list[tuple[Node, str, str]] = [(*one, _RENAMED) for one in keywords.items()]
+        updates: list[tuple[Node, str, str]] = [(*pair, _RENAMED) for pair in keywords.items()]
         for node, text in moved(code):
             if keywords.keys().isdisjoint(code.around(node)):  # two edits must not overlap
                 updates.append((node, text, _MOVED))
-        for place, text, advice in updates:
-            module = code.module[place]
-            module.replace(*module.span(place), text)
+        for target, text, advice in updates:
+            module = code.module[target]
+            module.replace(*module.span(target), text)
             kind = self.warnings if advice == _RENAMED else self.notes
-            kind[advice].append(code.place(place))
+            kind[advice].append(code.place(target))
         for call, arguments in missing_fields(code):
             module = code.module[call]
             module.add_argument(call, arguments)
@@ -102,14 +102,16 @@ class Conversion:
         path = name if isinstance(name, Path) else self.folder / name
         return self.changes[path][1] if path in self.changes else read_text(path)
 
-    def write_project(self, text: str, near: Sequence[Path] = ()) -> None:
+    def write_project(self, text: str, script_dirs: Sequence[Path] = ()) -> None:
         """Plan to give pyproject.toml this text, the project's requirements and this package.
 
-        ``near`` are the folders of the project's scripts, if it has any.
+        ``script_dirs`` are the folders of the project's scripts, if it has any.
         """
         file = self.folder / "pyproject.toml"
         try:
-            text, notes, lacking = with_project_table(text.replace("\r\n", "\n"), self.folder, near)
+            text, notes, warnings = with_project_table(
+                text.replace("\r\n", "\n"), self.folder, script_dirs
+            )
             files = with_dependency(text)
         except ValueError as error:
             raise PlanError(f"{file}: {' '.join(str(error).split())}; correct this.") from error
@@ -124,7 +126,7 @@ class Conversion:
         notes += raised_limits(text, files[file.name])
         for advice in notes:
             self.notes[advice].append(file.name)
-        for advice in [*(lacking if file in self.changes else ()), *conflicts(text)]:
+        for advice in [*(warnings if file in self.changes else ()), *conflicts(text)]:
             self.warnings[advice].append(file.name)
         if path := local_source(text):
             self.warnings[
@@ -146,7 +148,7 @@ class Conversion:
 
 
 def _write(path: Path, text: str, undo: ExitStack) -> None:
-    """Write a file in the form that it has, and tell ``undo`` how to take that back."""
+    """Write a file, keeping its mode and line endings, and register a rollback in ``undo``."""
     for folder in reversed(path.parents):
         if not folder.exists():
             folder.mkdir()

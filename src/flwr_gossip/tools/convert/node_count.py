@@ -1,4 +1,4 @@
-"""Finds the number of nodes that a project states.
+"""Infers a project's number of nodes, for the commands that ``flwr-gossip convert`` suggests.
 
 It comes from a simulation's call, the scripts' commands, ``num-supernodes``, a setting such as
 ``num-clients``, or the strategy's ``min_available_nodes``. A note says which, or that nothing
@@ -34,7 +34,7 @@ class Count:
 
     number: int
     source: str
-    may_be_more: bool = False  # True for examples, which may stop after the first few
+    may_be_more: bool = False  # True for documented examples, which may list only some clients
 
 
 def settle_count(code: ConfiguredCode, stated: Sequence[Count], default: int) -> tuple[int, str]:
@@ -46,17 +46,17 @@ def settle_count(code: ConfiguredCode, stated: Sequence[Count], default: int) ->
     if exact:
         return exact.number, f"The run needs {_nodes(exact)}."
     counts = [*stated, *_named(code)]
-    least = minimum(code)
-    enough = [one for one in counts if not least or one.number >= least.number]
+    min_nodes = minimum(code)
+    enough = [c for c in counts if not min_nodes or c.number >= min_nodes.number]
     if enough and enough[0].may_be_more:
-        enough = [one for one in enough if one.number > enough[0].number] or enough
+        enough = [c for c in enough if c.number > enough[0].number] or enough
     if enough:
-        other = next((one for one in counts if one.number != enough[0].number), None)
-        but = f" Elsewhere it has {_nodes(other)}." if other else ""
-        return enough[0].number, f"The project has {_nodes(enough[0])}.{but}"
-    if least and least.number > 1:
+        other = next((c for c in counts if c.number != enough[0].number), None)
+        caveat = f" Elsewhere it has {_nodes(other)}." if other else ""
+        return enough[0].number, f"The project has {_nodes(enough[0])}.{caveat}"
+    if min_nodes and min_nodes.number > 1:
         advice = "Use more if the project has more."
-        return least.number, f"The strategy waits for at least {_nodes(least)}. {advice}"
+        return min_nodes.number, f"The strategy waits for at least {_nodes(min_nodes)}. {advice}"
     return (
         default,
         f"The project does not seem to state its number of nodes, so {default} is a guess.",
@@ -80,7 +80,7 @@ def minimum(code: ConfiguredCode) -> Count | None:
             if isinstance(key, ast.Constant) and _MINIMUM.fullmatch(str(key.value)):
                 counts.append(_count(code, value, str(key.value)))
     counts += _setting_counts(code, _MINIMUM.fullmatch)
-    return max(filter(None, counts), key=lambda one: one.number, default=None)
+    return max(filter(None, counts), key=lambda count: count.number, default=None)
 
 
 def federation_counts(folder: Path) -> list[Count]:
@@ -89,25 +89,23 @@ def federation_counts(folder: Path) -> list[Count]:
     text = read_text(folder / "pyproject.toml").replace("\r\n", "\n")
     commented = re.findall(r"(?m)^# (\[tool\.flwr\.federations.*\n(?:(?:#.*)?\n)*(?:#.*)?)", text)
     tables = [read_table(folder / "pyproject.toml"), *map(_uncommented, commented)]
-    groups = [
-        (table_in(one, "tool", "flwr").get("federations"), "pyproject.toml") for one in tables
-    ]
+    groups = [(table_in(t, "tool", "flwr").get("federations"), "pyproject.toml") for t in tables]
     for name in (".flwr/config.toml", "config.toml"):
         groups.append((read_table(folder / name).get("superlink"), name))
     counts = []
-    for group, place in groups:
-        settings = flattened(group, place) if isinstance(group, dict) else {}
+    for group, file_name in groups:
+        settings = flattened(group, file_name) if isinstance(group, dict) else {}
         default = f"{settings['default'].value}." if "default" in settings else ""
         for key in sorted(settings, key=lambda key: not key.startswith(default)):
             if _last_word(key) == "num_supernodes" and _is_count(settings[key].value):
-                counts.append(Count(settings[key].value, f"num-supernodes in {place}"))
+                counts.append(Count(settings[key].value, f"num-supernodes in {file_name}"))
     return counts
 
 
 def documented_counts(folder: Path) -> list[Count]:
     """Return the size of a simulation in an app's documented commands, if they agree."""
     counts = {}
-    for file in sorted(one for kind in ("*.md", "*.sh") for one in folder.glob(kind)):
+    for file in sorted(path for kind in ("*.md", "*.sh") for path in folder.glob(kind)):
         text = file.read_text("utf-8", "replace") if file.is_file() else ""
         if file.suffix == ".md":
             text = "\n".join(code for _, code in snippets(text))
@@ -117,16 +115,16 @@ def documented_counts(folder: Path) -> list[Count]:
 
 
 def _setting_counts(code: ConfiguredCode, is_wanted: Callable[[str], object]) -> list[Count]:
-    """Return the settings that are counts, and whose names are wanted."""
+    """Return the settings that are positive integers and whose names pass ``is_wanted``."""
     return [
-        Count(one.value, f"{one.name} in {one.place}")
-        for key, one in code.settings.items()
-        if is_wanted(_last_word(key)) and _is_count(one.value)
+        Count(setting.value, f"{setting.name} in {setting.place}")
+        for key, setting in code.settings.items()
+        if is_wanted(_last_word(key)) and _is_count(setting.value)
     ]
 
 
 def _uncommented(text: str) -> dict[str, Any]:
-    """Return the longest beginning of commented lines that is TOML."""
+    """Uncomment the lines, and parse their longest prefix that is valid TOML."""
     lines = [line.removeprefix("#") for line in text.split("\n")]
     for end in range(len(lines), 0, -1):
         try:
@@ -162,14 +160,14 @@ def _named(code: ConfiguredCode) -> Iterator[Count]:
 
 
 def _count(code: ConfiguredCode, node: ast.expr, name: str) -> Count | None:
-    known = None if code.is_skipped(node) else code.constant_value(node)
-    if known is None:
+    constant = None if code.is_skipped(node) else code.constant_value(node)
+    if constant is None:
         return None
-    number = len(known.value) if isinstance(known.value, list | range) else known.value
+    number = len(constant.value) if isinstance(constant.value, list | range) else constant.value
     if not _is_count(number):
         return None
-    if known.sources and known.sources[0].value == number:
-        return Count(number, f"{known.sources[0].name} in {known.sources[0].place}")
+    if constant.sources and constant.sources[0].value == number:
+        return Count(number, f"{constant.sources[0].name} in {constant.sources[0].place}")
     return Count(number, f"{name} in {code.place(node)}")
 
 

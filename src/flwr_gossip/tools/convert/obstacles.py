@@ -1,8 +1,11 @@
-"""Decides from a project's source whether it can train without a server, and says why not.
+"""Static analysis for ``flwr-gossip convert``: can a project train without a server?
 
-Unused code does not count. Among several strategies, the default decides: that of the run config,
-the server's arguments or Hydra's config. A note names the others that need a server. Flower's
-median, trimmed mean, Krum and Bulyan are also refused as a base class or inside a wrapper.
+An obstacle is a finding that blocks the conversion.
+
+Unused code, which is not in ``code.live``, does not count. Among several strategies, the default in
+the run config, the server's arguments or Hydra's config decides. A warning names the other
+strategies that need a server. Flower's median, trimmed mean, Krum and Bulyan are also refused as a
+base class or inside a wrapper.
 
 If adaptive clipping is optional in a project, ``convert`` only warns, and a run that turns it on
 stops.
@@ -61,7 +64,7 @@ _OWN_METHODS = (
 _WITHOUT_STEP = {"server_momentum": 0.0, "server_learning_rate": 1.0}
 
 Advice = Callable[[str, bool], str]
-"""Says what to do instead of a class of Flower, or of a subclass of it; "" if it can run."""
+"""Maps a Flower class's name, and whether it is subclassed, to advice; "" if it can run."""
 
 
 def judge(
@@ -71,7 +74,7 @@ def judge(
     is_imported: bool = False,
     is_app: bool = False,
 ) -> Code:
-    """Add obstacles and warnings for all in these modules that needs a server.
+    """Add obstacles and warnings for the code in these modules that needs a server.
 
     ``settings`` is the project's default configuration, which decides among its strategies.
     ``is_app`` is False for scripts, whose calls of Flower are not edited.
@@ -127,10 +130,10 @@ def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
         return base_advice(base, is_extended)
 
     _judge_strategies(code.plain, code, conversion, why_not)
-    for kind in _server_classes(code, strategy_places(code)):
-        if _methods(kind, "(aggregate|configure)_(fit|train)"):
-            place = code.place(kind)
-            conversion.warnings[_OWN_METHODS.format(name)].append(place)
+    for cls in _server_classes(code, strategy_places(code)):
+        if _methods(cls, "(aggregate|configure)_(fit|train)"):
+            location = code.place(cls)
+            conversion.warnings[_OWN_METHODS.format(name)].append(location)
 
 
 def _judge_strategies(
@@ -138,16 +141,16 @@ def _judge_strategies(
 ) -> None:
     """Add obstacles if the project's default strategy is refused, and warnings if others are."""
 
-    places = strategy_places(code)
-    possible = _verdict(code, places, why_not)
-    default = _verdict(configured, places, why_not)
+    strategy_calls = strategy_places(code)
+    possible = _verdict(code, strategy_calls, why_not)
+    default = _verdict(configured, strategy_calls, why_not)
     for call in default.unknown:
         conversion.notes[_UNKNOWN].append(code.place(call))
     if possible.is_refused:
         for node, advice in possible.refused:
             conversion.obstacles[advice].append(code.place(node))
     elif default.is_refused:
-        way_out = _other_default(configured, places, why_not)
+        way_out = _other_default(configured, strategy_calls, why_not)
         for node, advice in default.refused:
             text = f"The project chooses this strategy by default. {advice} {way_out}"
             conversion.obstacles[text].append(code.place(node))
@@ -162,12 +165,12 @@ def _has_secure_strategy(code: Code) -> bool:
     if code.calls(rf"flwr\.(\w+\.)+{FIXED_CLIPPING}"):
         return True
     calls = code.calls(r"flwr_gossip\.strategies\..*")
-    return any(ast.unparse(item) == "secure=True" for call in calls for item in call.keywords)
+    return any(ast.unparse(kw) == "secure=True" for call in calls for kw in call.keywords)
 
 
 def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
-    """Return True if the settings rule a node out, or leave a condition around it open."""
-    tests = [one.test for one in code.around(node) if isinstance(one, ast.If | ast.IfExp)]
+    """Return True if the settings rule a node out, or leave an enclosing condition undecided."""
+    tests = [n.test for n in code.around(node) if isinstance(n, ast.If | ast.IfExp)]
     is_open = any(
         not code.constant_value(test) and "__name__" not in ast.unparse(test) for test in tests
     )
@@ -176,7 +179,7 @@ def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
 
 @dataclass(frozen=True)
 class _Verdict:
-    """The reasons against the strategies that some code may use, and its calls that hide theirs."""
+    """Why the strategies of some code are refused, and the calls whose strategy is unknown."""
 
     refused: list[tuple[ast.AST, str]]
     unknown: list[ast.Call]
@@ -187,34 +190,36 @@ class _Verdict:
         return bool(self.refused) and not self.has_choice
 
 
-def _verdict(code: Code, places: Places, why_not: Advice) -> _Verdict:
+def _verdict(code: Code, strategy_calls: Places, why_not: Advice) -> _Verdict:
     refused: list[tuple[ast.AST, str]] = []
     unknown = []
     has_choice = False
-    made = _named_strategies(code)
-    for call, named in places:
+    mentioned = _named_strategies(code)
+    for call, strategy in strategy_calls:
         if code.is_skipped(call):
             continue
-        given = named or next((item.value for item in call.keywords if item.arg is None), None)
-        choices = _choices(code, given, made) if given else {}
-        if given and (not choices or _is_from_another_library(code, given)):
+        argument = strategy or next((kw.value for kw in call.keywords if kw.arg is None), None)
+        choices = _choices(code, argument, mentioned) if argument else {}
+        if argument and (not choices or _is_from_another_library(code, argument)):
             unknown.append(call)
         verdicts = [
-            _objections(line, node, why_not)
-            for kind, node in _unwrapped(code, choices, made, why_not).items()
-            for line in code.lineages(kind)
-            if _bases(line)
+            _objections(lineage, node, why_not)
+            for kind, node in _unwrapped(code, choices, mentioned, why_not).items()
+            for lineage in code.lineages(kind)
+            if _bases(lineage)
         ]
         has_choice |= not choices or not all(verdicts)
-        refused += [one for verdict in verdicts for one in verdict]
+        refused += [objection for verdict in verdicts for objection in verdict]
     return _Verdict(list(dict.fromkeys(refused)), unknown, has_choice)
 
 
-def _other_default(code: ConfiguredCode, places: Places, why_not: Advice) -> str:
+def _other_default(code: ConfiguredCode, strategy_calls: Places, why_not: Advice) -> str:
     """Return advice on the setting that chooses a strategy which needs no server."""
     for key, value in islice(dict.fromkeys(code.alternatives()), _MAX_TRIALS):
         setting = replace(code.settings[key], value=value)
-        verdict = _verdict(ConfiguredCode(code, code.settings | {key: setting}), places, why_not)
+        verdict = _verdict(
+            ConfiguredCode(code, code.settings | {key: setting}), strategy_calls, why_not
+        )
         if verdict.has_choice and not verdict.refused and not verdict.unknown:
             if setting.name.startswith("-") and not isinstance(value, bool):
                 script = setting.place if setting.place.endswith(".py") else "SCRIPT"
@@ -231,23 +236,23 @@ def uses(code: Code, pattern: str) -> list[ast.AST]:
 
 
 def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
-    """Return the calls that put a strategy to work, each with the strategy, or None for FedAvg."""
-    places: list[tuple[ast.Call, ast.expr | None]] = []
+    """Return the calls that run a strategy, each with its expression, or None for FedAvg."""
+    pairs: list[tuple[ast.Call, ast.expr | None]] = []
     for call in code.live:
         match call:
             case ast.Call(func=ast.Attribute(value=owner, attr="start")):
-                classes = [one for one in code.around(call) if isinstance(one, ast.ClassDef)]
+                classes = [n for n in code.around(call) if isinstance(n, ast.ClassDef)]
                 has_grid = {"grid", "initial_arrays"} & {
-                    *(item.arg for item in call.keywords),
+                    *(kw.arg for kw in call.keywords),
                     *map(ast.unparse, call.args),
                 }
                 kinds = code.values(owner)
                 is_other = any(_is_plain_class(code, kind) for kind in kinds)
                 starts = any(_is_strategy(code, k) for k in kinds) or (has_grid and not is_other)
                 if starts and not any(_is_strategy(code, kind) for kind in classes):
-                    places.append((call, owner))
+                    pairs.append((call, owner))
     for call in workflow_contexts(code):
-        places.append((call, argument_of(call, "strategy", 2)))
+        pairs.append((call, argument_of(call, "strategy", 2)))
     has_main = any(
         isinstance(node, ast.FunctionDef) and ast.unparse(decorator).endswith(".main()")
         for node in code.live
@@ -255,21 +260,21 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
     )
     servers = code.calls(_SERVER)
     for call in code.calls(f"{COMPONENTS}|{SCRIPTS}"):
-        is_app = any(code.base(one, r".*\.ServerApp") for one in code.values(call.func))
+        is_app = any(code.base(v, r".*\.ServerApp") for v in code.values(call.func))
         strategy = argument_of(call, "strategy", 2)
-        is_elsewhere = has_main or places or not is_none(argument_of(call, "server_fn", 4))
+        is_elsewhere = has_main or pairs or not is_none(argument_of(call, "server_fn", 4))
         if is_app and is_elsewhere and is_none(strategy):
             continue
         if is_none(argument_of(call, "server", 0)) or not servers:
-            places.append((call, strategy))
+            pairs.append((call, strategy))
     for call in servers:
         # A subclass may take the strategy by position.
-        kinds = [k for one in code.values(call.func) for k in code.ancestry(one)]
-        own = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, "__init__")]
-        names = [arg.arg for arg in own[0].args.args[1:]] if own else []
+        kinds = [k for v in code.values(call.func) for k in code.ancestry(v)]
+        inits = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, "__init__")]
+        names = [arg.arg for arg in inits[0].args.args[1:]] if inits else []
         position = names.index("strategy") if "strategy" in names else None
-        places.append((call, argument_of(call, "strategy", position)))
-    return places
+        pairs.append((call, argument_of(call, "strategy", position)))
+    return pairs
 
 
 def _methods(kind: ast.ClassDef, pattern: str) -> list[ast.FunctionDef]:
@@ -278,19 +283,19 @@ def _methods(kind: ast.ClassDef, pattern: str) -> list[ast.FunctionDef]:
 
 
 def _is_plain_class(code: Code, value: Value) -> bool:
-    """Return whether this is a class of the project that has no method of a library's class.
+    """Return whether ``value`` is a project class that has no methods from a library class.
 
     A wrapper with ``__getattr__`` may have all methods of the strategy inside it.
     """
     kinds = code.ancestry(value)
-    own = [one for one in kinds if isinstance(one, ast.ClassDef)]
-    is_proxy = any(_methods(one, "__getattr__") for one in own)
-    has_start = any(_methods(one, "start") for one in own)
-    return own == kinds and (has_start or not is_proxy)
+    classes = [k for k in kinds if isinstance(k, ast.ClassDef)]
+    is_proxy = any(_methods(c, "__getattr__") for c in classes)
+    has_start = any(_methods(c, "start") for c in classes)
+    return classes == kinds and (has_start or not is_proxy)
 
 
 def _named_strategies(code: Code) -> dict[Value, ast.AST]:
-    """Return the strategies that the code makes or lists, each with the first such place."""
+    """Return the strategies that the code constructs or lists, each with its first mention."""
     named: dict[Value, ast.AST] = {}
     for node in code.live:
         parent = code.around(node)[0]
@@ -303,46 +308,46 @@ def _named_strategies(code: Code) -> dict[Value, ast.AST]:
     return named
 
 
-def _choices(code: Code, given: ast.expr, named: dict[Value, ast.AST]) -> dict[Value, ast.AST]:
-    """Return the strategies that an expression may be, each with a place that names it."""
-    values = [one for one in code.values(given) if not is_none(one)]
+def _choices(code: Code, argument: ast.expr, named: dict[Value, ast.AST]) -> dict[Value, ast.AST]:
+    """Return the strategies that an expression may be, each with a node that names it."""
+    values = [v for v in code.values(argument) if not is_none(v)]
     if not values:
-        return {"flwr.server.strategy.FedAvg": given}
-    known = {one: named.get(one, given) for one in values if _is_strategy(code, one)}
+        return {"flwr.server.strategy.FedAvg": argument}
+    resolved = {v: named.get(v, argument) for v in values if _is_strategy(code, v)}
     # If the expression cannot be followed, it may be any strategy that the project makes.
-    return known if all(one in known for one in values) else named | known
+    return resolved if all(v in resolved for v in values) else named | resolved
 
 
 def _unwrapped(
     code: Code, choices: dict[Value, ast.AST], named: dict[Value, ast.AST], why_not: Advice
 ) -> dict[Value, ast.AST]:
-    """Return the choices with the strategies inside each wrapper in its place.
+    """Return ``choices`` with each wrapper replaced by the strategies that it wraps.
 
     A wrapper is a strategy that is always made from another one, and is not refused itself.
     """
     calls = [n for n in code.live if isinstance(n, ast.Call) and not code.is_skipped(n)]
     called = {call: code.values(call.func) for call in calls}
-    found = {}
+    unwrapped = {}
     waiting = list(choices.items())
     for kind, node in waiting:  # grows meanwhile
-        inside = [_given_strategies(code, call) for call in calls if kind in called[call]]
-        inner = {one: named.get(one, node) for given in inside for one in given if one != kind}
+        inside = [_passed_strategies(code, call) for call in calls if kind in called[call]]
+        inner = {s: named.get(s, node) for wrapped in inside for s in wrapped if s != kind}
         is_refused = why_not(code.base(kind, STRATEGY), isinstance(kind, ast.ClassDef))
         if inner and all(inside) and not is_refused:
-            waiting += [item for item in inner.items() if item[0] not in dict(waiting)]
+            waiting += [pair for pair in inner.items() if pair[0] not in dict(waiting)]
         else:
-            found[kind] = node
-    return found
+            unwrapped[kind] = node
+    return unwrapped
 
 
-def _given_strategies(code: Code, call: ast.Call) -> list[Value]:
-    values = (one for given in arguments_of(call) for one in code.values(given))
-    return [one for one in values if _is_strategy(code, one)]
+def _passed_strategies(code: Code, call: ast.Call) -> list[Value]:
+    values = (v for argument in arguments_of(call) for v in code.values(argument))
+    return [v for v in values if _is_strategy(code, v)]
 
 
-def _is_from_another_library(code: Code, given: ast.expr) -> bool:
+def _is_from_another_library(code: Code, argument: ast.expr) -> bool:
     """Return True if a library other than Flower may make this strategy, as a wrapper does."""
-    names = [one for one in code.values(given) if isinstance(one, str)]
+    names = [v for v in code.values(argument) if isinstance(v, str)]
     return any(name.partition(".")[0] not in ("flwr", "flwr_gossip", "hydra") for name in names)
 
 
@@ -350,14 +355,14 @@ def _is_strategy(code: Code, value: Value) -> bool:
     return bool(code.base(value, STRATEGY))
 
 
-def _bases(line: list[Value]) -> list[str]:
-    return [one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)]
+def _bases(lineage: list[Value]) -> list[str]:
+    return [base for base in lineage if isinstance(base, str) and re.fullmatch(STRATEGY, base)]
 
 
-def _objections(line: list[Value], node: ast.AST, why_not: Advice) -> list[tuple[ast.AST, str]]:
-    """Return the reasons why a class with these bases needs a server, with their places."""
-    kind = line[0]
-    for base in _bases(line):
+def _objections(lineage: list[Value], node: ast.AST, why_not: Advice) -> list[tuple[ast.AST, str]]:
+    """Return why a class with this ``lineage`` needs a server, with the node to report."""
+    kind = lineage[0]
+    for base in _bases(lineage):
         advice = why_not(base, isinstance(kind, ast.ClassDef))
         if advice and isinstance(kind, ast.ClassDef):
             return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
@@ -366,11 +371,11 @@ def _objections(line: list[Value], node: ast.AST, why_not: Advice) -> list[tuple
     return []
 
 
-def _server_classes(code: ConfiguredCode, places: Places) -> list[ast.ClassDef]:
+def _server_classes(code: ConfiguredCode, strategy_calls: Places) -> list[ast.ClassDef]:
     """Return the used classes that get replies: strategies, mixins, wrappers and servers."""
     # Hydra's config may name a class that no code mentions.
-    chosen = [value for _, given in places if given for value in code.values(given)]
-    used = [*code.live, *(kind for value in chosen for kind in code.ancestry(value))]
+    strategies = [value for _, arg in strategy_calls if arg for value in code.values(arg)]
+    used = [*code.live, *(kind for value in strategies for kind in code.ancestry(value))]
     classes = [node for node in dict.fromkeys(used) if isinstance(node, ast.ClassDef)]
     return [
         kind

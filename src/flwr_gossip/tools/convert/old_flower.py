@@ -1,4 +1,4 @@
-"""Finds code that was written for an earlier Flower, and updates names that have only moved.
+"""Finds code for an earlier Flower API, which ``flwr-gossip convert`` updates or reports.
 
 - A name that Flower has moved, such as ``flwr.common.parameter`` or ``Weights``, is updated. So are
   a strategy's ``eval_fn``, ``fraction_eval`` and ``min_eval_clients``.
@@ -60,7 +60,7 @@ _FORCED = (
 
 
 def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
-    """Yield the places that fail with the installed Flower and are not :func:`moved`."""
+    """Yield the uses of names that the installed Flower lacks, and :func:`moved` cannot fix."""
     mended = dict(moved(code))
     for node in code.live:
         for name in _flowers_names(node, code):
@@ -78,23 +78,23 @@ def refused_arguments(code: Code) -> Iterator[tuple[ast.AST, str]]:
         function = code.full_name(call.func)
         if not re.fullmatch(_STARTS, function):  # another name for it, such as a partial
             continue
-        for item in call.keywords:
+        for keyword in call.keywords:
             try:
-                if item.arg:
-                    check_argument(function.rpartition(".")[2], item.arg)
+                if keyword.arg:
+                    check_argument(function.rpartition(".")[2], keyword.arg)
             except PlanError as error:
-                yield item, str(error)
+                yield keyword, str(error)
 
 
 def missing_fields(code: Code) -> Iterator[tuple[ast.Call, str]]:
     """Yield the clients' results in the form of Flower 0.x, each with the arguments to add."""
     for call in (node for node in code.live if isinstance(node, ast.Call)):
         package, _, name = code.full_name(call.func).rpartition(".")
-        given = [item.arg for item in call.keywords]
-        is_readable = not call.args and None not in given
-        if package.startswith("flwr.") and is_readable and "status" not in given:
+        keywords = [kw.arg for kw in call.keywords]
+        is_readable = not call.args and None not in keywords
+        if package.startswith("flwr.") and is_readable and "status" not in keywords:
             fields = _NEW_FIELDS.get(name, {})
-            added = [f"{key}={value}" for key, value in fields.items() if key not in given]
+            added = [f"{key}={value}" for key, value in fields.items() if key not in keywords]
             if added:
                 yield call, ", ".join(added)
 
@@ -102,17 +102,17 @@ def missing_fields(code: Code) -> Iterator[tuple[ast.Call, str]]:
 def renamed_keywords(code: Code) -> Iterator[tuple[ast.keyword, str]]:
     """Yield the arguments of Flower 0.x that reach a strategy, each with its new text."""
     for call in code.calls(r"flwr\.server\.strategy\..*"):
-        classes = [one for value in code.values(call.func) for one in code.ancestry(value)]
-        own = [one for one in classes if isinstance(one, ast.ClassDef)]
-        mentioned = {word for one in own for word in re.findall(r"\w+", ast.unparse(one))}
-        for item in call.keywords:
+        classes = [c for value in code.values(call.func) for c in code.ancestry(value)]
+        subclasses = [c for c in classes if isinstance(c, ast.ClassDef)]
+        mentioned = {word for c in subclasses for word in re.findall(r"\w+", ast.unparse(c))}
+        for keyword in call.keywords:
             # A subclass may take the old name itself.
-            if item.arg not in _NEW_KEYWORDS or item.arg in mentioned:
+            if keyword.arg not in _NEW_KEYWORDS or keyword.arg in mentioned:
                 continue
-            value = ast.unparse(item.value)
-            if item.arg == "eval_fn" and value != "None":
+            value = ast.unparse(keyword.value)
+            if keyword.arg == "eval_fn" and value != "None":
                 value = _EVALUATE.format(value)
-            yield item, f"{_NEW_KEYWORDS[item.arg]}={value}"
+            yield keyword, f"{_NEW_KEYWORDS[keyword.arg]}={value}"
 
 
 def moved(code: Code) -> Iterator[tuple[ast.ImportFrom | ast.Attribute, str]]:
@@ -147,7 +147,7 @@ def _unused(node: ast.AST, code: Code) -> list[str]:
         if alias.name != "*" and _missing(name) and not _new_name(name):
             bound = alias.asname or alias.name
             if not any(
-                bound in (getattr(one, "id", ""), getattr(one, "attr", "")) for one in code.module
+                bound in (getattr(n, "id", ""), getattr(n, "attr", "")) for n in code.module
             ):
                 unused.append(name)
     return unused
@@ -191,7 +191,7 @@ def old_calls(code: Code) -> Iterator[tuple[ast.AST, str]]:
                 if re.match(r"def get_parameters\(self\)", ast.unparse(method)):
                     yield method, f"{_ZERO} Write get_parameters(self, config)."
     for call in code.calls(_STARTS):
-        if any(not isinstance(one, ast.Starred) for one in call.args):
+        if any(not isinstance(arg, ast.Starred) for arg in call.args):
             yield call, f"{_ZERO} Name all arguments, as in server_address=..."
         if argument_of(call, "force_final_distributed_eval"):
             yield call, f"{_ZERO} {_FORCED}"
@@ -202,9 +202,9 @@ def old_calls(code: Code) -> Iterator[tuple[ast.AST, str]]:
 
 
 def _is_assigned_a_dict(name: ast.Name, code: Code) -> bool:
-    assignments = [one for one in code.module[name].nodes if isinstance(one, ast.Assign)]
-    values = [one.value for one in assignments if ast.unparse(one.targets[0]) == name.id]
-    return bool(values) and all(isinstance(one, ast.Dict) for one in values)
+    assignments = [n for n in code.module[name].nodes if isinstance(n, ast.Assign)]
+    values = [a.value for a in assignments if ast.unparse(a.targets[0]) == name.id]
+    return bool(values) and all(isinstance(v, ast.Dict) for v in values)
 
 
 def _flowers_names(node: ast.AST, code: Code) -> list[str]:
@@ -243,7 +243,7 @@ def _is_optional(node: ast.AST, code: Code) -> bool:
 
 @cache
 def _missing(name: str) -> str:
-    """Return the words for the first part of a full name that Flower lacks; "" if it has all."""
+    """Describe the first part of a dotted name that Flower lacks; "" if the name exists."""
     parts = name.rstrip(".").split(".")
     with warnings.catch_warnings(action="ignore"):  # such as those about deprecated modules
         try:

@@ -1,6 +1,6 @@
-"""Finds what a project's code expects from outside: node config and environment variables.
+"""Finds the node config keys and environment variables that a project's code reads.
 
-A simulation gives a node neither, unless its command says so.
+A simulation gives a node neither unless its command does, so ``flwr-gossip convert`` warns of them.
 
 If the clients read keys of the node config that no simulation sets, the printed command has
 ``--node-config``, with the values in the project's documents or as in
@@ -47,20 +47,20 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
 
     The list is empty, or has one value for all nodes, or one for each.
     """
-    lookups = [one for one in _lookups(code, r"(.*\.)?node_config") if one.key not in _SIMULATED]
+    lookups = [read for read in _lookups(code, r"(.*\.)?node_config") if read.key not in _SIMULATED]
     if not lookups:
         return []
-    places = [code.place(one.node) for one in lookups]
-    required = list(dict.fromkeys(one.key for one in lookups if one.is_required))
-    keys = list(dict.fromkeys(one.key for one in lookups))
+    locations = [code.place(read.node) for read in lookups]
+    required = list(dict.fromkeys(read.key for read in lookups if read.is_required))
+    keys = list(dict.fromkeys(read.key for read in lookups))
     text = f"The code reads {', '.join(keys)} from the node config, which no simulation sets."
     if not required:
         conversion.warnings[
             f"{text} All nodes then get the code's defaults. To set such a key, give `simulate` "
             f'--node-config "{keys[0]}=...", once or once for each node.'
-        ] += places
+        ] += locations
         return []
-    values, source = _shown_configs(conversion.folder, required)
+    values, source = _documented_configs(conversion.folder, required)
     if values:
         advice = f"The command below has a node for each --node-config in {source}."
     else:
@@ -70,36 +70,38 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
             "a node's number from 0, and {partition-id+1} from 1. The flag may also be given once "
             "for each node."
         )
-    conversion.warnings[f"{text} {advice} Flower's own simulation cannot run this app."] += places
+    conversion.warnings[f"{text} {advice} Flower's own simulation cannot run this app."] += (
+        locations
+    )
     return values
 
 
-def note_environment(code: Code, conversion: Conversion, given: Collection[str] = ()) -> None:
+def note_environment(code: Code, conversion: Conversion, provided: Collection[str] = ()) -> None:
     """Add notes on the variables that the code reads, and that no command of the app sets."""
     lookups = [
-        one
-        for one in _lookups(code, r"(os\.)?environ", r"(os\.)?getenv")
-        if one.key not in given and not FOR_THE_MACHINE.fullmatch(one.key)
+        lookup
+        for lookup in _lookups(code, r"(os\.)?environ", r"(os\.)?getenv")
+        if lookup.key not in provided and not FOR_THE_MACHINE.fullmatch(lookup.key)
     ]
     if not lookups:
         return
     starters = _texts(conversion.folder, _STARTERS)
     has_dotenv = any("dotenv" in module.text for module in set(code.module.values()))
-    for one in lookups:
-        assignment = re.compile(rf"(?m)^[^#\n]*?(?<![\w${{]){re.escape(one.key)}(=|: )")
+    for lookup in lookups:
+        assignment = re.compile(rf"(?m)^[^#\n]*?(?<![\w${{]){re.escape(lookup.key)}(=|: )")
         setters = [name for name, text in starters.items() if assignment.search(text)]
         if setters:
-            cause = f"{setters[0]} sets {one.key}, but the app does not run that file."
-        elif one.is_required and not has_dotenv:
-            cause = f"The code needs the environment variable {one.key}."
+            cause = f"{setters[0]} sets {lookup.key}, but the app does not run that file."
+        elif lookup.is_required and not has_dotenv:
+            cause = f"The code needs the environment variable {lookup.key}."
         else:
             continue
-        place = code.place(one.node)
-        conversion.warnings[f"{cause} Export it before you start the app."].append(place)
+        location = code.place(lookup.node)
+        conversion.warnings[f"{cause} Export it before you start the app."].append(location)
 
 
 def _lookups(code: Code, table: str, function: str = "") -> Iterator[_Lookup]:
-    """Yield the reads of a mapping, and the calls of a function, whose names match."""
+    """Yield the constant-key reads of a mapping or function that matches the given regex."""
     for node in code.live:
         match node:
             case ast.Subscript(owner, ast.Constant(str(key)), ast.Load()):
@@ -115,22 +117,22 @@ def _lookups(code: Code, table: str, function: str = "") -> Iterator[_Lookup]:
 def _is_guarded(code: Code, node: ast.AST, table: ast.expr) -> bool:
     """Return True if the function around a read tests the same mapping, or catches errors."""
     around = code.around(node)
-    scope = next(one for one in around if isinstance(one, ast.FunctionDef | ast.Module))
-    tests = [one.test for one in ast.walk(scope) if isinstance(one, ast.If | ast.IfExp)]
+    scope = next(n for n in around if isinstance(n, ast.FunctionDef | ast.Module))
+    tests = [n.test for n in ast.walk(scope) if isinstance(n, ast.If | ast.IfExp)]
     name = re.escape(ast.unparse(table))
     is_tested = any(re.search(rf"in {name}|{name}\.get", ast.unparse(test)) for test in tests)
-    return is_tested or any(isinstance(one, ast.Try) for one in around)
+    return is_tested or any(isinstance(n, ast.Try) for n in around)
 
 
-def _shown_configs(folder: Path, keys: Collection[str]) -> tuple[list[str], str]:
+def _documented_configs(folder: Path, keys: Collection[str]) -> tuple[list[str], str]:
     """Return the different node configs with these keys in the first file that has several."""
     for name, text in _texts(folder, re.compile(rf"{_STARTERS.pattern}|.*\.md")).items():
         values = []
         for quoted in _NODE_CONFIG.findall(text):
             with suppress(ValueError):  # an open quote
                 values += split_command(quoted)
-        plain = [one for one in dict.fromkeys(values) if not re.search(r"[$<{]", one)]
-        complete = [one for one in plain if all(f"{key}=" in one for key in keys)]
+        literal = [v for v in dict.fromkeys(values) if not re.search(r"[$<{]", v)]
+        complete = [v for v in literal if all(f"{key}=" in v for key in keys)]
         if len(complete) > 1:
             return complete, name
     return [], ""
@@ -142,9 +144,9 @@ def _placeholder(key: str) -> str:
 
 def _texts(folder: Path, names: re.Pattern[str]) -> dict[str, str]:
     """Return the texts of the project's files whose names match in lower case, by their paths."""
-    files = [one for one in project_files(folder, "*") if names.fullmatch(one.name.lower())]
+    files = [path for path in project_files(folder, "*") if names.fullmatch(path.name.lower())]
     return {
-        one.relative_to(folder).as_posix(): one.read_text("utf-8", "replace")
-        for one in files
-        if one.is_file() and one.stat().st_size <= _MAX_BYTES
+        path.relative_to(folder).as_posix(): path.read_text("utf-8", "replace")
+        for path in files
+        if path.is_file() and path.stat().st_size <= _MAX_BYTES
     }

@@ -1,4 +1,4 @@
-"""``flwr-gossip convert``: make a Flower project decentralized.
+"""Plans the edits with which ``flwr-gossip convert`` makes a Flower project decentralized.
 
 The project is parsed, never imported. The changes are small edits of its text, so that formatting
 and comments stay as they are.
@@ -52,7 +52,9 @@ _NOT_STARTED = (
     "No pyproject.toml names this app. Run it as before, with flwr-gossip installed. For "
     "`simulate`, write a script that calls run_simulation, and convert again."
 )
-_BESIDE = "Scripts that belong to no app also start a server. To convert those instead, give {}."
+_STANDALONE = (
+    "Scripts that belong to no app also start a server. To convert those instead, give {}."
+)
 _INSTEAD = (
     "The project also has scripts that start a server. To convert those instead, give {}. They "
     "then replace the components in [tool.flwr.app]."
@@ -72,7 +74,7 @@ def plan_conversion(
     """Return the changes for the project at or below ``folder`` without making them.
 
     ``strategy`` is "serverless", "Gossip" or "Teleportation". By default a converted project keeps
-    its own, and others get the first.
+    its strategy, and other projects get "serverless".
     """
     conversion = _plan_project(folder, server, clients)
     if not conversion.obstacles:
@@ -89,7 +91,7 @@ def _plan_project(folder: Path, server: str | None, clients: Sequence[str]) -> C
     file = folder / "pyproject.toml"
     if _components(file) is None:
         files = [f for f in project_files(folder, file.name) if b"flwr" in f.read_bytes()]
-        apps = [one for one in files if _components(one) is not None]
+        apps = [f for f in files if _components(f) is not None]
         if not apps:
             # Many scripts also define an app, but start their strategy without it. Changing only
             # that app would leave their run as it was.
@@ -103,12 +105,12 @@ def _plan_project(folder: Path, server: str | None, clients: Sequence[str]) -> C
 def _plan_below(
     folder: Path, apps: Sequence[Path], server: str | None, clients: Sequence[str]
 ) -> Conversion:
-    """Return the changes for the only app below ``folder``, or for scripts beside the apps."""
+    """Return the changes for the only app below ``folder``, or for scripts outside the apps."""
     scripts = _server_scripts(folder)
-    beside = [one for one in scripts if not any(one.is_relative_to(app.parent) for app in apps)]
-    if beside and (server or clients):
+    standalone = [s for s in scripts if not any(s.is_relative_to(app.parent) for app in apps)]
+    if standalone and (server or clients):
         return plan_scripts(folder, server, clients)
-    offer = _offer(_BESIDE, beside, folder)
+    offer = _offer(_STANDALONE, standalone, folder)
     if len(apps) > 1:
         names = ", ".join(for_shell(str(app.parent)) for app in apps)
         text = f"{folder} has {len(apps)} apps; give the folder of one: {names}"
@@ -149,7 +151,7 @@ def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conv
     modules = component_files(file.parent, components.get("serverapp"))
     loose = None
     if modules or not defined_apps(file.parent, "ServerApp"):  # a function may make the app
-        loose = _plan_loose_apps(file.parent, besides=modules[0] if modules else None)
+        loose = _plan_loose_apps(file.parent, excluded=modules[0] if modules else None)
     if loose:
         loose.warnings[stale].append(file.name)
     return loose or _plan_app(file, components)
@@ -175,24 +177,26 @@ def _plan_app_or_scripts(
     return conversion
 
 
-def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
+def _plan_app(file: Path, declared: dict[str, Any]) -> Conversion:
     """Return the changes for the app whose components a pyproject.toml states."""
     folder = file.parent
     conversion = Conversion(folder)
-    components = settle_components(file, stated)
+    components = settle_components(file, declared)
     document: Any = tomlkit.parse(read_text(file))
     paths = []
     for key, reference in components.items():
-        if reference != stated.get(key):
+        if reference != declared.get(key):
             table_at(document, "tool", "flwr", "app", "components")[key] = reference
-            advice = f"{why_stale(folder, stated, key)} {reference} is the only one, so it is used."
+            advice = (
+                f"{why_stale(folder, declared, key)} {reference} is the only one, so it is used."
+            )
             conversion.warnings[advice].append(file.name)
         elif is_stale(folder, reference):
-            advice = f"`flwr run` cannot start this app: {why_stale(folder, stated, key)}"
+            advice = f"`flwr run` cannot start this app: {why_stale(folder, declared, key)}"
             conversion.warnings[advice].append(file.name)
-        found = component_files(folder, reference)
-        paths += found
-        if found[0].is_relative_to(folder / "src") and not reference.startswith("src."):
+        files = component_files(folder, reference)
+        paths += files
+        if files[0].is_relative_to(folder / "src") and not reference.startswith("src."):
             conversion.warnings[_IN_SRC].append(reference)
     modules = read_modules(paths, (folder, folder / "src"))
     settings = file_settings(modules, folder) | flattened(_run_config(file), file.name)
@@ -211,7 +215,7 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
 
 
 def _components(file: Path) -> dict[str, Any] | None:
-    """Return [tool.flwr.app.components] of a pyproject.toml; None if it is not that of an app."""
+    """Return [tool.flwr.app.components] of a pyproject.toml; None if it declares no app."""
     try:
         content = tomllib.loads(read_text(file)) if file.exists() else {}
     except tomllib.TOMLDecodeError as error:
@@ -231,8 +235,8 @@ def _server_scripts(folder: Path) -> list[Path]:
     return []
 
 
-def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | None:
-    """Return the changes for apps that neither a pyproject.toml nor a script starts."""
+def _plan_loose_apps(folder: Path, excluded: Path | None = None) -> Conversion | None:
+    """Return the changes for "loose" apps, which neither a pyproject.toml nor a script starts."""
     texts = sources(folder)
     paths = app_modules(texts)
     if not any(b"ServerApp(" in texts[path] for path in paths):
@@ -240,7 +244,7 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
     roots = (folder, folder / "src")
     modules = {module.path: module for module in read_modules(paths, roots)}
     if not any(
-        module.makes_app(module.tree) for path, module in modules.items() if path != besides
+        module.makes_app(module.tree) for path, module in modules.items() if path != excluded
     ):
         return None
     # The scripts that import an app may pass it the strategy.
@@ -248,8 +252,8 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
         with suppress(PlanError):  # a script that cannot run chooses nothing
             modules = {module.path: module for module in read_modules([path], roots)} | modules
     conversion = Conversion(folder, is_loose=True)
-    found = list(modules.values())
-    settings = file_settings(found, folder) | hydra_settings(found, folder)
-    change_apps(judge(found, conversion, settings, is_app=True), conversion, ".", ".")
+    parsed = list(modules.values())
+    settings = file_settings(parsed, folder) | hydra_settings(parsed, folder)
+    change_apps(judge(parsed, conversion, settings, is_app=True), conversion, ".", ".")
     conversion.notes[_NOT_STARTED] += map(conversion.name, paths)
     return conversion

@@ -1,4 +1,4 @@
-"""Turns Flower's secure aggregation into ``secure=True``.
+"""Replaces Flower's secure aggregation with ``secure=True``, for ``flwr-gossip convert``.
 
 Without its workflow and its mod, a project would send its models unmasked. So they are removed only
 if the one strategy that gets ``secure=True`` is certainly the one that the workflow runs. Any other
@@ -19,6 +19,7 @@ from .source.project_code import Code, is_none
 from .workflows import CONTEXT, SECAGG_WORKFLOW, WORKFLOW, constructions, is_exactly
 
 Places = Sequence[tuple[ast.Call, ast.expr | None]]
+"""The calls that run a strategy, each with the strategy's expression, or None for FedAvg."""
 
 _MOD = r"flwr\.(\w+\.)+secagg(plus)?_mod"
 _CLIENT_APP = r"flwr\.(\w+\.)+ClientApp"
@@ -75,7 +76,7 @@ _EDIT_MOD = (
 
 @dataclass(frozen=True)
 class Doubt:
-    """The ``reason`` why a project's secure aggregation is not converted, and its places."""
+    """Why a project's secure aggregation cannot be converted safely, and the code involved."""
 
     node: ast.AST
     reason: str
@@ -99,7 +100,7 @@ class SecAgg:
     workflow: ast.Call
     """The call of ``DefaultWorkflow``."""
     step: ast.Call
-    """The call that makes its ``fit_workflow``."""
+    """The call that constructs the ``fit_workflow``, such as ``SecAggPlusWorkflow(...)``."""
     assignment: ast.stmt | None
     """The statement that keeps this step in a variable."""
     mods: dict[ast.List, ast.expr]
@@ -113,22 +114,22 @@ class SecAgg:
         if self.assignment:
             module.remove_statement(self.assignment)
         conversion.warnings[f"{_REPLACED}{_dropped(self.step)}"].append(code.place(self.step))
-        for listed, mod in self.mods.items():
-            _replace_mod(code.module[mod], listed, mod)
+        for mod_list, mod in self.mods.items():
+            _replace_mod(code.module[mod], mod_list, mod)
         removed = [self.assignment or self.step, *self.mods.values()]
-        _remove_imports(code, {node for one in removed for node in ast.walk(one)})
+        _remove_imports(code, {node for root in removed for node in ast.walk(root)})
 
 
 class _Uncertain(Exception):
-    """Ends the search at the first place that is not as expected."""
+    """Aborts the analysis at the first AST node that does not have the expected form."""
 
     def __init__(self, node: ast.AST, reason: str) -> None:
         self.node = node
         self.reason = reason
 
 
-def find_secagg(code: Code, places: Places, is_app: bool) -> SecAgg | Doubt | None:
-    """Return the secure aggregation of a project with strategies in these ``places``, if any."""
+def find_secagg(code: Code, strategy_calls: Places, is_app: bool) -> SecAgg | Doubt | None:
+    """Return the project's secure aggregation if any, as a ``Doubt`` if it is not convertible."""
     workflows = _mentions(code, _WORKFLOW_NAME)
     mods = _mentions(code, _MOD_NAME)
     if not workflows and not mods:
@@ -142,15 +143,15 @@ def find_secagg(code: Code, places: Places, is_app: bool) -> SecAgg | Doubt | No
         if not mods:
             raise _Uncertain(workflows[0], "its ClientApp has no mod for this workflow")
         workflow, step, assignment = _workflow(code, workflows)
-        _check_strategy(code, workflow, places)
+        _check_strategy(code, workflow, strategy_calls)
         return SecAgg(workflow, step, assignment, _mods(code, mods))
     except _Uncertain as doubt:
-        return Doubt(doubt.node, doubt.reason, made, mods, places)
+        return Doubt(doubt.node, doubt.reason, made, mods, strategy_calls)
 
 
 def _mentions(code: Code, pattern: str) -> list[ast.AST]:
     """Return the expressions with a matching name, also behind an alias or in a string."""
-    found: list[ast.AST] = []
+    mentions: list[ast.AST] = []
     for node in code.live:
         match node:
             case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
@@ -158,14 +159,14 @@ def _mentions(code: Code, pattern: str) -> list[ast.AST]:
                 # Only a module of the project can give it yet another name.
                 is_indirect = imported and not imported.startswith("flwr.")
                 values = code.values(node) if is_indirect else []
-                names = [name, imported, *(one for one in values if isinstance(one, str))]
+                names = [name, imported, *(v for v in values if isinstance(v, str))]
             case ast.Constant(str(name)):
                 names = [name]
             case _:
                 names = []
         if any(re.fullmatch(pattern, name) for name in names):
-            found.append(node)
-    return found
+            mentions.append(node)
+    return mentions
 
 
 def _workflow(
@@ -183,28 +184,28 @@ def _workflow(
         raise _Uncertain(mentions[0], "it does not make exactly one such workflow")
     step, workflow = steps[0], workflows[0]
     fit = argument_of(workflow, "fit_workflow", 0)
-    given, assignment = _origin(code, fit)
+    origin, assignment = _origin(code, fit)
     for call in (step, workflow):
         _check_unconditional(code, call)
-    if given is not step:
+    if origin is not step:
         raise _Uncertain(workflow, "the source does not show that this always gets that workflow")
-    others = [one for one in arguments_of(workflow) if one is not fit and not is_none(one)]
-    if others or not is_exactly(code, workflow.func, WORKFLOW):
+    extra = [a for a in arguments_of(workflow) if a is not fit and not is_none(a)]
+    if extra or not is_exactly(code, workflow.func, WORKFLOW):
         raise _Uncertain(workflow, "this workflow also has steps of its own")
     removed = list(ast.walk(assignment or step))
-    for node in [*mentions, *(one for one in removed if isinstance(one, ast.NamedExpr))]:
+    for node in [*mentions, *(n for n in removed if isinstance(n, ast.NamedExpr))]:
         if node not in removed or isinstance(node, ast.NamedExpr):
             raise _Uncertain(node, "other code depends on its workflow")
     return workflow, step, assignment
 
 
-def _check_strategy(code: Code, workflow: ast.Call, places: Places) -> None:
+def _check_strategy(code: Code, workflow: ast.Call, strategy_calls: Places) -> None:
     """Raise unless the project's only strategy is in the context with which the workflow runs."""
     for node in code.live:
         if code.full_name(node).startswith("flwr_gossip."):
             raise _Uncertain(node, "it is converted in part")
     contexts = code.calls(CONTEXT)
-    if len(contexts) != 1 or [call for call, _ in places] != contexts:
+    if len(contexts) != 1 or [call for call, _ in strategy_calls] != contexts:
         raise _Uncertain(workflow, "it does not have exactly one strategy, in a LegacyContext")
     _check_unconditional(code, contexts[0])
     runs = [
@@ -226,32 +227,32 @@ def _check_strategy(code: Code, workflow: ast.Call, places: Places) -> None:
 
 def _mods(code: Code, mentions: Sequence[ast.AST]) -> dict[ast.List, ast.expr]:
     """Return the list of mods of each ClientApp, with Flower's mod in it."""
-    found = {}
+    mod_by_list = {}
     for call in code.calls(_CLIENT_APP):
-        listed, _ = _origin(code, argument_of(call, "mods", 1))
-        own = [one for one in getattr(listed, "elts", ()) if one in mentions]
-        if not isinstance(listed, ast.List) or not own or not is_exactly(code, own[0], _MOD):
+        mod_list, _ = _origin(code, argument_of(call, "mods", 1))
+        mods = [e for e in getattr(mod_list, "elts", ()) if e in mentions]
+        if not isinstance(mod_list, ast.List) or not mods or not is_exactly(code, mods[0], _MOD):
             raise _Uncertain(call, "the source does not show that this always has Flower's mod")
-        _check_unconditional(code, listed)
-        found[listed] = own[0]
+        _check_unconditional(code, mod_list)
+        mod_by_list[mod_list] = mods[0]
     for node in mentions:
-        if node not in found.values():
+        if node not in mod_by_list.values():
             raise _Uncertain(node, "this mod is used outside a ClientApp's list of mods")
-    return found
+    return mod_by_list
 
 
 def _origin(code: Code, node: ast.expr | None) -> tuple[ast.expr | None, ast.stmt | None]:
-    """Return an expression and None, or the value and the assignment of a variable.
+    """Resolve a variable to its value and assignment, or else return ``(node, None)``.
 
     The variable must be assigned once and read only here, so that no other code can change it.
     """
     if not isinstance(node, ast.Name):
         return node, None
     module = code.module[node]
-    same = [one for one in module.nodes if isinstance(one, ast.Name) and one.id == node.id]
-    if len(same) != 2 or _is_used_elsewhere(code, module, node.id):
+    uses = [n for n in module.nodes if isinstance(n, ast.Name) and n.id == node.id]
+    if len(uses) != 2 or _is_used_elsewhere(code, module, node.id):
         return node, None
-    target = same[0] if same[1] is node else same[1]
+    target = uses[0] if uses[1] is node else uses[1]
     statement, block, *_ = (*code.around(target), None)
     match statement:
         case ast.Assign([only], value) | ast.AnnAssign(only, _, ast.expr() as value):
@@ -261,11 +262,11 @@ def _origin(code: Code, node: ast.expr | None) -> tuple[ast.expr | None, ast.stm
 
 
 def _is_used_elsewhere(code: Code, module: Module, name: str) -> bool:
-    """Return True if another module may import a name from this one."""
+    """Return True if another module may import ``name`` from ``module``."""
     stem = module.path.parent.name if module.path.stem == "__init__" else module.path.stem
-    others = [one for one in dict.fromkeys(code.module.values()) if one is not module]
-    names = [full for one in others for full in (*one.names.values(), *one.starred)]
-    names += [one.full_name(node) for one in others for node in one.nodes]
+    others = [m for m in dict.fromkeys(code.module.values()) if m is not module]
+    names = [full for m in others for full in (*m.names.values(), *m.starred)]
+    names += [m.full_name(node) for m in others for node in m.nodes]
     return any(f".{full}".endswith((f".{stem}.{name}", f".{stem}.")) for full in names)
 
 
@@ -278,25 +279,25 @@ def _check_unconditional(code: Code, node: ast.AST) -> None:
 
 def _dropped(step: ast.Call) -> str:
     """Return lines on what becomes of the arguments of a workflow."""
-    given = {item.arg for item in step.keywords}
+    passed = {kw.arg for kw in step.keywords}
     if step.args:
-        given |= {"num_shares", "reconstruction_threshold"}
+        passed |= {"num_shares", "reconstruction_threshold"}
     by_reason: dict[str, list[str]] = {}
     for name, reason in _ARGUMENTS.items():
-        if name in given or None in given:  # ** may pass any
+        if name in passed or None in passed:  # ** may pass any
             by_reason.setdefault(reason, []).append(name)
     return "".join(f"\n    {', '.join(names)}: {why}." for why, names in by_reason.items())
 
 
-def _replace_mod(module: Module, listed: ast.List, mod: ast.expr) -> None:
+def _replace_mod(module: Module, mod_list: ast.List, mod: ast.expr) -> None:
     """Remove Flower's mod from a list, and make ``gossip_mod`` its first element."""
-    first = listed.elts[0]
-    module.add_import("from flwr_gossip.clients import gossip_mod", listed)
+    first = mod_list.elts[0]
+    module.add_import("from flwr_gossip.clients import gossip_mod", mod_list)
     if first is mod:
         module.replace(*module.span(mod), "gossip_mod")
     else:
         module.wrap(first, f"gossip_mod,{module.space_before(first)}", "")
-        module.remove_item(listed.elts, mod)
+        module.remove_item(mod_list.elts, mod)
 
 
 def _remove_imports(code: Code, removed: Collection[ast.AST]) -> None:
@@ -307,9 +308,9 @@ def _remove_imports(code: Code, removed: Collection[ast.AST]) -> None:
             continue
         for alias in node.names:
             name = alias.asname or alias.name
-            uses = [one for one in module.nodes if isinstance(one, ast.Name) and one.id == name]
+            uses = [n for n in module.nodes if isinstance(n, ast.Name) and n.id == name]
             is_flowers = re.fullmatch(f"{SECAGG_WORKFLOW}|{_MOD}", f"{node.module}.{alias.name}")
-            is_removed = uses and all(one in removed for one in uses)
+            is_removed = uses and all(use in removed for use in uses)
             if not (is_flowers and is_removed) or _is_used_elsewhere(code, module, name):
                 continue
             if len(node.names) == 1:

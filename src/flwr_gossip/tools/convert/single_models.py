@@ -1,7 +1,8 @@
-"""Finds the places at which a strategy or a server seems to handle the model of a single node.
+"""Finds code in a strategy or server that seems to read a single node's model from a reply.
 
-This is a guess from names in the source, so it only leads to a note. A run observes what the code
-really does.
+Without a server, such code can use little more than the models' weighted mean. This is a guess from
+names in the source, so ``flwr-gossip convert`` only warns. A run observes what the code really
+does.
 """
 
 from __future__ import annotations
@@ -23,14 +24,14 @@ _NOT_A_REPLY = r"(self|super\(\))(\.\w+)*|\w*ins"
 
 
 def single_model_uses(code: Code, classes: Iterable[ast.ClassDef]) -> list[ast.AST]:
-    """Return the first such place in each method of these classes, and in each function it uses."""
+    """Return the first such read in each method of these classes, and in each function it uses."""
     functions = [
         node
         for kind in classes
         for node in kind.body
         if isinstance(node, ast.FunctionDef) and not re.fullmatch(_BEFORE_REPLIES, node.name)
     ]
-    found: list[ast.AST] = []
+    first_uses: list[ast.AST] = []
     for function in functions:  # grows meanwhile
         nodes = [node for node in ast.walk(function) if isinstance(node, ast.expr)]
         for helper in map(code.function, nodes):
@@ -38,8 +39,8 @@ def single_model_uses(code: Code, classes: Iterable[ast.ClassDef]) -> list[ast.A
                 functions.append(helper)
         uses = [node for node in nodes if _is_model_of_a_reply(code, node)]
         if uses:
-            found.append(min(uses, key=lambda node: node.lineno))
-    return found
+            first_uses.append(min(uses, key=lambda node: node.lineno))
+    return first_uses
 
 
 def _is_model_of_a_reply(code: Code, node: ast.expr) -> bool:

@@ -1,4 +1,7 @@
-"""Finds a project's workflows. ``serverless`` runs under one that has Flower's default steps."""
+"""Checks a project's Flower workflows (``DefaultWorkflow``) for ``flwr-gossip convert``.
+
+``serverless`` can run under a workflow with Flower's default steps, but not with custom steps.
+"""
 
 from __future__ import annotations
 
@@ -32,11 +35,11 @@ def judge_workflows(code: Code, configured: ConfiguredCode, conversion: Conversi
     for call in constructions(code, WORKFLOW):
         if has_context and _has_known_steps(code, call):
             continue
-        place = code.place(call)
+        location = code.place(call)
         if configured.is_skipped(call):
-            conversion.warnings[_UNUSED].append(place)
+            conversion.warnings[_UNUSED].append(location)
         else:
-            conversion.obstacles[_OWN_STEPS].append(place)
+            conversion.obstacles[_OWN_STEPS].append(location)
 
 
 def workflow_contexts(code: Code) -> list[ast.Call]:
@@ -48,7 +51,7 @@ def workflow_contexts(code: Code) -> list[ast.Call]:
 
 
 def constructions(code: Code, pattern: str) -> list[ast.Call]:
-    """Return the calls that make a workflow of a matching class, without those that run one."""
+    """Return the calls that construct a matching workflow, but not the calls that run it."""
     classes = {node.name for node in code.live if isinstance(node, ast.ClassDef)}
     return [
         call
@@ -59,12 +62,12 @@ def constructions(code: Code, pattern: str) -> list[ast.Call]:
 
 def is_exactly(code: Code, node: ast.AST, pattern: str) -> bool:
     """Return True if an expression is certainly this class of Flower, or an object of it."""
-    return all(isinstance(one, str) and re.fullmatch(pattern, one) for one in code.values(node))
+    return all(isinstance(v, str) and re.fullmatch(pattern, v) for v in code.values(node))
 
 
 def _has_known_steps(code: Code, call: ast.Call) -> bool:
-    """Return True if a workflow has Flower's default steps, or those that ``secagg.py`` judges."""
+    """Return True if a workflow has Flower's default steps, or a secure aggregation step."""
     fit = argument_of(call, "fit_workflow", 0)
-    if fit and any(code.base(one, SECAGG_WORKFLOW) for one in code.values(fit)):
+    if fit and any(code.base(v, SECAGG_WORKFLOW) for v in code.values(fit)):
         return True
     return is_exactly(code, call.func, WORKFLOW) and all(map(is_none, arguments_of(call)))

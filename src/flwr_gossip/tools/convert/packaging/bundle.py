@@ -1,4 +1,4 @@
-"""The bundle that ``flwr run`` sends to every site, as Flower builds it after a conversion.
+"""Predicts the bundle (FAB) that ``flwr run`` sends to every site after ``flwr-gossip convert``.
 
 Flower's rules for a bundle are not repeated here. Each question is answered by building one, in
 memory, so a dry run gets the same answers and writes nothing.
@@ -81,7 +81,7 @@ class Bundle:
     """The names of the files in an app's bundle, and advice on it.
 
     ``is_built`` is False if Flower refuses the app. ``problems`` stop ``flwr run``; ``notes`` do
-    not. Both map advice to the places that it is about.
+    not. Both map advice to the files that it is about.
     """
 
     is_built: bool
@@ -160,8 +160,8 @@ def _hidden_folders(conversion: Conversion, files: Files) -> list[str]:
     if not sent:
         return []
     needed = [conversion.name(module.path) for module in _modules(conversion.folder, app)]
-    folders = {found[1] for found in map(_HIDDEN.match, sent) if found}
-    return sorted(one for one in folders if not any(n.startswith(f"{one}/") for n in needed))
+    folders = {match[1] for match in map(_HIDDEN.match, sent) if match}
+    return sorted(f for f in folders if not any(n.startswith(f"{f}/") for n in needed))
 
 
 def _result_patterns(files: Files) -> list[str]:
@@ -174,8 +174,10 @@ def _result_patterns(files: Files) -> list[str]:
     kinds = {name: line for name, line in _RESULTS.items() if line not in theirs}
     sent = _passing([*kinds, *ours], files, app)
     lines = [line for name, line in kinds.items() if name in sent]
-    left = _passing(sent, {_IGNORE: "\n".join(lines).encode()})  # in folders that the user chose
-    return lines + [f"/{escaped(name)}" for name in left]
+    remaining = _passing(
+        sent, {_IGNORE: "\n".join(lines).encode()}
+    )  # in folders that the user chose
+    return lines + [f"/{escaped(name)}" for name in remaining]
 
 
 def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
@@ -190,8 +192,8 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     needed = [conversion.name(module.path) for module in modules]
     needed += [conversion.name(path) for path in conversion.changes if path.suffix == ".py"]
     needed += _packages(needed, files)
-    lacking = [name for name in dict.fromkeys(needed) if name not in names]
-    problems = _why_lacking(lacking, files)
+    missing = [name for name in dict.fromkeys(needed) if name not in names]
+    problems = _why_missing(missing, files)
     notes = []
     if has_scripts(app):
         left_out = [name for name in _passing(_settings(files), {}) if name not in names]
@@ -211,10 +213,10 @@ def _refusal(error: Exception, conversion: Conversion, files: Files) -> str:
     return f"Flower cannot build the app. {error}"
 
 
-def _why_lacking(lacking: Sequence[str], files: Files) -> dict[str, list[str]]:
+def _why_missing(missing: Sequence[str], files: Files) -> dict[str, list[str]]:
     """Return the remedies for modules that the app imports, but that its bundle does not have."""
-    linked = [name for name in lacking if name not in files]
-    present = [name for name in lacking if name in files]
+    linked = [name for name in missing if name not in files]
+    present = [name for name in missing if name in files]
     allowed = _passing(present, {})
     ignored = _ignored(allowed, files)
     unnamed = [name for name in allowed if name not in ignored]
@@ -234,7 +236,7 @@ def _why_lacking(lacking: Sequence[str], files: Files) -> dict[str, list[str]]:
 
 
 def _ignored(names: Sequence[str], files: Files) -> list[str]:
-    """Return those of the names that Flower leaves out only because of .gitignore."""
+    """Return the ``names`` that Flower leaves out only because of .gitignore."""
     if _IGNORE not in files:
         return []
     rules = _content(files[_IGNORE])
@@ -286,7 +288,7 @@ def _packages(names: Sequence[str], files: Files) -> list[str]:
 
 
 def _settings(files: Files) -> list[str]:
-    """Return the files that may hold settings or data, except those of tools and environments."""
+    """Return the files that may hold settings or data, unless tools or environments own them."""
     environments = tuple(_environments(files))
     return [
         name

@@ -1,4 +1,7 @@
-"""Finds the Git URL from which other machines could install this package."""
+"""Finds the Git URL from which other machines could install this package.
+
+``flwr-gossip convert`` suggests it as an alternative to vendoring the package in the app.
+"""
 
 from __future__ import annotations
 

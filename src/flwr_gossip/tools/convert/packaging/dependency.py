@@ -1,4 +1,4 @@
-"""Make an app depend on this package, in a way that works on other machines too.
+"""Adds flwr-gossip to an app's pyproject.toml, in a way that works on other machines too.
 
 Flower installs an app's dependencies with ``uv sync``, at the SuperLink and at each SuperNode that
 allows it. This package is on no index, and the bare name could be a stranger's there, so the
@@ -134,13 +134,13 @@ def with_dependency(text: str) -> dict[str, str]:
 def conflicts(text: str) -> list[str]:
     """Return advice on the requirements in a pyproject.toml that are too old for this package."""
     lines = tomlkit.parse(text).get("project", {}).get("dependencies", [])
-    given = {canonicalize_name(one.name): one for one in map(Requirement, lines)}
+    declared = {canonicalize_name(r.name): r for r in map(Requirement, lines)}
     pins = [
-        f'"{given[name]}" to "{ours}"'
+        f'"{declared[name]}" to "{ours}"'
         for ours in map(Requirement, distribution(NAME).requires or [])
-        if not ours.marker and (name := canonicalize_name(ours.name)) in given.keys() - {"flwr"}
+        if not ours.marker and (name := canonicalize_name(ours.name)) in declared.keys() - {"flwr"}
         for limit in ours.specifier
-        if limit.operator == ">=" and _is_too_old(given[name].specifier, limit.version)
+        if limit.operator == ">=" and _is_too_old(declared[name].specifier, limit.version)
     ]
     advice = f"Raise {', '.join(pins)}. These pins are too old to be installed with flwr-gossip."
     return [advice] if pins else []
@@ -153,25 +153,25 @@ def local_source(text: str) -> str:
     path = str(source.get("path", "")) if isinstance(source, dict) else ""
     if PureWindowsPath(path).anchor or path.startswith(".."):  # also true for "/home"
         return path
-    given = map(Requirement, content.get("project", {}).get("dependencies", []))
-    urls = [one.url or "" for one in given if canonicalize_name(one.name) == NAME]
+    declared = map(Requirement, content.get("project", {}).get("dependencies", []))
+    urls = [r.url or "" for r in declared if canonicalize_name(r.name) == NAME]
     return next((url for url in urls if url.startswith("file:")), "")
 
 
 def raised_limits(old: str, new: str) -> list[str]:
-    """Return a note on the limits for Python and Flower that differ in two pyproject.toml."""
+    """Return a note on the Python and Flower version limits that ``new`` changes from ``old``."""
 
     def limits(text: str) -> dict[str, str]:
         project = tomllib.loads(text).get("project", {})
-        given = map(Requirement, project.get("dependencies", []))
-        flower = [str(one.specifier) for one in given if canonicalize_name(one.name) == "flwr"]
+        declared = map(Requirement, project.get("dependencies", []))
+        flower = [str(r.specifier) for r in declared if canonicalize_name(r.name) == "flwr"]
         return {"Python": project.get("requires-python", ""), "flwr": ",".join(flower)}
 
-    after = limits(new)
+    new_limits = limits(new)
     raised = [
-        f'{name} "{limit}" is raised to "{after[name]}"'
+        f'{name} "{limit}" is raised to "{new_limits[name]}"'
         for name, limit in limits(old).items()
-        if limit != after[name]
+        if limit != new_limits[name]
     ]
     return [f"{' and '.join(raised)}, since flwr-gossip needs that."] if raised else []
 
@@ -200,14 +200,14 @@ def _add(document: Any) -> bool:
         for line in [line for line in group if str(line).endswith("+vendored")]:
             group.remove(line)  # from the time when they were dynamic; its version would conflict
     ours = Requirement(NAME)
-    place = None
+    position = None
     for index, line in enumerate(lines):
-        given = Requirement(line if isinstance(line, str) else "a-group")
-        if canonicalize_name(given.name) == NAME:
-            ours, place = given, index
-        elif canonicalize_name(given.name) == "flwr" and _is_too_old(given.specifier, "1.38"):
-            given.specifier = SpecifierSet(">=1.38")
-            lines[index] = str(given)
+        declared = Requirement(line if isinstance(line, str) else "a-group")
+        if canonicalize_name(declared.name) == NAME:
+            ours, position = declared, index
+        elif canonicalize_name(declared.name) == "flwr" and _is_too_old(declared.specifier, "1.38"):
+            declared.specifier = SpecifierSet(">=1.38")
+            lines[index] = str(declared)
             _raise_target(table_in(document, "tool", "flwr", "app"))
     tool = document.get("tool", {})
     source = table_in(tool, "uv", "sources").get(NAME)
@@ -223,7 +223,7 @@ def _add(document: Any) -> bool:
         url = _COPY_URL
     if url and has_hatch:
         table_at(document, "tool", "hatch", "metadata")["allow-direct-references"] = True
-    if ours.url or (source and not is_copy and place is not None):
+    if ours.url or (source and not is_copy and position is not None):
         return VENDORED in url
     if not url and not source:
         if "uv" in tool:  # below a dotted key, tomlkit would misplace a table that is not inline
@@ -235,13 +235,13 @@ def _add(document: Any) -> bool:
         line += f" @ {url}"
     elif is_copy:  # pip ignores uv's sources, but PyPI accepts no version with a "+"
         line += f"=={_version_of_copy()}"
-    if place is None and lines and "\n" not in lines.as_string():
+    if position is None and lines and "\n" not in lines.as_string():
         lines.insert(1, lines[0])  # at index 0, tomlkit writes no space after the comma
         lines[0] = line
-    elif place is None:
+    elif position is None:
         lines.insert(0, line)
-    elif lines[place] != line:
-        lines[place] = line
+    elif lines[position] != line:
+        lines[position] = line
     return is_copy
 
 
@@ -287,7 +287,7 @@ def _add_for_poetry(dependencies: Any) -> bool:
 
 
 def inline_table(**values: Any) -> Any:
-    """Return a table for one line, without the values that are empty."""
+    """Return an inline TOML table, without the values that are empty."""
     table = tomlkit.inline_table()
     table.update({key: value for key, value in values.items() if value})
     return table
@@ -297,11 +297,11 @@ def _version_of_copy() -> str:
     return f"{Version(distribution(NAME).version).public}+vendored"
 
 
-def _is_too_old(allowed: SpecifierSet, least: str) -> bool:
-    """Return whether ``allowed`` excludes version ``least`` and all later ones."""
+def _is_too_old(allowed: SpecifierSet, minimum: str) -> bool:
+    """Return whether ``allowed`` excludes version ``minimum`` and all later ones."""
     named = [limit.version.removesuffix(".*") for limit in allowed]
-    tried = [least, f"{least}.99", *named, *(f"{Version(v).base_version}.1" for v in named)]
-    return not any(Version(v) >= Version(least) and v in allowed for v in tried)
+    tried = [minimum, f"{minimum}.99", *named, *(f"{Version(v).base_version}.1" for v in named)]
+    return not any(Version(v) >= Version(minimum) and v in allowed for v in tried)
 
 
 def table_in(table: Any, *keys: str) -> Any:
@@ -340,8 +340,8 @@ def our_requirements() -> tuple[list[str], dict[str, list[str]]]:
     required: list[str] = []
     extras: dict[str, list[str]] = {}
     for line in distribution(NAME).requires or []:
-        plain, _, extra = line.replace("'", '"').partition('; extra == "')
-        (extras.setdefault(extra.rstrip('"'), []) if extra else required).append(plain)
+        requirement, _, extra = line.replace("'", '"').partition('; extra == "')
+        (extras.setdefault(extra.rstrip('"'), []) if extra else required).append(requirement)
     return required, extras
 
 
@@ -349,11 +349,11 @@ def _archive() -> bytes:
     """Return the files of this package as a zip file."""
     root = Path(str(resources.files("flwr_gossip")))
     # In a checkout the subpackages are symbolic links, which rglob does not enter.
-    found = {path for entry in root.iterdir() for path in (entry, *entry.rglob("*"))}
+    paths = {path for entry in root.iterdir() for path in (entry, *entry.rglob("*"))}
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
         for path in sorted(
-            p for p in found if p.suffix in (".py", ".pyi", ".html", ".tmpl", ".typed")
+            p for p in paths if p.suffix in (".py", ".pyi", ".html", ".tmpl", ".typed")
         ):
             undated = zipfile.ZipInfo(path.relative_to(root.parent).as_posix())
             archive.writestr(undated, path.read_bytes(), zipfile.ZIP_DEFLATED)

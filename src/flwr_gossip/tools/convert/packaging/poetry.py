@@ -1,4 +1,7 @@
-"""Translate ``[tool.poetry]`` into standard requirements, which uv reads without a build."""
+"""Translates ``[tool.poetry]`` into standard (PEP 508) requirements.
+
+``flwr-gossip convert`` copies them into ``[project]``, which uv reads without a build.
+"""
 
 from __future__ import annotations
 
@@ -88,14 +91,14 @@ def _next_release(operator: str, version: Version) -> str:
     """Return the first release that ``^version`` or ``~version`` excludes."""
     parts = version.release[:3]
     if operator == "~":
-        place = min(1, len(parts) - 1)
+        i = min(1, len(parts) - 1)
     else:
-        place = next((place for place, part in enumerate(parts) if part), len(parts) - 1)
-    return ".".join(map(str, [*parts[:place], parts[place] + 1]))
+        i = next((i for i, part in enumerate(parts) if part), len(parts) - 1)
+    return ".".join(map(str, [*parts[:i], parts[i] + 1]))
 
 
 def _requirement(name: str, details: Mapping[str, Any]) -> str:
-    """Return one of Poetry's dependencies as a line; raise ``ValueError`` if it has none."""
+    """Return a Poetry dependency as a requirement line; raise ``ValueError`` if that fails."""
     if "path" in details or "file" in details:
         raise ValueError("a path on this machine")
     line = name

@@ -1,4 +1,4 @@
-"""Fill in the ``[project]`` table that Flower needs from the files that a project has.
+"""Fills in the ``[project]`` table that Flower needs from a project's other packaging files.
 
 That table overrules setup.py, setup.cfg and Poetry's table, and it is all that uv reads at a site:
 Flower sends no requirements.txt. So whatever these files state is copied, or named in a note.
@@ -36,18 +36,19 @@ _MAX_LISTED = 12
 
 
 def with_project_table(
-    text: str, folder: Path, near: Sequence[Path] = ()
+    text: str, folder: Path, script_dirs: Sequence[Path] = ()
 ) -> tuple[str, list[str], list[str]]:
     """Return a pyproject.toml with the project's name, version and requirements.
 
     It comes with notes on the changes, and with warnings of packages that the sites may lack.
-    Fields that the table has already stay. ``near`` are the folders of the project's scripts, from
-    which the nearest requirements.txt is searched. Raises ``ValueError`` for invalid TOML.
+    Fields that the table has already stay. ``script_dirs`` are the folders of the project's
+    scripts, from which the nearest requirements.txt is searched. Raises ``ValueError`` for invalid
+    TOML.
     """
     document: Any = tomlkit.parse(text)
     tool = document.unwrap().get("tool", {})
     packaged = _packaging_files(tool, folder, has_table=bool(document.get("project")))
-    listed = read_requirements(_nearest_lists(folder, near), folder)
+    listed = read_requirements(_nearest_lists(folder, script_dirs), folder)
     if "project" not in document:  # tomlkit leaves no blank line after some kinds of tables
         document = tomlkit.parse(f"{text.rstrip()}\n\n[project]\n".lstrip())
     project = document["project"]
@@ -58,7 +59,7 @@ def with_project_table(
     else:
         _merge_flower(project["dependencies"])
         warnings = _not_listed(project["dependencies"], listed)
-    supplied = [field for one in packaged for field in one.dynamic if field not in project]
+    supplied = [field for d in packaged for field in d.dynamic if field not in project]
     dynamic = [field for field in project.get("dynamic", ()) if field not in project]
     dynamic = list(dict.fromkeys([*dynamic, *supplied]))
     if not dynamic:
@@ -76,60 +77,60 @@ def flower_name(name: str) -> str:
 
 def some_of(names: Sequence[str], separator: str = ", ") -> str:
     """Return the first few of a list that may be long, and the number of the others."""
-    shown = separator.join(names[:_MAX_LISTED])
+    joined = separator.join(names[:_MAX_LISTED])
     more = len(names) - _MAX_LISTED
-    return f"{shown}{separator}and {more} more" if more > 0 else shown
+    return f"{joined}{separator}and {more} more" if more > 0 else joined
 
 
 def _packaging_files(tool: Mapping[str, Any], folder: Path, has_table: bool) -> list[Declared]:
-    """Return what the project's packaging files state, the one with the highest rank first."""
-    found = [read_dynamic(tool, folder)]
+    """Return what the project's packaging files declare, in order of precedence."""
+    packaged = [read_dynamic(tool, folder)]
     if "poetry" in tool:
-        found.append(read_poetry(tool["poetry"]))
+        packaged.append(read_poetry(tool["poetry"]))
     if (folder / "setup.py").is_file():
-        found.append(read_setup_py(folder))
+        packaged.append(read_setup_py(folder))
     if (folder / "setup.cfg").is_file():
-        found.append(read_setup_cfg(folder))
-    for declared in found if has_table else ():
-        declared.dynamic.clear()  # the owner has decided on those
-    return found
+        packaged.append(read_setup_cfg(folder))
+    for declared in packaged if has_table else ():
+        declared.dynamic.clear()  # the owner has decided which fields are dynamic
+    return packaged
 
 
-def _nearest_lists(folder: Path, near: Sequence[Path]) -> list[Path]:
+def _nearest_lists(folder: Path, script_dirs: Sequence[Path]) -> list[Path]:
     """Return for each of the folders the requirements.txt in it or nearest above it."""
-    found = []
-    for start in near or [folder]:
-        places = [one for one in (start, *start.parents) if one.is_relative_to(folder)]
-        files = [file for place in places for file in sorted(place.glob("[Rr]equirements.txt"))]
-        found += files[:1]
-    return list(dict.fromkeys(found))
+    paths = []
+    for start in script_dirs or [folder]:
+        parents = [p for p in (start, *start.parents) if p.is_relative_to(folder)]
+        files = [file for parent in parents for file in sorted(parent.glob("[Rr]equirements.txt"))]
+        paths += files[:1]
+    return list(dict.fromkeys(paths))
 
 
 def _set_name(document: Any, packaged: Sequence[Declared], folder: Path) -> list[str]:
     project = document["project"]
-    own = str(project.get("name") or next((one.name for one in packaged if one.name), ""))
-    name = flower_name(own or folder.resolve().name)
+    old_name = str(project.get("name") or next((d.name for d in packaged if d.name), ""))
+    name = flower_name(old_name or folder.resolve().name)
     if project.get("name") != name:
         project["name"] = name
-    if not own or canonicalize_name(own) == canonicalize_name(name):  # the same to pip
+    if not old_name or canonicalize_name(old_name) == canonicalize_name(name):  # the same to pip
         return []
     poetry = document.get("tool", {}).get("poetry")
-    package = canonicalize_name(own).replace("-", "_")
+    package = canonicalize_name(old_name).replace("-", "_")
     if poetry is not None and "packages" not in poetry:  # Poetry would look for the new name
         if (folder / package).is_dir():
             poetry["packages"] = [inline_table(include=package)]
         elif (folder / "src" / package).is_dir():
             poetry["packages"] = [inline_table(**{"include": package, "from": "src"})]
     return [
-        f'The project "{own}" is now called "{name}": Flower allows up to 32 letters, digits and '
-        "hyphens, with a letter first."
+        f'The project "{old_name}" is now called "{name}": Flower allows up to 32 letters, '
+        "digits and hyphens, with a letter first."
     ]
 
 
 def _set_version(project: Any, packaged: Sequence[Declared]) -> list[str]:
     if "version" in project:
         return []
-    version = next((one.version for one in packaged if one.version), "")
+    version = next((d.version for d in packaged if d.version), "")
     try:
         Version(version)
     except InvalidVersion:
@@ -152,29 +153,29 @@ def _set_requirements(
     is_dynamic = "dependencies" in project.get("dynamic", ())
     # A plugin of the build may read requirements.txt, and would refuse a fixed list.
     candidates = [*packaged] if is_dynamic else [*packaged, listed]
-    chosen = next((one for one in candidates if one.requirements), None)
+    source = next((d for d in candidates if d.requirements), None)
     notes = [
-        f"Not carried over from {one.file}: {some_of(one.lost, '; ')}. Add to [project] what the "
+        f"Not carried over from {d.file}: {some_of(d.lost, '; ')}. Add to [project] what the "
         "sites need."
-        for one in candidates
-        if one.lost and (one is not listed or chosen in (listed, None))
+        for d in candidates
+        if d.lost and (d is not listed or source in (listed, None))
     ]
-    python = next((one.python for one in packaged if one.python), "")
+    python = next((d.python for d in packaged if d.python), "")
     try:
         if SpecifierSet(python):
             project.setdefault("requires-python", python)
     except InvalidSpecifier:
         notes.append(f'Not carried over: the Python version "{python}", which is no valid range.')
-    extras = next((one.extras for one in packaged if one.extras), {})
+    extras = next((d.extras for d in packaged if d.extras), {})
     if extras:
         project.setdefault("optional-dependencies", extras)
-    if chosen is None and is_dynamic:
+    if source is None and is_dynamic:
         return [
             *notes,
             "The dependencies are dynamic, and Flower sends no .txt files from which a site could "
             "read them. For `flwr run`, list them in [project] instead.",
         ]
-    if chosen is None:
+    if source is None:
         unread = [path.relative_to(folder).as_posix() for p in _UNREAD for path in folder.glob(p)]
         hint = f" {some_of(sorted(unread))} may tell which." if unread else ""
         return [
@@ -182,15 +183,15 @@ def _set_requirements(
             "The project has no list of requirements that can be copied. Add the packages that "
             f"it imports to dependencies in [project], or install them at each site.{hint}",
         ]
-    lines = list(chosen.requirements or ())
+    lines = list(source.requirements or ())
     _merge_flower(lines)
     project["dependencies"] = tomlkit.item(lines).multiline(True)
-    _set_sources(document, chosen)
+    _set_sources(document, source)
     return notes + _not_listed(lines, listed)
 
 
 def _merge_flower(lines: list[str]) -> None:
-    """Leave one line for Flower, which refuses an app that has two; comments in TOML stay."""
+    """Merge the flwr requirements in place, since Flower refuses two. TOML comments stay."""
     flowers = [line for line in lines if _package(line) == "flwr"]
     if len(flowers) < 2:
         return
@@ -219,8 +220,8 @@ def _set_sources(document: Any, declared: Declared) -> None:
 
 def _not_listed(lines: Sequence[str], listed: Declared) -> list[str]:
     """Return a note on the packages that only requirements.txt has."""
-    known = {NAME, "flwr", *map(_package, lines)}
-    missing = [name for name in map(_package, listed.requirements or ()) if name not in known]
+    covered = {NAME, "flwr", *map(_package, lines)}
+    missing = [name for name in map(_package, listed.requirements or ()) if name not in covered]
     if not missing:
         return []
     return [

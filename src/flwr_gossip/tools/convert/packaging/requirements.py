@@ -1,4 +1,7 @@
-"""A project's name, version and requirements, and how they are read from pip's files."""
+"""Parses pip's requirements files, and drops requirements that other machines cannot install.
+
+``flwr-gossip convert`` copies the result into ``[project]`` of pyproject.toml.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ _LOGIN = re.compile(r"(?i)(https?://)[^/\s]*@")
 
 @dataclass(slots=True)
 class Declared:
-    """The facts that one file states about a project, in the terms of ``[project]``.
+    """The metadata that a packaging file declares, as fields of ``[project]``.
 
     Attributes
     ----------
@@ -51,7 +54,7 @@ class Declared:
 
 
 def read_requirements(paths: Iterable[Path], folder: Path) -> Declared:
-    """Return the requirements in pip's files, and in those that they include with ``-r``.
+    """Return the requirements in pip's files, following ``-r`` includes.
 
     Messages name the files relative to ``folder``. Nothing is raised: a line or a file that
     cannot be read is listed in ``lost``.
@@ -70,8 +73,8 @@ def read_requirements(paths: Iterable[Path], folder: Path) -> Declared:
             declared.lost.append(str(error).rstrip("."))
             continue
         for line in _logical_lines(text):
-            found = _OPTION.fullmatch(line)
-            option, value = (found[1], found[2].strip("\"'")) if found else ("", line)
+            match = _OPTION.fullmatch(line)
+            option, value = (match[1], match[2].strip("\"'")) if match else ("", line)
             if option in ("-r", "--requirement") and "://" not in value:
                 waiting.append(path.parent / value.replace("\\", "/"))
             elif option in ("", "-e", "--editable"):
@@ -88,8 +91,8 @@ def read_requirements(paths: Iterable[Path], folder: Path) -> Declared:
 
 
 def portable(lines: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Return the requirements that other machines can install, and what is wrong with the rest."""
-    kept = []
+    """Return the requirements that other machines can install, and the reasons for any losses."""
+    usable = []
     lost = []
     for line in lines:
         line, *hashes = re.split(r"\s+--hash\b", line.strip())
@@ -111,8 +114,8 @@ def portable(lines: Iterable[str]) -> tuple[list[str], list[str]]:
         if reason := _objection(requirement):
             lost.append(f"{without_login(line)} ({reason})")
         else:
-            kept.append(line)
-    return list(dict.fromkeys(kept)), list(dict.fromkeys(lost))
+            usable.append(line)
+    return list(dict.fromkeys(usable)), list(dict.fromkeys(lost))
 
 
 def _objection(requirement: Requirement) -> str:
@@ -149,7 +152,7 @@ def _logical_lines(text: str) -> list[str]:
 
 
 def _index(option: str, value: str) -> dict[str, Any] | None:
-    """Return uv's entry for an option of pip that names a place with packages on the web."""
+    """Return uv's index entry for a pip option that names packages on the web."""
     kinds: dict[str, dict[str, Any]] = {
         "-i": {"default": True},
         "--index-url": {"default": True},

@@ -1,4 +1,4 @@
-"""Check that uv finds versions for an app's requirements, as it must at each site.
+"""Checks for ``convert`` that uv can resolve an app's requirements, as it must at each site.
 
 uv gets a project of its own with only the requirements, and may neither build nor install. So no
 code of the project or of a package runs, and only lists of versions and their metadata are fetched.
@@ -52,7 +52,7 @@ _MAX_LINES = 14
 
 @dataclass(frozen=True, slots=True)
 class Resolution:
-    """The answer of uv: ``is_solved`` is None if there is none, and ``reason`` explains a "no".
+    """The result of uv. ``is_solved`` is None if unknown, and ``reason`` explains a failure.
 
     ``skipped`` are the packages with a source of their own, or without a wheel. They are left out,
     since their metadata may take a build or a large download.
@@ -66,7 +66,7 @@ class Resolution:
 def resolve(text: str, with_us: bool = True) -> Resolution:
     """Return whether the requirements in a pyproject.toml can be installed, within the deadline.
 
-    This package counts with the requirements of the installed release, or not at all.
+    ``with_us`` includes flwr-gossip, with the requirements of the installed release.
     """
     content = tomllib.loads(text)
     if reason := _obstacle(content):
@@ -88,12 +88,12 @@ def resolve(text: str, with_us: bool = True) -> Resolution:
         try:
             # Flower's `uv sync` in two steps. In one, --no-build would hide why a package
             # cannot be installed here.
-            done, unbuilt = _lock(folder, project, deadline)
-            if done.returncode == 0 and not is_other_python:
-                done = _run_uv(folder, ["sync", "--frozen", "--dry-run", *_AS_FLOWER], deadline)
+            process, unbuilt = _lock(folder, project, deadline)
+            if process.returncode == 0 and not is_other_python:
+                process = _run_uv(folder, ["sync", "--frozen", "--dry-run", *_AS_FLOWER], deadline)
         except subprocess.TimeoutExpired:
             return Resolution(None, f"uv gave no answer within {DEADLINE_S} seconds.")
-    return _judge(done, (*skipped, *unbuilt))
+    return _judge(process, (*skipped, *unbuilt))
 
 
 def _lock(
@@ -110,10 +110,12 @@ def _lock(
         overrides = {"override-dependencies": [*settings.get("override-dependencies", ()), *never]}
         text = tomlkit.dumps({**project, "tool": {"uv": settings | overrides}})
         (folder / "pyproject.toml").write_text(text, "utf-8")
-        done = _run_uv(folder, ["lock", "--no-build"], deadline)
-        more = set(re.findall(r"Wheels are required for `([\w.-]+)`", done.stderr)) - set(unbuilt)
-        if done.returncode == 0 or not more:
-            return done, unbuilt
+        process = _run_uv(folder, ["lock", "--no-build"], deadline)
+        more = set(re.findall(r"Wheels are required for `([\w.-]+)`", process.stderr)) - set(
+            unbuilt
+        )
+        if process.returncode == 0 or not more:
+            return process, unbuilt
         unbuilt += sorted(more)
 
 
@@ -133,40 +135,44 @@ def _obstacle(content: Mapping[str, Any]) -> str:
 def _requirements_only(
     content: Mapping[str, Any], with_us: bool
 ) -> tuple[dict[str, Any], tuple[str, ...]]:
-    """Return a project that has the app's requirements, and the names of those that it lacks."""
-    given = content.get("project", {})
+    """Return a stub project with the app's requirements, and the names of skipped packages."""
+    original = content.get("project", {})
     uv = table_in(content, "tool", "uv")
     with_source = {canonicalize_name(name) for name in uv.get("sources", {})}
     skipped = set()
 
-    def plain(lines: list[Any]) -> list[Any]:
-        kept = []
+    def resolvable(lines: list[Any]) -> list[Any]:
+        retained = []
         for line in lines:
             if not isinstance(line, str):  # another group
-                kept.append(line)
+                retained.append(line)
                 continue
             requirement = Requirement(line)
             name = canonicalize_name(requirement.name)
             if name == NAME:
                 extras = f"[{','.join(sorted(requirement.extras))}]" if requirement.extras else ""
-                kept += [f"{NAME}{extras}"] if with_us else []
+                retained += [f"{NAME}{extras}"] if with_us else []
             elif requirement.url or name in with_source:
                 skipped.add(name)
             else:
-                kept.append(line)
-        return kept
+                retained.append(line)
+        return retained
 
-    extras = given.get("optional-dependencies", {})
-    project = {key: given[key] for key in ("name", "version", "requires-python") if key in given}
-    project["dependencies"] = plain(given.get("dependencies", []))
-    project["optional-dependencies"] = {name: plain(lines) for name, lines in extras.items()}
-    groups = {name: plain(lines) for name, lines in content.get("dependency-groups", {}).items()}
+    extras = original.get("optional-dependencies", {})
+    project = {
+        key: original[key] for key in ("name", "version", "requires-python") if key in original
+    }
+    project["dependencies"] = resolvable(original.get("dependencies", []))
+    project["optional-dependencies"] = {name: resolvable(lines) for name, lines in extras.items()}
+    groups = {
+        name: resolvable(lines) for name, lines in content.get("dependency-groups", {}).items()
+    }
     settings = {key: uv[key] for key in _RESOLVER_KEYS if key in uv}
     if "dev-dependencies" in uv:
-        groups["dev"] = [*groups.get("dev", ()), *plain(uv["dev-dependencies"])]
+        groups["dev"] = [*groups.get("dev", ()), *resolvable(uv["dev-dependencies"])]
     settings["sources"] = {NAME: {"path": NAME}}
-    stand_in = {"project": project, "dependency-groups": groups, "tool": {"uv": settings}}
-    return stand_in, tuple(sorted(skipped))
+    stub = {"project": project, "dependency-groups": groups, "tool": {"uv": settings}}
+    return stub, tuple(sorted(skipped))
 
 
 def _our_project() -> dict[str, Any]:
@@ -194,22 +200,22 @@ def _run_uv(
     )
 
 
-def _judge(done: subprocess.CompletedProcess[str], skipped: tuple[str, ...]) -> Resolution:
-    """Tell a proof that no versions fit from a failure to find out."""
-    if done.returncode == 0:
+def _judge(process: subprocess.CompletedProcess[str], skipped: tuple[str, ...]) -> Resolution:
+    """Interpret uv's output, distinguishing a real conflict from a failure to check."""
+    if process.returncode == 0:
         return Resolution(True, skipped=skipped)
-    error = re.search(r"(?ms)^\s*(error:|\xd7).*", done.stderr)
-    lines = without_login(error[0] if error else done.stderr).strip().splitlines()
+    error = re.search(r"(?ms)^\s*(error:|\xd7).*", process.stderr)
+    lines = without_login(error[0] if error else process.stderr).strip().splitlines()
     if len(lines) > _MAX_LINES:
         lines = [*lines[:2], "  ...", *lines[3 - _MAX_LINES :]]
-    said = "uv says:\n" + "\n".join(f"    {line}" for line in lines if line.strip())
-    words = " ".join(done.stderr.split())
+    excerpt = "uv says:\n" + "\n".join(f"    {line}" for line in lines if line.strip())
+    words = " ".join(process.stderr.split())
     # With a partly filled cache, uv may blame the requirements without a word of being offline.
     is_offline = os.environ.get("UV_OFFLINE", "").lower() in ("1", "true", "yes", "on", "y", "t")
     if is_offline or re.search("network was disabled|Network connectivity is disabled", words):
         return Resolution(None, "uv is set to work offline.")
     if "building from source is disabled" in words:
-        return Resolution(None, f"a package has no wheel, and this command builds none. {said}")
+        return Resolution(None, f"a package has no wheel, and this command builds none. {excerpt}")
     is_impossible = "No solution found" in words or "for the current platform" in words
     is_unreachable = "Failed to fetch" in words or "could not be queried" in words
-    return Resolution(False if is_impossible and not is_unreachable else None, said, skipped)
+    return Resolution(False if is_impossible and not is_unreachable else None, excerpt, skipped)

@@ -1,4 +1,7 @@
-"""Read what a project tells setuptools or Hatch. A setup.py is parsed, never run."""
+"""Reads a project's name, version and requirements from its setuptools or Hatch settings.
+
+``flwr-gossip convert`` copies them into ``[project]``. A setup.py is parsed, never run.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ def _value(node: ast.expr, tree: ast.Module) -> Any:
     if isinstance(node, ast.Name):
         return _value(_only_value(node.id, tree), tree)
     if isinstance(node, ast.List | ast.Tuple):
-        return [_value(item, tree) for item in node.elts]
+        return [_value(element, tree) for element in node.elts]
     if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
         return _value(node.left, tree) + _value(node.right, tree)
     if isinstance(node, ast.Dict) and all(node.keys):
@@ -129,8 +132,8 @@ def _texts_behind(node: ast.AST, tree: ast.Module) -> set[str]:
             elif isinstance(inner, ast.Attribute):
                 texts.add(ast.unparse(inner))
             elif isinstance(inner, ast.Name):
-                defining = [one for one in tree.body if _defines(one, inner.id)]
-                waiting += [one for one in defining if one not in waiting]
+                defining = [s for s in tree.body if _defines(s, inner.id)]
+                waiting += [s for s in defining if s not in waiting]
     return texts
 
 
@@ -166,14 +169,14 @@ def read_setup_cfg(folder: Path) -> Declared:
         values["extras_require"] = {name: _cfg_list(text, folder) for name, text in extras}
     if "install_requires" in values:
         values["install_requires"] = _cfg_list(values["install_requires"], folder)
-    kind, _, place = values.get("version", "").partition(":")
+    kind, _, location = values.get("version", "").partition(":")
     if kind == "attr":
-        values["version"] = _version_of(place.strip(), folder)
+        values["version"] = _version_of(location.strip(), folder)
     elif kind == "file":
-        values["version"] = _version_in(folder / place.strip())
+        values["version"] = _version_in(folder / location.strip())
     declared = _declared("setup.cfg", values, folder)
-    if place and not declared.version:
-        declared.lost.append(f"version (no literal at {place.strip()})")
+    if location and not declared.version:
+        declared.lost.append(f"version (no literal at {location.strip()})")
     return declared
 
 
@@ -192,9 +195,9 @@ def read_dynamic(tool: Mapping[str, Any], folder: Path) -> Declared:
 
     table = table_in(tool, "setuptools", "dynamic")
     version = table.get("version", {})
-    places = [*files(version), folder / table_in(tool, "hatch", "version").get("path", "")]
+    paths = [*files(version), folder / table_in(tool, "hatch", "version").get("path", "")]
     values: dict[str, Any] = {
-        "version": _version_of(version.get("attr", ""), folder) or _version_in(places[0]),
+        "version": _version_of(version.get("attr", ""), folder) or _version_in(paths[0]),
         "extras_require": {
             name: files(entry) for name, entry in table.get("optional-dependencies", {}).items()
         },
@@ -205,7 +208,7 @@ def read_dynamic(tool: Mapping[str, Any], folder: Path) -> Declared:
 
 
 def _declared(file: str, values: Mapping[str, Any], folder: Path) -> Declared:
-    """Return the facts in the arguments of ``setup()``; a list may consist of files."""
+    """Return the metadata in the arguments of ``setup()``; requirements may be given as files."""
     declared = Declared(file)
     declared.name = str(values.get("name") or "")
     declared.version = str(values.get("version") or "").strip("\"'")
@@ -234,8 +237,8 @@ def _listed(value: Any, folder: Path) -> Declared:
     if any(isinstance(item, Path) for item in items):
         return read_requirements(items, folder)
     lines = [re.sub(r"(^|\s)#.*", "", line) for item in items for line in str(item).splitlines()]
-    kept, lost = portable(lines)
-    return Declared("", requirements=kept, lost=lost)
+    usable, lost = portable(lines)
+    return Declared("", requirements=usable, lost=lost)
 
 
 def _version_of(attribute: str, folder: Path) -> str:
@@ -253,8 +256,8 @@ def _version_in(path: Path) -> str:
     """Return the version that a module assigns, or that is a file's whole text; else ""."""
     with suppress(PlanError):
         text = read_saved_text(path, _MAX_BYTES).strip() if isfile(path) else ""
-        if found := _VERSION.search(text):
-            return found[1]
+        if match := _VERSION.search(text):
+            return match[1]
         if re.fullmatch(r"v?\d[\w.+!-]*", text):
             return text
     return ""

@@ -1,4 +1,8 @@
-"""A script's command as a list of arguments, and its text in the run config."""
+"""Parses and formats the command line of a project's server or client script.
+
+``flwr-gossip convert`` stores these commands in the run config of the app that runs the scripts. An
+``Input`` is a value that a script reads, such as an option or an environment variable.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ _SECRET = re.compile(r"(?i)(.*_)?(token|secret|password|passwd|(api|access|secre
 
 @dataclass(frozen=True)
 class Argument:
-    """An input with its value. An option that takes none has None."""
+    """An input with its value, which is None for a flag."""
 
     input: Input
     value: str | None
@@ -39,13 +43,13 @@ class Argument:
     @property
     def is_unknown(self) -> bool:
         """True if somebody has to fill in the value."""
-        return any(UNKNOWN in one for one in (self.value or "", *self.more))
+        return any(UNKNOWN in v for v in (self.value or "", *self.more))
 
     def __str__(self) -> str:
         if self.value is None:
             return self.input.prefix.strip()
         blank = self.input.key.upper()
-        values = [_quoted(one.replace(UNKNOWN, blank)) for one in (self.value, *self.more)]
+        values = [_quoted(v.replace(UNKNOWN, blank)) for v in (self.value, *self.more)]
         prefix = self.input.prefix
         if prefix.startswith("--") and self.value.startswith("-"):
             prefix = f"{prefix.strip()}="
@@ -54,7 +58,7 @@ class Argument:
 
 @dataclass(frozen=True)
 class Command:
-    """A script with its arguments. ``launch`` is the place in the project that shows it."""
+    """A script with its arguments. ``launch`` is where the project's files show this command."""
 
     script: Script
     arguments: tuple[Argument, ...] = ()
@@ -63,82 +67,83 @@ class Command:
     @property
     def unknown(self) -> list[str]:
         """The names of the inputs whose values somebody has to fill in."""
-        return [one.input.name for one in self.arguments if one.is_unknown]
+        return [arg.input.name for arg in self.arguments if arg.is_unknown]
 
     @property
     def meaning(self) -> tuple[str, frozenset[str]]:
-        """Equal for commands that differ only in order, addresses and repeated defaults."""
+        """A key that ignores the order of arguments, addresses and explicit default values."""
         effective = [
-            str(one)
-            for one in self.arguments
-            if one.input.purpose is not Purpose.ADDRESS and one.value != str(one.input.default)
+            str(arg)
+            for arg in self.arguments
+            if arg.input.purpose is not Purpose.ADDRESS and arg.value != str(arg.input.default)
         ]
         return self.script.name, frozenset(effective)
 
     @property
     def inputs(self) -> list[Input]:
-        """The inputs of the script, without those of other subcommands."""
-        chosen = [one.value for one in self.arguments if one.input.is_subcommand]
-        return [one for one in self.script.inputs if one.within in ("", TOP, *chosen)]
+        """The script's inputs, except the inputs of other subcommands."""
+        selected = [arg.value for arg in self.arguments if arg.input.is_subcommand]
+        return [inp for inp in self.script.inputs if inp.within in ("", TOP, *selected)]
 
     @property
     def role(self) -> str | None:
-        """The role that the command chooses, if the script asks for one."""
-        roles = (dict(one.roles).get(self.value(one) or str(one.default)) for one in self.inputs)
+        """The role, such as "client", that the command selects, if the script has several."""
+        roles = (dict(inp.roles).get(self.value(inp) or str(inp.default)) for inp in self.inputs)
         return next(filter(None, roles), None)
 
-    def value(self, one: Input) -> str | None:
+    def value(self, inp: Input) -> str | None:
         """Return the value that the command gives an input."""
-        return next((given.value for given in self.arguments if given.input == one), None)
+        return next((arg.value for arg in self.arguments if arg.input == inp), None)
 
-    def giving(self, one: Input, value: str) -> Command:
+    def giving(self, inp: Input, value: str) -> Command:
         """Return the command with this value for an input."""
-        if all(given.input != one for given in self.arguments):
-            new, old = (Argument(one, value),), self.arguments
-            return replace(self, arguments=new + old if one.within == TOP else old + new)
-        arguments = [Argument(one, value) if a.input == one else a for a in self.arguments]
+        if all(arg.input != inp for arg in self.arguments):
+            new, old = (Argument(inp, value),), self.arguments
+            return replace(self, arguments=new + old if inp.within == TOP else old + new)
+        arguments = [Argument(inp, value) if a.input == inp else a for a in self.arguments]
         return replace(self, arguments=tuple(arguments))
 
     def in_role(self, role: str) -> Command:
         """Return the command that starts the "server" or a "client", if the script asks which."""
         command = self
-        for one in self.script.inputs:
-            values = [value for value, own in one.roles if (own == "client") == (role == "client")]
-            if values and self.value(one) not in values:
-                usual = one.default if one.default in values else UNKNOWN
-                command = command.giving(one, usual if values[1:] else values[0])
+        for inp in self.script.inputs:
+            values = [value for value, r in inp.roles if (r == "client") == (role == "client")]
+            if values and self.value(inp) not in values:
+                default = inp.default if inp.default in values else UNKNOWN
+                command = command.giving(inp, default if values[1:] else values[0])
         return command
 
     def completed(self) -> Command:
         """Return the command with all required inputs, whose values may be unknown."""
         command = self
-        given = [one.input for one in self.arguments]
+        provided = [arg.input for arg in self.arguments]
         inputs = self.inputs
         last = max(
-            (i for i, one in enumerate(inputs) if one in given and not one.prefix), default=0
+            (i for i, inp in enumerate(inputs) if inp in provided and not inp.prefix), default=0
         )
-        for index, one in enumerate(inputs):
-            is_needed = one.is_required or (not one.prefix and index < last)
-            if one not in given and is_needed:
-                default = UNKNOWN if one.default is None or one.is_required else str(one.default)
-                command = command.giving(one, default)
+        for index, inp in enumerate(inputs):
+            is_needed = inp.is_required or (not inp.prefix and index < last)
+            if inp not in provided and is_needed:
+                default = UNKNOWN if inp.default is None or inp.is_required else str(inp.default)
+                command = command.giving(inp, default)
         for argument in command.arguments:
             if argument.is_unknown and argument.input.any_address:
                 command = command.giving(argument.input, argument.input.any_address)
         return command
 
     def __str__(self) -> str:
-        order = {one: index for index, one in enumerate(self.script.inputs)}
-        # Positions and answers have to follow the script's order; options keep their own.
-        ordered = sorted(self.arguments, key=lambda one: order.get(one.input, len(order)))
-        environment = [one for one in self.arguments if one.input.is_environment]
-        positions = [one for one in ordered if not one.input.prefix]
-        answers = [one for one in ordered if one.input.prefix == "<<< "]
-        options = [one for one in self.arguments if one not in (*environment, *positions, *answers)]
+        order = {inp: index for index, inp in enumerate(self.script.inputs)}
+        # Positional arguments and answers to input() follow the script's order; options keep
+        # theirs.
+        ordered = sorted(self.arguments, key=lambda arg: order.get(arg.input, len(order)))
+        environment = [arg for arg in self.arguments if arg.input.is_environment]
+        positions = [arg for arg in ordered if not arg.input.prefix]
+        answers = [arg for arg in ordered if arg.input.prefix == "<<< "]
+        options = [arg for arg in self.arguments if arg not in (*environment, *positions, *answers)]
         # A subcommand would not accept the options that stand before it.
-        place = next((i for i, one in enumerate(self.arguments) if one.input.is_subcommand), 0)
-        rest = sorted([*positions, *options], key=lambda one: one not in self.arguments[:place])
-        words = [*environment, shlex.quote(self.script.name), *rest]
+        split = next((i for i, arg in enumerate(self.arguments) if arg.input.is_subcommand), 0)
+        tail = sorted([*positions, *options], key=lambda arg: arg not in self.arguments[:split])
+        words = [*environment, shlex.quote(self.script.name), *tail]
         return " ".join(map(str, [*words, *(["<<<", *answers] if answers else [])]))
 
 
@@ -147,60 +152,60 @@ def command_of(launch: Launch, script: Script) -> Command | None:
     arguments = _arguments(launch.call.words, script)
     if arguments is None:
         return None
-    variables = {one.name: one for one in script.inputs if one.is_environment}
+    variables = {inp.name: inp for inp in script.inputs if inp.is_environment}
     for name, value in launch.call.environment:
         # A Python variable of the same name does not read the environment.
         is_named = re.search(rf"""(["']|\$\{{?){re.escape(name)}\b""", script.text)
         may_be_read = script.may_read_more or is_named or "hydra" in script.text
         if may_be_read and not FOR_THE_MACHINE.fullmatch(name) and not _SECRET.fullmatch(name):
             arguments.append(Argument(variables.get(name, Input(name, f"{name}=")), value))
-    checked = [replace(one, value=UNKNOWN) if _is_blank(one) else one for one in arguments]
+    checked = [replace(arg, value=UNKNOWN) if _is_blank(arg) else arg for arg in arguments]
     # A variable of the user's own shell reaches the script anyway.
-    kept = [
-        one
-        for one in checked
-        if not (one.input.is_environment and one.is_unknown and one.input.name not in variables)
+    retained = [
+        arg
+        for arg in checked
+        if not (arg.input.is_environment and arg.is_unknown and arg.input.name not in variables)
     ]
-    return Command(script, tuple(kept), launch)
+    return Command(script, tuple(retained), launch)
 
 
 def script_settings(command: Command, folder: Path) -> Settings:
     """Return the configuration that a script has if it is started with this command."""
     script = command.script
-    values = [one.value or "" for one in command.arguments]
-    words = [word for one in command.arguments for word in shlex.split(str(one))]
+    values = [arg.value or "" for arg in command.arguments]
+    words = [word for arg in command.arguments for word in shlex.split(str(arg))]
     settings = file_settings(script.modules, folder, values)
     settings |= hydra_settings(script.modules, folder, words)
-    given = {one.input.name: one for one in command.arguments}
-    for one in command.inputs:
-        key = one.name if one.is_environment else one.variable or one.key
-        argument = given.get(one.name)
-        if one.prefix.startswith("+") or (argument and argument.is_unknown):
+    by_name = {arg.input.name: arg for arg in command.arguments}
+    for inp in command.inputs:
+        key = inp.name if inp.is_environment else inp.variable or inp.key
+        argument = by_name.get(inp.name)
+        if inp.prefix.startswith("+") or (argument and argument.is_unknown):
             continue
         if argument and argument.value is None:
-            is_on = one.default is not True and not argument.input.prefix.startswith("--no-")
-            settings[key] = ProjectSetting(one.name, is_on, "the server's command")
+            is_on = inp.default is not True and not argument.input.prefix.startswith("--no-")
+            settings[key] = ProjectSetting(inp.name, is_on, "the server's command")
         elif argument:
-            is_text = one.is_environment or not one.type
+            is_text = inp.is_environment or not inp.type
             value = argument.value if is_text else typed(str(argument.value))
-            settings[key] = ProjectSetting(one.name, value, "the server's command")
-        elif one.default is not None:
-            settings[key] = ProjectSetting(one.name, one.default, script.name)
+            settings[key] = ProjectSetting(inp.name, value, "the server's command")
+        elif inp.default is not None:
+            settings[key] = ProjectSetting(inp.name, inp.default, script.name)
     return settings
 
 
 def for_all_nodes(commands: Sequence[Command]) -> Command | None:
-    """Return one command that gives each node its own, if they differ only in a running number."""
+    """Merge per-node commands into one template, if they differ only in a running number."""
     first = commands[0]
-    shapes = {(one.script.name, *((a.input, a.more) for a in one.arguments)) for one in commands}
+    shapes = {(c.script.name, *((a.input, a.more) for a in c.arguments)) for c in commands}
     if len(shapes) > 1:
         return None
     arguments = []
-    for column in zip(*(one.arguments for one in commands), strict=True):
-        values = [one.value for one in column]
+    for column in zip(*(c.arguments for c in commands), strict=True):
+        values = [arg.value for arg in column]
         value = values[0]
         if len(set(values)) > 1:
-            value = _numbered([str(one) for one in values])
+            value = _numbered([str(v) for v in values])
             if value is None:
                 return None
         arguments.append(replace(column[0], value=value))
@@ -222,6 +227,7 @@ def as_flags(flag: str, commands: Iterable[Command | str]) -> str:
 
 
 def _numbered(values: Sequence[str]) -> str | None:
+    """Return a template with placeholders for running numbers; None if the values fit none."""
     pieces = [re.split(r"(\d{1,9})", value) for value in values]
     if len(set(map(len, pieces))) > 1:
         return None
@@ -238,37 +244,37 @@ def _numbered(values: Sequence[str]) -> str | None:
 
 
 def _quoted(value: str) -> str:
-    plain = re.sub(_NODE_KEY, "0", value)
-    return value if shlex.quote(plain) == plain else shlex.quote(value)
+    filled = re.sub(_NODE_KEY, "0", value)
+    return value if shlex.quote(filled) == filled else shlex.quote(value)
 
 
 def _arguments(words: Sequence[str], script: Script) -> list[Argument] | None:
     """Assign the words after a script's name to its inputs."""
-    overrides = {one.name: one for one in script.inputs if one.prefix.startswith("+")}
+    overrides = {inp.name: inp for inp in script.inputs if inp.prefix.startswith("+")}
     is_strict = not script.may_read_more and "parse_known_args" not in script.text
     is_hydra = "hydra" in script.text
     arguments: list[Argument] = []
-    left = list(words)
-    while left:
+    remaining = list(words)
+    while remaining:
         so_far = Command(script, tuple(arguments))
-        options = [one for one in so_far.inputs if one.prefix.startswith("-")]
-        positions = [one for one in so_far.inputs if not one.prefix and so_far.value(one) is None]
-        word = left.pop(0)
+        options = [inp for inp in so_far.inputs if inp.prefix.startswith("-")]
+        positions = [inp for inp in so_far.inputs if not inp.prefix and so_far.value(inp) is None]
+        word = remaining.pop(0)
         name, sign, value = word.partition("=")
         if (_is_option(word) or (sign and is_hydra)) and not re.fullmatch(r"[\w+.@/~-]+", name):
             return None
         if _is_option(word) and (options or not positions):
             if is_hydra and name in ("-m", "--multirun"):
                 return None
-            known = _option(name, options)
-            if known is None and is_strict and not is_hydra:
+            option = _option(name, options)
+            if option is None and is_strict and not is_hydra:
                 return None
-            one = known or Input(name, f"{name} ")
-            has_value = one.type != "bool" and bool(left) and not _is_option(left[0])
+            inp = option or Input(name, f"{name} ")
+            has_value = inp.type != "bool" and bool(remaining) and not _is_option(remaining[0])
             if sign or has_value:
-                arguments.append(Argument(one, value if sign else left.pop(0)))
+                arguments.append(Argument(inp, value if sign else remaining.pop(0)))
             else:
-                arguments.append(Argument(replace(one, prefix=name), None))
+                arguments.append(Argument(replace(inp, prefix=name), None))
         elif sign and is_hydra:
             other = Input(f"the override {name}", f"{name}=")  # such as a group of the config
             arguments.append(Argument(overrides.get(name.lstrip("+"), other), value))
@@ -288,25 +294,25 @@ def _is_option(word: str) -> bool:
 
 
 def _option(name: str, options: Sequence[Input]) -> Input | None:
-    exact = [one for one in options if name in (one.name, *one.aliases)]
-    shortened = [one for one in options if name.startswith("--") and one.name.startswith(name)]
-    found = exact[-1:] or shortened  # a subcommand may repeat an option of the main parser
-    return found[0] if len(found) == 1 else None
+    exact = [inp for inp in options if name in (inp.name, *inp.aliases)]
+    shortened = [inp for inp in options if name.startswith("--") and inp.name.startswith(name)]
+    matches = exact[-1:] or shortened  # a subcommand may repeat an option of the main parser
+    return matches[0] if len(matches) == 1 else None
 
 
 def _is_blank(argument: Argument) -> bool:
-    """Return True if a value only stands for one, or cannot be written into the run config."""
-    one = argument.input
+    """Return True if a value is a placeholder, or cannot be written into the run config."""
+    inp = argument.input
     value = argument.value
     if value is None:
         return False
-    is_word = re.fullmatch(r"[A-Z][A-Z_]+", value) and value != one.default
+    is_word = re.fullmatch(r"[A-Z][A-Z_]+", value) and value != inp.default
     is_named = is_word and re.search(
-        rf"^{re.escape(one.key.upper())}$|(^|_)(ID|IP|PATH|NAME)$", value
+        rf"^{re.escape(inp.key.upper())}$|(^|_)(ID|IP|PATH|NAME)$", value
     )
-    is_invalid = one.type in ("int", "float") and not re.fullmatch(r"[-+\d.e]+", value)
-    is_excluded = one.choices and one.type != "float" and value not in map(str, one.choices)
+    is_invalid = inp.type in ("int", "float") and not re.fullmatch(r"[-+\d.e]+", value)
+    is_excluded = inp.choices and inp.type != "float" and value not in map(str, inp.choices)
     is_special = re.search(r"\{[A-Za-z]| ; |<<<|path/to/|://.*@", value) or _SECRET.fullmatch(
-        one.key
+        inp.key
     )
     return bool(is_named or is_invalid or is_excluded or is_special)

@@ -1,4 +1,7 @@
-"""Finds the commands with which a project's shell scripts and documents start its scripts."""
+"""Finds the commands with which a project's shell scripts and documents start its scripts.
+
+``flwr-gossip convert`` infers the server's and the clients' arguments from them.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ _MAX_BYTES = 500_000
 
 @dataclass(frozen=True)
 class Launch:
-    """A start of a script. The words of ``call`` are the script's arguments."""
+    """One start of a Python script. The words of ``call`` are the script's arguments."""
 
     script: Path
     call: Invocation
@@ -61,7 +64,7 @@ class LaunchGroup:
     @property
     def is_open(self) -> bool:
         """True if a loop starts any number of clients."""
-        return any(one.call.is_open for one in self.clients)
+        return any(client.call.is_open for client in self.clients)
 
 
 def find_runs(
@@ -84,7 +87,7 @@ def find_runs(
             elif launch := _launch(call, file, scripts, f"{name}:{call.line}"):
                 launches.append(launch)
         if _COMPOSE.fullmatch(file.name):  # services have no order
-            launches.sort(key=lambda one: one is not None and is_client(one))
+            launches.sort(key=lambda launch: launch is not None and is_client(launch))
         runs += _runs(launches, is_client, is_program)
     return sorted(runs, key=lambda run: not run.is_program)
 
@@ -93,17 +96,17 @@ def _relevant_files(root: Path, scripts: Sequence[Path]) -> dict[Path, str]:
     """Return the texts of the files that may start a script, directly or through another."""
     kinds = (_SHELL, _BATCH, _COMPOSE, _DOCUMENT, re.compile("makefile"))
     files = project_files(root, "*")
-    texts = {one: _read(one) for one in files if any(k.fullmatch(one.name.lower()) for k in kinds)}
+    texts = {f: _read(f) for f in files if any(k.fullmatch(f.name.lower()) for k in kinds)}
     # A loop may append the number, and `python -m` may name only the package.
     stems = [path.parent.name if path.stem == "__main__" else path.stem for path in scripts]
-    names = "|".join(re.escape(re.sub(r"(?<=.)(\d+|_[a-z]|[A-Z])$", "", one)) for one in stems)
+    names = "|".join(re.escape(re.sub(r"(?<=.)(\d+|_[a-z]|[A-Z])$", "", stem)) for stem in stems)
     pattern = re.compile(rf"({names})\S*\.py|\$\S+\.py|-m +\S*({names})")
-    direct = [one for one, text in texts.items() if pattern.search(text)]
-    helpers = [one.name for one in direct if one.suffix == ".sh"]
+    direct = [file for file, text in texts.items() if pattern.search(text)]
+    helpers = [file.name for file in direct if file.suffix == ".sh"]
     return {
-        one: text
-        for one, text in texts.items()
-        if one in direct or _COMPOSE.fullmatch(one.name) or any(name in text for name in helpers)
+        file: text
+        for file, text in texts.items()
+        if file in direct or _COMPOSE.fullmatch(file.name) or any(name in text for name in helpers)
     }
 
 
@@ -125,42 +128,42 @@ def _runs(
         else:
             servers.append(launch)
     for servers, clients in parts:
-        branches = list(dict.fromkeys(one.call.branch for one in clients))
-        is_certain = len(branches) < 2 and all(one.call.is_certain for one in clients)
+        branches = list(dict.fromkeys(c.call.branch for c in clients))
+        is_certain = len(branches) < 2 and all(c.call.is_certain for c in clients)
         for branch in branches or [()]:
-            together = tuple(one for one in clients if one.call.branch == branch)
+            together = tuple(c for c in clients if c.call.branch == branch)
             if servers or together:
                 yield LaunchGroup(tuple(servers), together, is_program, is_certain)
 
 
 def _launch(
-    call: Invocation, file: Path, scripts: Mapping[Path, Path], place: str
+    call: Invocation, file: Path, scripts: Mapping[Path, Path], location: str
 ) -> Launch | None:
     """Return the launch that a command is, if it starts one of the ``scripts``."""
     for index, word in enumerate(call.words):
-        before = call.words[:index]
-        if before[-1:] == ("-m",):
+        prefix = call.words[:index]
+        if prefix[-1:] == ("-m",):
             names = [f"{word.replace('.', '/')}{end}" for end in (".py", "/__main__.py")]
         elif word.endswith(".py"):
             names = [word.replace("\\", "/")]
         else:
             continue
-        is_run = any(_PYTHON.fullmatch(one) or one == "run" for one in before)
-        if not is_run and not (word.startswith("./") and set(before) <= {"nohup", "exec"}):
+        is_run = any(_PYTHON.fullmatch(w) or w == "run" for w in prefix)
+        if not is_run and not (word.startswith("./") and set(prefix) <= {"nohup", "exec"}):
             return None
-        found = _locate(names, call.directory, file, scripts)
-        if found is None:
+        located = _locate(names, call.directory, file, scripts)
+        if located is None:
             return None
-        script, directory = found
-        assigned = [one.partition("=")[::2] for one in before if re.match(r"\w+=", one)]
+        script, directory = located
+        assigned = [w.partition("=")[::2] for w in prefix if re.match(r"\w+=", w)]
         environment = dict([*call.environment, *assigned])
         base = directory or call.directory
-        own = replace(
+        script_call = replace(
             call,
-            words=tuple(_relative(one, base) for one in call.words[index + 1 :]),
-            environment=tuple((key, _relative(one, base)) for key, one in environment.items()),
+            words=tuple(_relative(w, base) for w in call.words[index + 1 :]),
+            environment=tuple((key, _relative(v, base)) for key, v in environment.items()),
         )
-        return Launch(scripts[script], own, place, directory)
+        return Launch(scripts[script], script_call, location, directory)
     return None
 
 
@@ -185,8 +188,8 @@ def _locate(
 def _relative(word: str, directory: Path) -> str:
     """Return a word without an absolute path, which would be wrong on other machines."""
     word = word.replace(f"{directory}{os.sep}", "").replace(f"{directory}/", "")
-    found = re.fullmatch(r"(?s)(.*?=)?(/|~|[A-Z]:[\\/]|path/to/).*", word)
-    return f"{found[1] or ''}{UNKNOWN}" if found else word
+    match = re.fullmatch(r"(?s)(.*?=)?(/|~|[A-Z]:[\\/]|path/to/).*", word)
+    return f"{match[1] or ''}{UNKNOWN}" if match else word
 
 
 def _calls(file: Path, root: Path, text: str) -> tuple[list[Invocation], bool]:
@@ -204,7 +207,7 @@ def _calls(file: Path, root: Path, text: str) -> tuple[list[Invocation], bool]:
     calls = []
     for line, code in snippets(text):
         shell.directory = file.parent if re.match(r"\s*cd [^.]", code) else shell.directory
-        calls += [replace(one, line=line + one.line - 1) for one in shell.run(code)]
+        calls += [replace(call, line=line + call.line - 1) for call in shell.run(code)]
     return calls, False
 
 
@@ -218,13 +221,13 @@ def _read(file: Path) -> str:
 def snippets(text: str) -> Iterator[tuple[int, str]]:
     """Yield the pieces of a document that are code and no prose, each with its first line."""
     fenced = r"^[ \t>]*(```|~~~)[^`\n]*\n(?P<block>(?s:.*?))^[ \t>]*\1"
-    for found in re.finditer(rf"(?m){fenced}|^(?P<line>(.*\\\n)*.+)", text):
-        line = text.count("\n", 0, found.start("line" if found["line"] else "block")) + 1
-        code = found["line"] or found["block"]
+    for match in re.finditer(rf"(?m){fenced}|^(?P<line>(.*\\\n)*.+)", text):
+        line = text.count("\n", 0, match.start("line" if match["line"] else "block")) + 1
+        code = match["line"] or match["block"]
         code = re.sub(r"\\[ \t]+\n", " \\\\\n", code)  # meant to continue the line
         code = re.sub(r"(?m)^[ \t]*(\(\w+\) *)?([$>%!*-]|\d+\.) +", "", code)
         code = re.sub(r"(?m)\$env:(\w+) *= *|^ *set (\w+)=", r"export \1\2=", code)
-        if found["line"]:
+        if match["line"]:
             if not (command := _COMMAND_LINE.fullmatch(code.strip())):
                 continue
             code = command["marked"] or command["bare"]
@@ -297,14 +300,14 @@ def _services(file: Path, root: Path, text: str) -> list[Invocation]:
         code = f"{exports}{_joined(entrypoint)} {_joined(command)}".replace("$$", "$")
         start = re.search(rf"(?m)^ +{re.escape(str(name))}:", text)
         # A folder or a file of variables that only this service has may hold its data.
-        others = [one for one in services.values() if isinstance(one, dict) and one is not service]
-        has_own = any(
-            service.get(key) and all(one.get(key) != service[key] for one in others)
+        others = [s for s in services.values() if isinstance(s, dict) and s is not service]
+        has_own_data = any(
+            service.get(key) and all(other.get(key) != service[key] for other in others)
             for key in ("volumes", "env_file")
         )
         line = text.count("\n", 0, start.start() if start else 0) + 1
         calls += [
-            replace(call, line=line, is_background=True, is_certain=not has_own)
+            replace(call, line=line, is_background=True, is_certain=not has_own_data)
             for call in Shell(root, file, context).run(code)
         ]
     return calls
@@ -316,7 +319,7 @@ def _exports(variables: Any) -> str:
         variables = [f"{key}={value}" for key, value in variables.items() if value is not None]
     entries = map(str, variables) if isinstance(variables, list) else ()
     matches = (re.fullmatch(r"(\w+)=([^\"]*)", entry) for entry in entries)
-    return "".join(f'export {found[1]}="{found[2]}"\n' for found in matches if found)
+    return "".join(f'export {match[1]}="{match[2]}"\n' for match in matches if match)
 
 
 def _instruction(dockerfile: str, name: str) -> Any:

@@ -1,4 +1,9 @@
-"""The part of ``flwr-gossip convert`` that writes an app around a project's scripts."""
+"""The part of ``flwr-gossip convert`` that writes a Flower app around a project's scripts.
+
+Such scripts call ``start_server``, ``start_client`` or a simulation directly. This module picks the
+server's and the clients' commands for the app's run config. If they are unclear, it adds a question
+to the obstacles, which block the conversion.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +124,7 @@ def plan_stored(folder: Path, config: Mapping[str, Any]) -> Conversion:
     commands = str(config.get("client-command", "")).split(" ; ")
     scratch = Conversion(folder)
     with suppress(PlanError):  # the run itself says what is wrong with a command
-        _plan_commands(scratch, server, [f"python {one}" for one in commands if one])
+        _plan_commands(scratch, server, [f"python {c}" for c in commands if c])
     return scratch
 
 
@@ -140,7 +145,7 @@ class _Project:
 
 
 @dataclass(frozen=True)
-class _Given:
+class _UserCommand:
     """A value of --server or --client. A script's name alone leaves its arguments to convert."""
 
     path: Path
@@ -165,17 +170,17 @@ def _plan_commands(
         return with_role_switch(script) if roles.get(path, set()) > {"client"} else script
 
     def is_client(launch: Launch) -> bool:
-        own = roles[launch.script]
-        if not own > {"client"}:
-            return "client" in own
+        script_roles = roles[launch.script]
+        if not script_roles > {"client"}:
+            return "client" in script_roles
         command = command_of(launch, read(launch.script))
         if command and command.role:
             return command.role == "client"
         return any(re.fullmatch(r"(-*|.*=)client", word) for word in launch.call.words)
 
     project = _Project(folder, roles, find_runs(folder, [*roles], is_client), read)
-    named_server = _given(server, folder) if server else None
-    named_clients = [_given(command, folder) for command in clients]
+    named_server = _user_command(server, folder) if server else None
+    named_clients = [_user_command(command, folder) for command in clients]
     main = named_server.path if named_server else _choose_server(project, named_clients, conversion)
     if main is None:
         return {}, []
@@ -201,7 +206,7 @@ def _plan_commands(
     if "server-target" not in config:
         note_server_children(script, conversion)
     commands = [*for_server.commands, *for_clients.commands]
-    paths = [one.script.path for one in commands]
+    paths = [c.script.path for c in commands]
     files = [*paths, *strategy_files(settings, [main.parent, folder])]
     shows_apps = "ServerApp(" in script.text and "ClientApp(" in script.text
     if conversion.has_own_apps and not shows_apps:
@@ -217,9 +222,7 @@ def _plan_commands(
         conversion.write_code(configured)
     variables = re.findall(r"(\w+)=", f"{for_server.joined} {for_clients.joined}")
     note_environment(configured, conversion, variables)
-    others = [
-        project.name(path) for path, own in roles.items() if own - {"client"} and path != main
-    ]
+    others = [project.name(path) for path, r in roles.items() if r - {"client"} and path != main]
     if others and not server:
         advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
         text = f"This script is used; --server chooses another: {', '.join(others)}."
@@ -231,8 +234,8 @@ def _plan_commands(
         stated = [count for count in counts if count]
         default = 2 if is_pair else 8  # Flower's strategies wait for two by default
         conversion.num_nodes, conversion.count_source = settle_count(configured, stated, default)
-    directory = _shown_directory([_with_launch(one, project) for one in commands], folder)
-    if directory is None and any(one and one.is_module for one in (named_server, *named_clients)):
+    directory = _shown_directory([_with_launch(c, project) for c in commands], folder)
+    if directory is None and any(c and c.is_module for c in (named_server, *named_clients)):
         directory = "."  # the module's name starts from there
     elif directory is None:
         directory = _working_directory(paths, modules, folder)
@@ -241,26 +244,29 @@ def _plan_commands(
 
 
 def _plan_clients(
-    project: _Project, for_server: Decision, given: Sequence[_Given], conversion: Conversion
+    project: _Project,
+    for_server: Decision,
+    provided: Sequence[_UserCommand],
+    conversion: Conversion,
 ) -> tuple[Decision, dict[str, str]]:
     """Return the commands of a server's clients and their entries in the run config; add advice."""
     server = for_server.commands[0]
     main = server.script.path
-    parent, decision = _decide_parent(project, for_server, given)
+    parent, decision = _decide_parent(project, for_server, provided)
     if parent:
         parent.report(conversion)
         command = decision.commands[0]
         count = parent.count(_configured(command, project.folder))
         decision = replace(decision, count=count or stated_count(command))
     else:
-        least = minimum(_configured(server, project.folder))
-        decision = _decide_clients(project, for_server, given, least)
-        for path in dict.fromkeys(one.script.path for one in decision.commands):
+        min_nodes = minimum(_configured(server, project.folder))
+        decision = _decide_clients(project, for_server, provided, min_nodes)
+        for path in dict.fromkeys(c.script.path for c in decision.commands):
             note_optional_children(project.read(path), conversion)
-    used = [one.script.path for one in decision.commands] or own_clients(main, project.roles)
-    places = [project.name(path) for path in used or [main]]
-    _report(decision, ", ".join(dict.fromkeys(places)), conversion)
-    conversion.warnings[_RESTARTS] += places
+    used = [c.script.path for c in decision.commands] or own_clients(main, project.roles)
+    locations = [project.name(path) for path in used or [main]]
+    _report(decision, ", ".join(dict.fromkeys(locations)), conversion)
+    conversion.warnings[_RESTARTS] += locations
     return decision, {"client-command": decision.joined, **(parent.config if parent else {})}
 
 
@@ -271,7 +277,7 @@ def _configured(command: Command, folder: Path) -> ConfiguredCode:
 
 
 def _no_project(folder: Path) -> str:
-    notebooks = [one for one in project_files(folder, "*.ipynb") if b"flwr" in one.read_bytes()]
+    notebooks = [p for p in project_files(folder, "*.ipynb") if b"flwr" in p.read_bytes()]
     importing = re.compile(rb"(?m)^\s*(import|from) flwr\b")
     users = [path for path, text in sources(folder).items() if importing.search(text)]
     if users and not notebooks:
@@ -289,19 +295,19 @@ def _no_project(folder: Path) -> str:
     )
 
 
-def _report(decision: Decision, place: str, conversion: Conversion) -> None:
+def _report(decision: Decision, location: str, conversion: Conversion) -> None:
     if decision.question:
-        conversion.obstacles[decision.question].append(place)
+        conversion.obstacles[decision.question].append(location)
     elif decision.note:
         # These are the first notes, so they are always shown: a wrong command changes the results.
-        conversion.notes[decision.note].append(place)
+        conversion.notes[decision.note].append(location)
 
 
 def _choose_server(
-    project: _Project, clients: Sequence[_Given], conversion: Conversion
+    project: _Project, clients: Sequence[_UserCommand], conversion: Conversion
 ) -> Path | None:
     """Return the server's script, or add an obstacle."""
-    named = [one.path for one in clients]
+    named = [client.path for client in clients]
     servers = likeliest_servers(project.roles, project.runs, named, project.ports)
     if len(servers) == 1:
         return servers[0]
@@ -311,7 +317,7 @@ def _choose_server(
         return None
     flags = "".join(f"\n  --server {for_shell(project.name(path))}" for path in servers)
     text = f"Several scripts start a server, and none is clearly the main one. Choose one:{flags}"
-    others = [p for p, own in project.roles.items() if own - {"client"} and p not in servers]
+    others = [p for p, r in project.roles.items() if r - {"client"} and p not in servers]
     if others:
         text += f"\nLess likely: {', '.join(map(project.name, others))}."
     conversion.obstacles[text] += map(project.name, servers)
@@ -325,10 +331,10 @@ def _choose_server(
 
 def _question_that_chooses(project: _Project, server: Path) -> str:
     """Return the question about a server's clients, if its answer would also choose the server."""
-    own = at_same_port(server, own_clients(server, project.roles), project.ports)
-    if not own or SIMULATIONS & project.roles[server]:
+    clients = at_same_port(server, own_clients(server, project.roles), project.ports)
+    if not clients or SIMULATIONS & project.roles[server]:
         return ""
-    for client in own:
+    for client in clients:
         if likeliest_servers(project.roles, project.runs, [client], project.ports) != [server]:
             return ""
     launches = _server_launches(project, server, [])
@@ -338,75 +344,83 @@ def _question_that_chooses(project: _Project, server: Path) -> str:
     return _decide_clients(project, for_server, [], None).question
 
 
-def _server_launches(project: _Project, main: Path, clients: Sequence[_Given]) -> list[Launch]:
-    """Return the starts of a server. Those of a program with clients fit the clients' commands."""
-    whole = [run for run in project.runs if run.is_program and run.clients[1:]]
-    named = {one.path for one in clients}
-    with_named = [run for run in whole if named & {one.script for one in run.clients}]
-    launches = [one for run in with_named or whole for one in run.servers if one.script == main]
-    return launches or [one for run in project.runs for one in run.servers if one.script == main]
+def _server_launches(
+    project: _Project, main: Path, clients: Sequence[_UserCommand]
+) -> list[Launch]:
+    """Return a server's launches, preferably from a program such as a shell script.
+
+    If the program starts several clients too, its server command fits the clients' commands.
+    """
+    programs = [run for run in project.runs if run.is_program and run.clients[1:]]
+    named = {client.path for client in clients}
+    with_named = [run for run in programs if named & {c.script for c in run.clients}]
+    launches = [s for run in with_named or programs for s in run.servers if s.script == main]
+    return launches or [s for run in project.runs for s in run.servers if s.script == main]
 
 
 def _decide_parent(
-    project: _Project, for_server: Decision, given: Sequence[_Given]
+    project: _Project, for_server: Decision, provided: Sequence[_UserCommand]
 ) -> tuple[Parent | None, Decision]:
     """Return the script that starts all clients by itself, and its command; or else None."""
     server = for_server.commands[0].script
-    paths = [one.path for one in given] or own_clients(server.path, project.roles) or [server.path]
+    paths = [c.path for c in provided] or own_clients(server.path, project.roles) or [server.path]
     script = project.read(paths[0])
     parent = as_parent(script, project.folder) if len(paths) == 1 else None
     if parent is None:
         return None, Decision()
-    if given and not given[0].is_only_name:
-        return parent, Decision((_parsed(given[0], script),), text=given[0].text)
+    if provided and not provided[0].is_only_name:
+        return parent, Decision((_parsed(provided[0], script),), text=provided[0].text)
     if script is server:
         return parent, replace(for_server, note="", question="")
-    launches = [one for run in project.runs for one in run.clients if one.script == script.path]
+    launches = [c for run in project.runs for c in run.clients if c.script == script.path]
     return parent, single_command(script, launches, "--client")
 
 
 def _decide_clients(
-    project: _Project, for_server: Decision, given: Sequence[_Given], least: Count | None
+    project: _Project,
+    for_server: Decision,
+    provided: Sequence[_UserCommand],
+    min_nodes: Count | None,
 ) -> Decision:
     """Return the commands of the clients of a server, or the question about them."""
     server = for_server.commands[0]
     main = server.script.path
-    if given[1:] or (given and not given[0].is_only_name):
-        return _as_given(project, given)
-    nearby = [given[0].path] if given else own_clients(main, project.roles)
-    own = at_same_port(main, nearby, project.ports)
-    if not own and any(one.roles for one in project.read(main).inputs):
-        own = [main]
+    if provided[1:] or (provided and not provided[0].is_only_name):
+        return _as_given(project, provided)
+    nearby = [provided[0].path] if provided else own_clients(main, project.roles)
+    candidates = at_same_port(main, nearby, project.ports)
+    if not candidates and any(inp.roles for inp in project.read(main).inputs):
+        candidates = [main]
     runs = []
     for run in project.runs:
-        scripts = {one.script for one in run.clients}
-        servers = {one.script for one in run.servers}
-        is_shown_with_main = main in servers and not given
+        scripts = {launch.script for launch in run.clients}
+        servers = {launch.script for launch in run.servers}
+        is_shown_with_main = main in servers and not provided
         is_trusted = run.is_program or scripts == {main}
-        if scripts and (scripts <= set(own) or (is_shown_with_main and is_trusted)):
+        if scripts and (scripts <= set(candidates) or (is_shown_with_main and is_trusted)):
             runs.append(run)
-    # The runs of other servers count only if the project shows none of this one.
-    fitting = [
-        run for run in runs if main in [one.script for one in run.servers] or not run.servers
-    ]
+    # The runs of other servers count only if the project shows no run of this server.
+    fitting = [run for run in runs if main in [s.script for s in run.servers] or not run.servers]
     # A program for each experiment may start the same server with other arguments and clients.
     same = [run for run in fitting if run.is_program and _starts(run, server)]
     is_users_choice = bool(for_server.text)
     runs = same if same and is_users_choice else fitting or runs
-    groups = families(own, project.folder)
-    launched = {one.script for run in runs for one in run.clients}
-    family = main_family(main, [one for one in groups if launched & set(one)] or groups)
-    if len(family) == 1 and not given and not main_family(main, groups):
-        # An example of one client does not show that its siblings are no sites.
-        siblings = [one for one in own if one.name == family[0].name and one != family[0]]
+    groups = families(candidates, project.folder)
+    launched = {launch.script for run in runs for launch in run.clients}
+    family = main_family(main, [g for g in groups if launched & set(g)] or groups)
+    if len(family) == 1 and not provided and not main_family(main, groups):
+        # An example that starts one client does not prove that its siblings are not sites too.
+        siblings = [p for p in candidates if p.name == family[0].name and p != family[0]]
         family = [] if siblings else family
-    decision = client_commands(family, runs, project.read, least)
+    decision = client_commands(family, runs, project.read, min_nodes)
     if not decision.commands and not decision.question:
         return Decision(question=_which_clients(project, groups))
-    used = {one.script.path for one in decision.commands} or set(family)
+    used = {c.script.path for c in decision.commands} or set(family)
     unused = ", ".join(project.name(path) for path in nearby if path not in used)
     if decision.question and not family:
-        others = [Command(project.read(path)).completed() for path in own if path not in launched]
+        others = [
+            Command(project.read(path)).completed() for path in candidates if path not in launched
+        ]
         if others[1:]:
             text = f"If each of the other scripts is a site:\n  {as_flags('--client', others)}"
             return replace(decision, question=f"{decision.question}\n{text}")
@@ -419,16 +433,16 @@ def _decide_clients(
 
 def _starts(run: LaunchGroup, server: Command) -> bool:
     """Return True if a run starts the server with the arguments of this command."""
-    launches = [one for one in run.servers if one.script == server.script.path]
-    commands = [command_of(one, server.script) for one in launches]
-    return any(one and one.meaning == server.meaning for one in commands)
+    launches = [s for s in run.servers if s.script == server.script.path]
+    commands = [command_of(launch, server.script) for launch in launches]
+    return any(c and c.meaning == server.meaning for c in commands)
 
 
-def _as_given(project: _Project, given: Sequence[_Given]) -> Decision:
-    commands = [_parsed(one, project.read(one.path)) for one in given]
-    texts = [one.text for one in given]
-    for index, one in enumerate(given):
-        if one.is_only_name:
+def _as_given(project: _Project, provided: Sequence[_UserCommand]) -> Decision:
+    commands = [_parsed(c, project.read(c.path)) for c in provided]
+    texts = [c.text for c in provided]
+    for index, client in enumerate(provided):
+        if client.is_only_name:
             commands[index] = commands[index].completed()
             texts[index] = str(commands[index])
             if commands[index].unknown:
@@ -436,7 +450,7 @@ def _as_given(project: _Project, given: Sequence[_Given]) -> Decision:
                 flag = as_flags("--client", [commands[index]])
                 return Decision(question=f"The script needs {needs}. Fill in {flag}.")
     text = " ; ".join(texts)
-    is_same = not given[1:] and not re.search(r"\{(?!num-partitions)[\w+-]+\}| ; ", text)
+    is_same = not provided[1:] and not re.search(r"\{(?!num-partitions)[\w+-]+\}| ; ", text)
     note = f"All nodes run the same command, `{text}`." if is_same else ""
     count = shown_count(text, project.runs, project.read) or stated_count(commands[0])
     if " ; " in text:
@@ -451,14 +465,14 @@ def _which_clients(project: _Project, groups: Sequence[list[Path]]) -> str:
         'server. Name it with --client "SCRIPT ARGUMENTS", or give that flag once for each node.'
     )
     if not groups:
-        others = [project.name(path) for path, own in project.roles.items() if own == {"client"}]
+        others = [project.name(path) for path, r in project.roles.items() if r == {"client"}]
         if others:
             return f"{text} These seem to belong to other servers: {', '.join(others)}."
         return f"{text} If the same script starts both, give --server its arguments too."
     lines = []
     for group in groups:
         scripts = [project.read(path) for path in group]
-        commands = [Command(one).completed() for one in scripts]
+        commands = [Command(script).completed() for script in scripts]
         lines.append(as_flags("--client", commands if group[1:] else [suggestion(scripts[0])]))
     if all(len(group) == 1 for group in groups):
         everyone = [Command(project.read(group[0])).completed() for group in groups]
@@ -466,8 +480,8 @@ def _which_clients(project: _Project, groups: Sequence[list[Path]]) -> str:
     return text + " Candidates:" + "".join(f"\n  {line}" for line in lines)
 
 
-def _given(command: str, folder: Path) -> _Given:
-    """Return a command of the user, without the interpreter before the script."""
+def _user_command(command: str, folder: Path) -> _UserCommand:
+    """Parse a value of --server or --client, and drop the interpreter before the script."""
     path = command.replace("\\", "/")
     if os.path.isfile(folder / path):  # a path alone may have spaces without inner quotes
         command = shlex.quote(path)
@@ -476,7 +490,7 @@ def _given(command: str, folder: Path) -> _Given:
     text = re.sub(rf"^((?:\w+=\S* +)*){interpreter}", r"\1", command)
     text, num_modules = re.subn(
         r"^((?:\w+=\S* +)*)-m +([\w.]+)",
-        lambda found: f"{found[1]}{found[2].replace('.', '/')}.py",
+        lambda match: f"{match[1]}{match[2].replace('.', '/')}.py",
         text,
     )
     try:
@@ -495,16 +509,16 @@ def _given(command: str, folder: Path) -> _Given:
     environment = tuple(word.partition("=")[::2] for word in words[:index])
     call = Invocation(tuple(words[index + 1 :]), environment)
     is_only_name = len(split_command(command)) == 1
-    return _Given(folder / script, text, call, is_only_name, is_module=num_modules > 0)
+    return _UserCommand(folder / script, text, call, is_only_name, is_module=num_modules > 0)
 
 
-def _parsed(given: _Given, script: Script) -> Command:
-    command = command_of(Launch(given.path, given.call, "", None), script)
+def _parsed(provided: _UserCommand, script: Script) -> Command:
+    command = command_of(Launch(provided.path, provided.call, "", None), script)
     return Command(script, command.arguments if command else ())
 
 
 def _with_launch(command: Command, project: _Project) -> Command:
-    """Give a command that the project does not show the directory of its script's other starts."""
+    """Fill in a missing ``launch`` from the script's other launches, if they share a directory."""
     launches = {
         launch.directory: launch
         for run in project.runs
@@ -520,12 +534,12 @@ def _with_launch(command: Command, project: _Project) -> Command:
 def _shown_directory(commands: Sequence[Command], folder: Path) -> str | None:
     """Return the working directory of the project's own commands; "" for each script's folder."""
     root = folder.resolve()
-    shown = [(one.script.name, one.launch.directory) for one in commands if one.launch]
-    if not commands[-1].launch or any(one is None for _, one in shown):
+    launched = [(c.script.name, c.launch.directory) for c in commands if c.launch]
+    if not commands[-1].launch or any(d is None for _, d in launched):
         return None
-    directories = {one for _, one in shown if one}
-    is_at_home = all((root / name).parent == directory for name, directory in shown)
-    if is_at_home and len({one.script.path.parent for one in commands}) > 1:
+    directories = {d for _, d in launched if d}
+    is_at_home = all((root / name).parent == directory for name, directory in launched)
+    if is_at_home and len({c.script.path.parent for c in commands}) > 1:
         return ""
     directory = directories.pop()
     is_usable = not directories and directory.is_relative_to(root)
@@ -542,6 +556,6 @@ def _working_directory(scripts: list[Path], modules: Sequence[Module], folder: P
     }
     common = Path(os.path.commonpath([script.parent for script in scripts]))
     candidates = [common, scripts[-1].parent, *common.parents]
-    inside = [one for one in candidates if one.is_relative_to(folder)]
-    best = max(inside, key=lambda one: sum((one / path).exists() for path in paths))
+    inside = [c for c in candidates if c.is_relative_to(folder)]
+    best = max(inside, key=lambda c: sum((c / path).exists() for path in paths))
     return "" if best == scripts[-1].parent != common else best.relative_to(folder).as_posix()

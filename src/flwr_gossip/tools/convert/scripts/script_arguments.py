@@ -1,7 +1,8 @@
-"""Finds the values that a script reads from outside, and sorts them by what they may be for.
+"""Finds a script's inputs (arguments, environment, prompts, Hydra keys) and guesses their purpose.
 
-Names and help texts are the only evidence for most of them. So an input counts as harmless only if
-it is recognised; any other one may select a node's data.
+``flwr-gossip convert`` must know which inputs select a node's data. Names and help texts are the
+only evidence for most inputs. So an input counts as harmless only if it is recognised; any other
+input may select data.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Purpose(Enum):
 
     ADDRESS = auto()  # for the connection, which the app does not use
     SETTING = auto()  # says how to train, not on what
-    UNLIKELY = auto()  # a seed, switch or fraction, which counts only if there is no index
+    UNLIKELY = auto()  # a seed, switch or fraction: selects data only if there is no index
     COUNT = auto()  # the number of clients
     INDEX = auto()  # the client's own number or name
     ROLE = auto()  # chooses the server or a client, in a script that can start either
@@ -122,7 +123,7 @@ class Input:
         counts = re.match(rf"(?i)(the )?(total )?(how many|number of) \w* ?\(?({SITE})s", self.help)
         if COUNT.fullmatch(key) or counts:
             return Purpose.COUNT
-        is_scheme = any(_SCHEMES.fullmatch(str(one)) for one in (self.default, *self.choices))
+        is_scheme = any(_SCHEMES.fullmatch(str(v)) for v in (self.default, *self.choices))
         is_processor = key in ("device", "device_id") and re.search(r"(?i)gpu|cuda", self.help)
         if is_scheme or is_processor or (key == "device" and self.type != "int"):
             return Purpose.SETTING if key.startswith("device") else Purpose.OTHER
@@ -150,9 +151,9 @@ class Script:
         """The source of all modules."""
         return "\n".join(module.text for module in self.modules)
 
-    def only_logs(self, one: Input) -> bool:
+    def only_logs(self, inp: Input) -> bool:
         """Return True if the code uses an input only in what it prints."""
-        name = one.variable or one.key
+        name = inp.variable or inp.key
         uses = [(m, node) for m in self.modules for node in _loads(m, name)]
         return bool(uses) and all(_is_logged(node, module) for module, node in uses)
 
@@ -161,7 +162,7 @@ def script_modules(
     scripts: Sequence[Path], folder: Path, parse: Callable[[Path], Module] = Module
 ) -> list[Module]:
     """Return these scripts, and the project's modules that they import."""
-    parents = [one for path in scripts for one in path.parents if one.is_relative_to(folder)]
+    parents = [p for path in scripts for p in path.parents if p.is_relative_to(folder)]
     return read_modules(list(scripts), [*dict.fromkeys(parents), folder / "src"], parse)
 
 
@@ -169,16 +170,16 @@ def read_script(path: Path, folder: Path) -> Script:
     """Return a script with its inputs; raise ``PlanError`` if it cannot be parsed."""
     modules = script_modules([path], folder)
     inputs = _with_subcommand(modules[0], is_imported=False)
-    others = [one for module in modules[1:] for one in _with_subcommand(module, is_imported=True)]
+    imported = [inp for module in modules[1:] for inp in _with_subcommand(module, is_imported=True)]
     # Imported modules may be scripts too, whose own arguments do not count.
-    has_arguments = any(one.prefix[:1] in ("-", "") for one in inputs)
+    has_arguments = any(inp.prefix[:1] in ("-", "") for inp in inputs)
     text = "\n".join(module.text for module in modules)
-    inputs += [one for one in others if not has_arguments or one.is_environment]
-    has_more_options = has_arguments and any(one.prefix.startswith("-") for one in others)
+    inputs += [inp for inp in imported if not has_arguments or inp.is_environment]
+    has_more_options = has_arguments and any(inp.prefix.startswith("-") for inp in imported)
     inputs += _hydra_inputs(modules, folder)
     unique: dict[tuple[str, str], Input] = {}
-    for one in inputs:
-        unique.setdefault((one.name, one.within), one)
+    for inp in inputs:
+        unique.setdefault((inp.name, inp.within), inp)
     may_read_more = has_more_options or any(map(_hides_arguments, modules))
     may_read_more |= bool(_OTHER_PARSERS.search(text))
     name = path.relative_to(folder).as_posix()
@@ -214,19 +215,19 @@ def _hides_arguments(module: Module) -> bool:
 def _with_subcommand(module: Module, is_imported: bool) -> list[Input]:
     """Return a module's inputs, with one for the choice among its subcommands if it has any."""
     inputs = list(_inputs(module, is_imported))
-    declared = [one for one in module.calls if getattr(one.func, "attr", "") == "add_subparsers"]
+    declared = [c for c in module.calls if getattr(c.func, "attr", "") == "add_subparsers"]
     nodes = (
         module.calls if declared else [n for n in module.nodes if isinstance(n, ast.FunctionDef)]
     )
     names = tuple(sorted({subcommand_of(node, module) for node in nodes} - {"", TOP}))
     if len(names) < 2 or declared[1:]:  # nested ones are not followed
-        return [replace(one, within="") for one in inputs]
-    given = {item.arg: _literal(item.value) for call in declared for item in call.keywords}
-    is_required = given.get("required", not declared)
+        return [replace(inp, within="") for inp in inputs]
+    options = {kw.arg: _literal(kw.value) for call in declared for kw in call.keywords}
+    is_required = options.get("required", not declared)
     choice = Input(
-        given.get("dest") or "command", "", is_required, choices=names, is_subcommand=True
+        options.get("dest") or "command", "", is_required, choices=names, is_subcommand=True
     )
-    return sorted([choice, *inputs], key=lambda one: one.within != TOP)
+    return sorted([choice, *inputs], key=lambda inp: inp.within != TOP)
 
 
 def _inputs(module: Module, is_imported: bool) -> Iterator[Input]:
@@ -235,7 +236,7 @@ def _inputs(module: Module, is_imported: bool) -> Iterator[Input]:
         if not isinstance(node, ast.Subscript | ast.Call | ast.FunctionDef):
             continue
         around = module.enclosing(node)
-        tests = [ast.unparse(one.test) for one in around if isinstance(one, ast.If | ast.IfExp)]
+        tests = [ast.unparse(n.test) for n in around if isinstance(n, ast.If | ast.IfExp)]
         if is_imported and any("__name__" in test for test in tests):
             continue
         if isinstance(node, ast.Call):
@@ -247,22 +248,22 @@ def _inputs(module: Module, is_imported: bool) -> Iterator[Input]:
             key = node.slice.value
             if owner == "sys.argv" and isinstance(key, int) and key > 0:
                 is_required = all("__name__" in test for test in tests)
-                one = Input(f"sys.argv[{key}]", "", is_required)
-                positions.setdefault(key, []).append(_as_used(one, node, module))
+                inp = Input(f"sys.argv[{key}]", "", is_required)
+                positions.setdefault(key, []).append(_as_used(inp, node, module))
             elif owner == "os.environ":  # not required, since the user's shell may have it
                 yield _as_used(Input(str(key), f"{key!s}="), node, module)
     for key in range(1, min(max(positions, default=0), 50) + 1):
         uses = positions.get(key) or [Input(f"sys.argv[{key}]", "", True)]
-        named = next((one for one in uses if one.variable), uses[0])
-        address = named.address if all(one.address for one in uses) else ""
-        is_required = any(one.is_required for one in uses)
+        named = next((use for use in uses if use.variable), uses[0])
+        address = named.address if all(use.address for use in uses) else ""
+        is_required = any(use.is_required for use in uses)
         yield replace(
             named, name=named.variable or named.name, is_required=is_required, address=address
         )
 
 
-def _as_used(one: Input, node: ast.expr, module: Module) -> Input:
-    """Add what the code around the expression ``node`` says about the input that it reads."""
+def _as_used(inp: Input, node: ast.expr, module: Module) -> Input:
+    """Complete ``inp`` with the type, default, variable and address that ``node`` reveals."""
     kind = ""
     variable = ""
     inner: ast.AST = node
@@ -271,7 +272,7 @@ def _as_used(one: Input, node: ast.expr, module: Module) -> Input:
             case ast.Call(ast.Name("int" | "float" | "str" as name)):
                 kind = name
             case ast.IfExp(orelse=ast.Constant(default)):
-                one = replace(one, default=default)
+                inp = replace(inp, default=default)
             case ast.Attribute(attr="strip" | "lower") | ast.IfExp() | ast.BoolOp():
                 pass
             case ast.Call(func) if func is inner:
@@ -282,18 +283,18 @@ def _as_used(one: Input, node: ast.expr, module: Module) -> Input:
             case ast.AnnAssign(ast.Name(name)):
                 variable = name
                 break
-            case ast.Call(func, [_]) if kind == "int" and not one.prefix:
+            case ast.Call(func, [_]) if kind == "int" and not inp.prefix:
                 loads_part = re.search(r"(?i)load|partition|shard", ast.unparse(func))
                 variable = "index" if loads_part else ""
                 break
-            case ast.FormattedValue() if kind == "int" and not one.prefix:
+            case ast.FormattedValue() if kind == "int" and not inp.prefix:
                 variable = "index" if _names_file_to_read(outer, module) else ""
                 break
             case _:
                 break
         inner = outer
     address = _address_part(node, module)
-    return replace(one, type=kind, variable=variable, address=address)
+    return replace(inp, type=kind, variable=variable, address=address)
 
 
 def _names_file_to_read(value: ast.FormattedValue, module: Module) -> bool:
@@ -305,12 +306,12 @@ def _names_file_to_read(value: ast.FormattedValue, module: Module) -> bool:
 
 
 def _address_part(node: ast.AST, module: Module, depth: int = 0) -> str:
-    """Return a value for an expression that only ends up in ``server_address``; else ""."""
+    """Return a dummy value for an expression that only ends up in ``server_address``; else ""."""
     for outer in module.enclosing(node):
         is_address = isinstance(outer, ast.keyword) and outer.arg == "server_address"
         if isinstance(outer, ast.keyword | ast.Assign):
-            before, _, after = ast.unparse(outer.value).partition(ast.unparse(node))
-            part = "8080" if ":" in before else "127.0.0.1" if ":" in after else ""
+            prefix, _, suffix = ast.unparse(outer.value).partition(ast.unparse(node))
+            part = "8080" if ":" in prefix else "127.0.0.1" if ":" in suffix else ""
             if is_address:
                 return part or "127.0.0.1:8080"
             if isinstance(outer, ast.keyword) or depth > 2:
@@ -328,7 +329,7 @@ def _loads(module: Module, name: str) -> list[ast.expr]:
 
 
 def _is_logged(node: ast.AST, module: Module) -> bool:
-    calls = [one for one in module.enclosing(node) if isinstance(one, ast.Call)]
+    calls = [n for n in module.enclosing(node) if isinstance(n, ast.Call)]
     return bool(calls) and bool(_LOGGING.fullmatch(ast.unparse(calls[0].func)))
 
 
@@ -337,9 +338,9 @@ def _read_by(call: ast.Call, module: Module) -> Iterator[Input]:
     first = _literal(call.args[0]) if call.args else None
     second = _literal(argument_of(call, "default", 1))
     if function == "input":
-        one = _as_used(Input("input()", "<<< ", True, help=str(first or "")), call, module)
+        inp = _as_used(Input("input()", "<<< ", True, help=str(first or "")), call, module)
         if not isinstance(module.enclosing(call)[0], ast.Expr):  # else it only waits for a key
-            yield replace(one, name=one.variable or f"input() in line {call.lineno}")
+            yield replace(inp, name=inp.variable or f"input() in line {call.lineno}")
     elif not isinstance(first, str):
         return
     elif function in ("os.getenv", "os.environ.get"):
@@ -353,31 +354,31 @@ def _read_by(call: ast.Call, module: Module) -> Iterator[Input]:
 
 def _option(call: ast.Call, module: Module) -> Input:
     """Return the input that a call of argparse or click declares."""
-    names = [str(one.value) for one in call.args if isinstance(one, ast.Constant)]
+    names = [str(arg.value) for arg in call.args if isinstance(arg, ast.Constant)]
     name = max(names, key=lambda text: (text.startswith("-"), len(text)))
-    nodes = {item.arg: item.value for item in call.keywords}
-    given = {key: _literal(node) for key, node in nodes.items()}
+    nodes = {kw.arg: kw.value for kw in call.keywords}
+    options = {key: _literal(node) for key, node in nodes.items()}
     kind = nodes.get("type")
-    choices = given.get("choices") or _named_range(nodes.get("choices"), module)
+    choices = options.get("choices") or _named_range(nodes.get("choices"), module)
     if isinstance(kind, ast.Call) and ast.unparse(kind.func).endswith("Choice") and kind.args:
         choices = _literal(kind.args[0])
     type_name = ast.unparse(kind).rpartition(".")[2].lower() if kind else ""
     action = ast.unparse(nodes["action"]) if "action" in nodes else ""
-    is_flag = given.get("is_flag") or "/" in name or re.search(r"store_|count|Boolean", action)
-    is_optional = name.startswith("-") or given.get("nargs") in ("?", "*") or "default" in given
-    default = given.get("default")
+    is_flag = options.get("is_flag") or "/" in name or re.search(r"store_|count|Boolean", action)
+    is_optional = name.startswith("-") or options.get("nargs") in ("?", "*") or "default" in options
+    default = options.get("default")
     if "store_true" in action or "store_false" in action:
-        default = given.get("default", "store_false" in action)
+        default = options.get("default", "store_false" in action)
     return Input(
         name,
         f"{name} " if name.startswith("-") else "",
-        bool(given.get("required") or given.get("prompt")) or not is_optional,
+        bool(options.get("required") or options.get("prompt")) or not is_optional,
         default,
         tuple(choices) if isinstance(choices, list | tuple | range) else (),
-        str(given.get("help") or ""),
+        str(options.get("help") or ""),
         "bool" if is_flag else _type_name(type_name, default),
-        tuple(part for one in names for part in one.split("/")),
-        str(given.get("dest") or name.lstrip("-").replace("-", "_")),
+        tuple(part for n in names for part in n.split("/")),
+        str(options.get("dest") or name.lstrip("-").replace("-", "_")),
         within=subcommand_of(call, module),
     )
 
@@ -387,7 +388,7 @@ def _named_range(node: ast.expr | None, module: Module) -> range | None:
     match node:
         case ast.Call(ast.Name("range"), [_] | [_, _] as limits):
             with suppress(ValueError):
-                return range(*(_integer(one, module) for one in limits))[:10_000]
+                return range(*(_integer(limit, module) for limit in limits))[:10_000]
     return None
 
 
@@ -399,8 +400,8 @@ def _integer(node: ast.expr, module: Module) -> int:
         case ast.BinOp(left, ast.Add(), right):
             return _integer(left, module) + _integer(right, module)
         case ast.Name(name):
-            named = [one for one in module.nodes if isinstance(one, ast.Name) and one.id == name]
-            match [module.enclosing(one)[0] for one in named if isinstance(one.ctx, ast.Store)]:
+            named = [n for n in module.nodes if isinstance(n, ast.Name) and n.id == name]
+            match [module.enclosing(n)[0] for n in named if isinstance(n.ctx, ast.Store)]:
                 case [ast.Assign(value=ast.Constant(int(number)))]:
                     return number
     raise ValueError(ast.unparse(node))
@@ -419,14 +420,14 @@ def _parameters(function: ast.FunctionDef, module: Module) -> Iterator[Input]:
         if call.args and getattr(call.args[0], "id", "") == function.name
     ]
     has_typer = any(name.startswith("typer") for name in module.names.values())
-    is_command = any(".command(" in ast.unparse(one) for one in function.decorator_list)
+    is_command = any(".command(" in ast.unparse(d) for d in function.decorator_list)
     is_fire = "fire.Fire" in callers
     if not (is_fire or "typer.run" in callers or (has_typer and is_command)):
         return
     arguments = function.args.args
     defaults = [None] * (len(arguments) - len(function.args.defaults)) + function.args.defaults
     for argument, node in zip(arguments, defaults, strict=True):
-        declared = " ".join(ast.unparse(one) for one in (argument.annotation, node) if one)
+        declared = " ".join(ast.unparse(n) for n in (argument.annotation, node) if n)
         if isinstance(node, ast.Call) and re.search(r"(Option|Argument)\(", declared):
             node = argument_of(node, "default", 0)
         is_required = node is None or _literal(node) is ...
@@ -454,9 +455,9 @@ def _hydra_inputs(modules: Sequence[Module], folder: Path) -> list[Input]:
     text = "\n".join(module.text for module in modules)
     settings = hydra_settings(modules, folder)
     words = set(re.findall(r"\w+", text))
-    defaults = {key: one.value for key, one in settings.items() if words & set(key.split("."))}
+    defaults = {key: s.value for key, s in settings.items() if words & set(key.split("."))}
     for key in re.findall(r"\bcfg\.([\w.]*\w)\b(?![(.])", text):
-        if not any(known == key or known.startswith(f"{key}.") for known in settings):
+        if not any(name == key or name.startswith(f"{key}.") for name in settings):
             defaults[key] = None
     return [
         Input(

@@ -1,4 +1,7 @@
-"""Finds the processes and threads in which a script starts several clients by itself."""
+"""Finds the processes and threads in which a script starts several clients by itself.
+
+``flwr-gossip convert`` records their target function, so that each node runs only one client.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ _UNSUPPORTED = (
 
 @dataclass(frozen=True)
 class Child:
-    """A call that runs ``target`` beside the script, and what that function starts."""
+    """A call that runs ``target`` in a process, thread or pool, and the roles that it starts."""
 
     module: Module
     call: ast.Call
@@ -48,7 +51,7 @@ class Child:
     @property
     def loops(self) -> list[ast.AST]:
         """The loops around the call."""
-        return [one for one in self.module.enclosing(self.call) if isinstance(one, _LOOPS)]
+        return [n for n in self.module.enclosing(self.call) if isinstance(n, _LOOPS)]
 
 
 @dataclass(frozen=True)
@@ -68,18 +71,18 @@ class Parent:
 
     def report(self, conversion: Conversion) -> None:
         """Add a note on how the script is divided among the nodes, or an obstacle."""
-        places = [one.place for one in self.clients]
-        names = [{one.name for one in group} for group in (self.clients, self.servers) if group]
+        locations = [child.place for child in self.clients]
+        names = [{c.name for c in group} for group in (self.clients, self.servers) if group]
         is_clear = all(len(group) == 1 and "" not in group for group in names)
-        if not is_clear or any("server" in one.roles for one in self.clients):
-            conversion.obstacles[_UNSUPPORTED] += places
+        if not is_clear or any("server" in child.roles for child in self.clients):
+            conversion.obstacles[_UNSUPPORTED] += locations
             return
         conversion.warnings[
             f"The script starts its clients itself, with {self.clients[0].name}. Each node runs "
             "the script, with its side effects, up to the client with the node's number, and then "
             "only that client. So use as many nodes as the script has clients. The server and all "
             "nodes know the random numbers that the script draws before that."
-        ] += places
+        ] += locations
 
     def count(self, code: ConfiguredCode) -> Count | None:
         """Return the number of clients, if the source shows it. ``code`` has the same modules."""
@@ -88,32 +91,32 @@ class Parent:
             times = 1
             for loop in child.loops:
                 items = _items(loop)
-                known = code.constant_value(items)
-                if known is None or not isinstance(known.value, list | range):
+                constant = code.constant_value(items)
+                if constant is None or not isinstance(constant.value, list | range):
                     return None
-                times *= len(known.value)
+                times *= len(constant.value)
             number += times
         return Count(number, f"the clients in {self.clients[0].place}")
 
 
 def as_parent(script: Script, folder: Path) -> Parent | None:
-    """Return the script's children if it starts several clients, and none without a child."""
+    """Return the script's children if it starts several clients, and none directly."""
     children = list(_children(script, folder))
-    clients = tuple(one for one in children if "client" in one.roles)
-    targets = {node for one in clients for node in ast.walk(one.target)}
+    clients = tuple(child for child in children if "client" in child.roles)
+    targets = {node for child in clients for node in ast.walk(child.target)}
     if not _are_several(clients) or "client" in roles_of(script.modules, ignored=targets):
         return None
-    return Parent(clients, tuple(one for one in children if one.roles == {"server"}))
+    return Parent(clients, tuple(child for child in children if child.roles == {"server"}))
 
 
 def note_optional_children(script: Script, conversion: Conversion) -> None:
     """Add a warning if a script that is taken for one client can also start several."""
-    clients = [one for one in _children(script, conversion.folder) if "client" in one.roles]
+    clients = [c for c in _children(script, conversion.folder) if "client" in c.roles]
     if _are_several(clients):
         conversion.warnings[
             "The script can also start several clients by itself, but a node runs only one. Check "
             "that its command does not lead here."
-        ] += [one.place for one in clients]
+        ] += [child.place for child in clients]
 
 
 def note_server_children(script: Script, conversion: Conversion) -> None:
@@ -128,7 +131,7 @@ def note_server_children(script: Script, conversion: Conversion) -> None:
 
 def _are_several(children: Sequence[Child]) -> bool:
     return len(children) > 1 or any(
-        one.loops or _FOR_MANY.search(ast.unparse(one.call.func)) for one in children
+        child.loops or _FOR_MANY.search(ast.unparse(child.call.func)) for child in children
     )
 
 

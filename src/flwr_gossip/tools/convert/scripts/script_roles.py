@@ -1,4 +1,8 @@
-"""Finds the scripts that start a server or a client, and which of them belong together."""
+"""Finds the scripts that start a Flower server or client, and which of them belong together.
+
+``flwr-gossip convert`` chooses the scripts to convert by these heuristics. A script's roles say
+what it starts. A family is a set of numbered client scripts, one for each site.
+"""
 
 from __future__ import annotations
 
@@ -43,19 +47,19 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
     texts = sources(folder)
     starts = re.compile("|".join(_STARTS).encode())
     calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
-    found, errors = {}, []
+    roles_by_path, errors = {}, []
     parse = cache(Module)  # a project's scripts share most of their modules
     direct = importers(calling, texts)
     packages = [path for path in direct if path.stem == "__init__"]  # which pass names on
     for path in sorted({*calling, *direct, *importers(packages, texts)}):
         try:
-            found[path] = roles_of(script_modules([path], folder, parse))
+            roles_by_path[path] = roles_of(script_modules([path], folder, parse))
         except PlanError as error:  # a script that cannot run may have a sibling that can
             errors.append(error)
-    started = set().union(*found.values())
+    started = set().union(*roles_by_path.values())
     if errors and not started & SIMULATIONS and started != {"server", "client"}:
         raise errors[0]
-    return {path: roles for path, roles in found.items() if roles}
+    return {path: roles for path, roles in roles_by_path.items() if roles}
 
 
 def roles_of(
@@ -73,15 +77,15 @@ def roles_of(
         for node in module.nodes
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
     ]
-    waiting: list[tuple[Module, ast.AST]] = [
+    pending: list[tuple[Module, ast.AST]] = [
         (modules[0], statement)
         for statement in modules[0].tree.body
         if not isinstance(statement, ast.FunctionDef | ast.ClassDef) or statement.decorator_list
     ]
     if entry:
-        waiting = [entry]
+        pending = [entry]
     roles, seen = set(), set()
-    for module, statement in waiting:  # grows meanwhile
+    for module, statement in pending:  # grows meanwhile
         for node in ast.walk(statement):
             if isinstance(node, ast.Name | ast.Attribute) and node not in ignored:
                 full = module.full_name(node)
@@ -91,42 +95,42 @@ def roles_of(
                 elif (module, name) not in seen:
                     seen.add((module, name))
                     named = [pair for pair in definitions if pair[1].name == name]
-                    waiting += [pair for pair in named if pair[0] is module and not full] or named
+                    pending += [pair for pair in named if pair[0] is module and not full] or named
     return roles
 
 
 def with_role_switch(script: Script) -> Script:
     """Mark the input by which a script decides whether it starts the server or a client."""
     inputs = []
-    for one in script.inputs:
+    for inp in script.inputs:
         started: dict[str, set[str]] = {}
-        for value, code in _branches(one, script.modules[0]):
+        for value, code in _branches(inp, script.modules[0]):
             for node in code:
-                found = roles_of(script.modules, (script.modules[0], node))
-                started.setdefault(value, set()).update(found)
-        rest = started.pop("", set())
-        started |= {str(value): rest for value in one.choices if str(value) not in started}
-        roles = {value: min(own) for value, own in started.items() if len(own) == 1}
+                node_roles = roles_of(script.modules, (script.modules[0], node))
+                started.setdefault(value, set()).update(node_roles)
+        else_roles = started.pop("", set())
+        started |= {str(value): else_roles for value in inp.choices if str(value) not in started}
+        roles = {value: min(r) for value, r in started.items() if len(r) == 1}
         if any(value == role != "simulation" for value, role in roles.items()):
             roles |= {
                 role: role
                 for role in ("server", "client")
-                if not (one.choices or role in roles.values())
+                if not (inp.choices or role in roles.values())
             }
-        elif len(rest) == 1 and rest.isdisjoint(roles.values()):
-            roles[UNKNOWN if one.default in (None, *roles) else str(one.default)] = min(rest)
+        elif len(else_roles) == 1 and else_roles.isdisjoint(roles.values()):
+            roles[UNKNOWN if inp.default in (None, *roles) else str(inp.default)] = min(else_roles)
         # An input may also choose only among clients, or among servers.
         is_switch = set(roles.values()) > {"client"}
-        inputs.append(replace(one, roles=tuple(roles.items())) if is_switch else one)
+        inputs.append(replace(inp, roles=tuple(roles.items())) if is_switch else inp)
     return replace(script, inputs=tuple(inputs))
 
 
-def _branches(one: Input, module: Module) -> Iterator[tuple[str, Sequence[ast.AST]]]:
+def _branches(inp: Input, module: Module) -> Iterator[tuple[str, Sequence[ast.AST]]]:
     """Yield values of an input with the code that they lead to; "" stands for all other values."""
 
     def reads(node: ast.expr) -> bool:
         text = re.sub(r"\.(lower|strip)\(\)", "", ast.unparse(node))
-        return bool({one.name, one.variable} & {text, text.rpartition(".")[2]})
+        return bool({inp.name, inp.variable} & {text, text.rpartition(".")[2]})
 
     for node in module.nodes:
         match node:
@@ -137,9 +141,9 @@ def _branches(one: Input, module: Module) -> Iterator[tuple[str, Sequence[ast.AS
                 for case in cases:
                     yield ast.unparse(case.pattern).strip("'_"), case.body
             case ast.FunctionDef() | ast.Call(ast.Attribute(attr="set_defaults")) if (
-                one.is_subcommand
+                inp.is_subcommand
             ):
-                if (name := subcommand_of(node, module)) in one.choices:
+                if (name := subcommand_of(node, module)) in inp.choices:
                     yield name, node.keywords if isinstance(node, ast.Call) else node.body
 
 
@@ -159,60 +163,61 @@ def likeliest_servers(
     with_named = {
         launch.script
         for run in programs
-        if any(one.script in clients for one in run.clients)
+        if any(client.script in clients for client in run.clients)
         for launch in run.servers
     }
     wanted_ports = {port for client in clients for port in ports(client)}
 
     def rank(path: Path) -> list[int]:
-        own = roles[path]
+        script_roles = roles[path]
         is_shown = path in with_clients
         return [
-            bool(clients) and "server" in own,
+            bool(clients) and "server" in script_roles,
             path in with_named,
             sum(_nearness(path, client) for client in clients),
             bool(wanted_ports and wanted_ports & ports(path)),
             -sum(bool(_RETIRED.fullmatch(name)) for name in path.parts),
-            is_shown or not own >= {"server", "client"},  # else it may only launch the others
-            is_shown or bool(own & SIMULATIONS or own_clients(path, roles)),
+            is_shown
+            or not script_roles >= {"server", "client"},  # else it may only launch the others
+            is_shown or bool(script_roles & SIMULATIONS or own_clients(path, roles)),
             path in in_programs,
             path in launched,
             -len(path.parts),
-            "apps" in own,
+            "apps" in script_roles,
             {"main": 2, "server": 1}.get(path.stem.lower(), 0),
             roles.get(_twin(path)) == {"client"},
         ]
 
-    return _best([path for path, own in roles.items() if own - {"client"}], rank)
+    return _best([path for path, r in roles.items() if r - {"client"}], rank)
 
 
 def own_clients(server: Path, roles: Roles) -> list[Path]:
-    """Return the clients nearest to a server, without those that belong to another one."""
-    servers = [path for path, own in roles.items() if "server" in own and "client" not in own]
-    found = [
+    """Return the clients nearest to a server, except the clients of other servers."""
+    servers = [path for path, r in roles.items() if "server" in r and "client" not in r]
+    clients = [
         path
-        for path, own in roles.items()
-        if own == {"client"}
+        for path, r in roles.items()
+        if r == {"client"}
         and all(_nearness(path, other) <= _nearness(path, server) for other in servers)
     ]
-    found = _best(found, lambda path: (_nearness(path, server), path.parent == server.parent))
+    clients = _best(clients, lambda path: (_nearness(path, server), path.parent == server.parent))
     taken = {_twin(other) for other in servers if other != server}
-    return [path for path in found if path not in taken] or found
+    return [path for path in clients if path not in taken] or clients
 
 
 def fixed_ports(script: Script) -> set[str]:
     """Return the ports that a script's own calls of Flower spell out."""
     module = script.modules[0]
-    calls = [one for one in module.calls if module.full_name(one.func).split(".")[-1] in _STARTS]
-    addresses = [constant_text(argument_of(one, "server_address", 0)) for one in calls]
+    calls = [c for c in module.calls if module.full_name(c.func).split(".")[-1] in _STARTS]
+    addresses = [constant_text(argument_of(call, "server_address", 0)) for call in calls]
     return {address.rpartition(":")[2] for address in addresses if ":" in address}
 
 
 def at_same_port(server: Path, clients: Sequence[Path], ports: Ports) -> list[Path]:
     """Leave out the clients that connect to another port, if some connect to the server's."""
-    if not any(ports(one) & ports(server) for one in clients):
+    if not any(ports(client) & ports(server) for client in clients):
         return list(clients)
-    return [one for one in clients if not ports(one) or ports(one) & ports(server)]
+    return [c for c in clients if not ports(c) or ports(c) & ports(server)]
 
 
 def families(clients: Sequence[Path], folder: Path) -> list[list[Path]]:
@@ -221,20 +226,20 @@ def families(clients: Sequence[Path], folder: Path) -> list[list[Path]]:
     for path in sorted(clients, key=lambda path: (len(str(path)), path)):
         name = path.relative_to(folder).as_posix()
         groups.setdefault(_NUMBER.sub("", name), []).append(path)
-    found = []
+    checked = []
     for group in groups.values():
         names = [path.relative_to(folder).as_posix() for path in group]
-        found += [group] if _counts_sites(names) else [[path] for path in group]
-    return found
+        checked += [group] if _counts_sites(names) else [[path] for path in group]
+    return checked
 
 
 def main_family(server: Path, groups: Sequence[list[Path]]) -> list[Path]:
-    """Return the only family, or the one that is named after the server; else nothing."""
+    """Return the only family, or the family that is named after the server; else []."""
     if len(groups) == 1:
         return groups[0]
-    for wanted in (_twin(server).stem, "client"):
+    for stem in (_twin(server).stem, "client"):
         # Next to client.py, client2.py may be a second site or a second attempt.
-        named = [one for one in groups if wanted in (one[0].stem, _NUMBER.sub("", one[0].stem))]
+        named = [g for g in groups if stem in (g[0].stem, _NUMBER.sub("", g[0].stem))]
         if len(named) == 1:
             return named[0]
     return []
@@ -247,16 +252,17 @@ def _best(paths: Sequence[Path], rank: Callable[[Path], Sequence[int]]) -> list[
 
 
 def _counts_sites(names: Sequence[str]) -> bool:
-    """Return True if each number in these paths is the same in all, or that of a site."""
+    """Return True if each number in these paths is the same in all, or identifies a site."""
     numbers = [list(_NUMBER.finditer(name)) for name in names]
     if len(set(map(len, numbers))) > 1:
         return False
-    varying = [one for one in zip(*numbers, strict=True) if len({n[1] for n in one}) > 1]
-    is_unique = all(len({number[1] for number in one}) == len(names) for one in varying)
-    return is_unique and all(_NUMBERED.fullmatch(names[0][: one[0].start()]) for one in varying)
+    varying = [col for col in zip(*numbers, strict=True) if len({n[1] for n in col}) > 1]
+    is_unique = all(len({number[1] for number in col}) == len(names) for col in varying)
+    return is_unique and all(_NUMBERED.fullmatch(names[0][: col[0].start()]) for col in varying)
 
 
 def _twin(server: Path) -> Path:
+    """Return the path of the client script that is named after a server script."""
     return server.with_name(server.name.replace("server", "client").replace("Server", "Client"))
 
 

@@ -1,5 +1,7 @@
 """Works out which commands a shell script would run without arguments. Nothing is executed.
 
+``flwr-gossip convert`` uses this interpreter to learn how a project starts its scripts.
+
 Variables, arrays, arithmetic, ``seq``, ``for`` loops, functions and ``cd`` are followed. A value
 that depends on anything else is ``UNKNOWN``, and conditions are never decided.
 """
@@ -21,7 +23,7 @@ from flwr_gossip.server_free.errors import PlanError
 from .shell_syntax import Branches, Function, ShellLoop, Simple, Statement, Subshell, end_of, parse
 
 UNKNOWN = "\0"
-_AND_SO_ON = "\1"  # the last value of a sequence whose end is unknown
+_AND_SO_ON = "\1"  # ends a sequence whose last value is unknown
 _BREAK = "\2"  # between the words that an expansion gives
 _MAX_STEPS = 50_000
 _MAX_VALUES = 5_000
@@ -61,7 +63,7 @@ class Shell:
     root: Path
     file: Path
     directory: Path
-    variables: dict[str, list[str]] = field(default_factory=dict)  # a plain one has one item
+    variables: dict[str, list[str]] = field(default_factory=dict)  # a scalar has one item
     exported: frozenset[str] = frozenset()
     functions: dict[str, list[Statement]] = field(default_factory=dict)
     depth: int = 0
@@ -97,7 +99,7 @@ class Shell:
         return step
 
     def _child(self, arguments: Sequence[str] = ()) -> Shell:
-        numbered = {str(number): [one] for number, one in enumerate(arguments, 1)}
+        numbered = {str(number): [arg] for number, arg in enumerate(arguments, 1)}
         everything = {"@": list(arguments)} if arguments else {}
         return replace(self, variables=self.variables | numbered | everything)
 
@@ -107,7 +109,7 @@ class Shell:
         for body in bodies:
             number = self._step()
             child = self._child()
-            calls += [replace(one, branch=(number, *one.branch)) for one in child._block(body)]
+            calls += [replace(call, branch=(number, *call.branch)) for call in child._block(body)]
             for name, value in child.variables.items():
                 # A value from the script's arguments replaces the default only if there are any.
                 keeps_default = value == [UNKNOWN] and name in self.variables
@@ -184,7 +186,7 @@ class Shell:
         ]
 
     def _command(self, words: list[str]) -> list[Invocation]:
-        """Return a command, or those of the function, shell script or quoted text that it runs."""
+        """Return a command, or the commands of the function, script or quoted text that it runs."""
         self.depth += 1
         if self.depth > _MAX_DEPTH:
             return []
@@ -210,12 +212,12 @@ class Shell:
     def _assigned(self, words: Sequence[str]) -> dict[str, list[str]]:
         child = self._child()
         assigned = {}
-        for found in filter(None, map(_ASSIGNMENT.fullmatch, words)):
-            name, plus, text = found.groups()
+        for match in filter(None, map(_ASSIGNMENT.fullmatch, words)):
+            name, plus, text = match.groups()
             if plus:
                 value = [UNKNOWN]
             elif text.startswith("("):
-                lines = [one for one in parse(text[1:-1]) if isinstance(one, Simple)]
+                lines = [s for s in parse(text[1:-1]) if isinstance(s, Simple)]
                 value = child._words([word for line in lines for word in line.words])
             else:
                 value = [child._expand(text, is_quoted=False).replace(_BREAK, " ")]
@@ -223,8 +225,8 @@ class Shell:
         return assigned
 
     def _variable(self, name: str) -> list[str]:
-        own = {"0": self.file, "BASH_SOURCE": self.file, "PWD": self.directory}
-        return self.variables.get(name) or [str(own.get(name, UNKNOWN))]
+        builtin = {"0": self.file, "BASH_SOURCE": self.file, "PWD": self.directory}
+        return self.variables.get(name) or [str(builtin.get(name, UNKNOWN))]
 
     def _words(self, words: Sequence[str]) -> list[str]:
         """Return the words after all expansions."""
@@ -245,7 +247,7 @@ class Shell:
         return sorted(name.replace(os.sep, "/") for name in names) or [UNKNOWN]
 
     def _expand(self, text: str, is_quoted: bool) -> str:
-        result = ""
+        expanded = ""
         position = 0
         while position < len(text):
             name = re.compile(r"\$([A-Za-z_]\w*|[\d@*#!?$])").match(text, position)
@@ -254,19 +256,19 @@ class Shell:
             part = text[position:end]
             position = end
             if len(part) == 1:
-                result += part
+                expanded += part
             elif part[0] == "\\":
-                result += part[1:].strip("\n")
+                expanded += part[1:].strip("\n")
             elif part[0] == "'":
-                result += part[1:-1]
+                expanded += part[1:-1]
             elif part[0] == '"':
-                result += self._expand(part[1:-1], is_quoted=True)
+                expanded += self._expand(part[1:-1], is_quoted=True)
             else:
                 value = self._variable(name[1])[0] if name else self._substitution(part)
-                result += value if is_quoted else re.sub(r"\s+", _BREAK, value)
-            if len(result) > _MAX_CHARACTERS:
+                expanded += value if is_quoted else re.sub(r"\s+", _BREAK, value)
+            if len(expanded) > _MAX_CHARACTERS:
                 return UNKNOWN
-        return result
+        return expanded
 
     def _substitution(self, part: str) -> str:
         if part.startswith("$(("):
@@ -281,8 +283,8 @@ class Shell:
                 return " ".join(_sequence(first, "1", last))
             case ("seq", first, step, last):
                 return " ".join(_sequence(first, step, last))
-            case ("expr", *terms):
-                return self._arithmetic(" ".join(terms))
+            case ("expr", *operands):
+                return self._arithmetic(" ".join(operands))
             case ("pwd", *_):
                 return str(calls[-1].directory)
             case ("dirname", *_, path) if UNKNOWN not in path:
@@ -293,10 +295,10 @@ class Shell:
 
     def _parameter(self, text: str) -> str:
         """Return the value of ``${text}``."""
-        found = re.fullmatch(r"(?s)([#!]?)(\w+)(?:\[(.+?)\])?(?::?[-=](.*))?", text)
-        if not found:
+        match = re.fullmatch(r"(?s)([#!]?)(\w+)(?:\[(.+?)\])?(?::?[-=](.*))?", text)
+        if not match:
             return UNKNOWN
-        sign, name, index, default = found.groups()
+        sign, name, index, default = match.groups()
         values = self._variable(name)
         if default is not None and name not in self.variables and values == [UNKNOWN]:
             return self._expand(default, is_quoted=True)
@@ -339,11 +341,11 @@ def _sequence(first: str, step: str, last: str) -> list[str]:
 
 def _braces(word: str) -> list[str]:
     """Return the words that ``{1..3}`` or ``{a,b}`` in a word stands for."""
-    found = re.fullmatch(r"([^'\"]*)(?<!\$)\{(?:(\d+)\.\.(\d+)|([\w.-]+(?:,[\w.-]+)+))\}(.*)", word)
-    if not found:
+    match = re.fullmatch(r"([^'\"]*)(?<!\$)\{(?:(\d+)\.\.(\d+)|([\w.-]+(?:,[\w.-]+)+))\}(.*)", word)
+    if not match:
         return [UNKNOWN if re.match(r"\{.*\.\..*\}", word) else word]
-    before, first, last, listed, after = found.groups()
+    prefix, first, last, listed, suffix = match.groups()
     if listed:
-        return [before + one + after for one in listed.split(",")]
+        return [prefix + choice + suffix for choice in listed.split(",")]
     width = len(first) if first.startswith("0") else 0
-    return [before + one.zfill(width) + after for one in _sequence(first, "1", last)]
+    return [prefix + number.zfill(width) + suffix for number in _sequence(first, "1", last)]

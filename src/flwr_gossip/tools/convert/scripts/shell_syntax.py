@@ -1,4 +1,7 @@
-"""Parses the structure of a shell script. Text that is no valid shell gives harmless commands."""
+"""Parses a shell script into statements, which ``shell.py`` interprets for ``convert``.
+
+Invalid shell syntax yields harmless commands.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ class ShellLoop:
 
 @dataclass(frozen=True)
 class Branches:
-    """Blocks that may or may not run: those of ``if``, ``case`` and ``while``."""
+    """Blocks that may or may not run: the bodies of ``if``, ``case`` and ``while``."""
 
     bodies: list[list[Statement]]
 
@@ -58,7 +61,7 @@ Statement = Simple | ShellLoop | Branches | Function | Subshell
 
 def parse(text: str) -> list[Statement]:
     """Return the statements of a script, without comments and redirections."""
-    text = _HERE_DOCUMENT.sub(lambda found: found[3] + "\n" * found[4].count("\n"), text)
+    text = _HERE_DOCUMENT.sub(lambda match: match[3] + "\n" * match[4].count("\n"), text)
     return _Parser(_tokens(text)).block()
 
 
@@ -68,7 +71,7 @@ def end_of(text: str, start: int) -> int:
         return start + 2
     if text[start] in "'`":
         return max(text.find(text[start], start + 1), start) + 1
-    opener = next((one for one in _CLOSERS if text.startswith(one, start)), "")
+    opener = next((key for key in _CLOSERS if text.startswith(key, start)), "")
     if not opener:
         return start + 1
     position = start + len(opener)
@@ -87,10 +90,10 @@ def _tokens(text: str) -> deque[tuple[str, int]]:
     while position < len(text):
         space = _SPACE.match(text, position)
         redirection = _REDIRECTION.match(text, position)
-        found = space or redirection or _OPERATOR.match(text, position)
-        end = found.end() if found else _end_of_word(text, position)
+        match = space or redirection or _OPERATOR.match(text, position)
+        end = match.end() if match else _end_of_word(text, position)
         if not space:
-            if not redirection and (found or not is_target):
+            if not redirection and (match or not is_target):
                 tokens.append((text[position:end], line))
             is_target = bool(redirection)
         line += text.count("\n", position, end)
@@ -113,23 +116,23 @@ class _Parser:
 
     def block(self, *ends: str) -> list[Statement]:
         """Return the statements before one of the words ``ends``, which stays unread."""
-        done: list[Statement] = []
+        statements: list[Statement] = []
         chain: list[Statement] = []  # joined by pipes, && or ||
         is_conditional = False
         while self.tokens and self._next() not in ends:
             token = self._next()
             if token == "(" or token not in _SEPARATORS:
-                found = self._statements()
-                chain += [Branches([found])] if is_conditional else found
+                parsed = self._statements()
+                chain += [Branches([parsed])] if is_conditional else parsed
                 continue
             self._take()
             if token in ("&&", "||", "|", "|&"):
                 is_conditional |= token == "||" or (bool(chain) and _is_test(chain[-1]))
                 continue
-            done += [Subshell(chain, is_background=True)] if token == "&" else chain
+            statements += [Subshell(chain, is_background=True)] if token == "&" else chain
             chain = []
             is_conditional = False
-        return done + chain
+        return statements + chain
 
     def _statements(self) -> list[Statement]:
         line = self.tokens[0][1]
@@ -139,7 +142,7 @@ class _Parser:
         if word == "{":
             return self._closed_by("}")
         if word == "for":
-            head = [one for one in self._up_to("do") if one not in _SEPARATORS]
+            head = [token for token in self._up_to("do") if token not in _SEPARATORS]
             return [ShellLoop(head, self._closed_by("done"))]
         if word in ("while", "until"):
             condition = " ".join(self._up_to("do"))

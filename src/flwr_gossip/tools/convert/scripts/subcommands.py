@@ -1,4 +1,7 @@
-"""Finds the subcommand of argparse, click or Typer to which a piece of a script belongs."""
+"""Finds the subcommand of argparse, click or Typer to which an AST node of a script belongs.
+
+``flwr-gossip convert`` uses this to match a script's options and code to its subcommands.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +25,10 @@ def subcommand_of(node: ast.AST, module: Module) -> str:
         case ast.Call(ast.Attribute(parser)):
             return subcommand_of(parser, module)
         case ast.Name(name):
-            for one in reversed(module.nodes):
-                match one:
+            for candidate in reversed(module.nodes):
+                match candidate:
                     case ast.Assign([ast.Name(target)], value) if target == name:
-                        if (one.end_lineno or 0) < node.lineno:
+                        if (candidate.end_lineno or 0) < node.lineno:
                             return subcommand_of(value, module)
         case ast.FunctionDef(name, decorator_list=[ast.Call(ast.Attribute(attr=kind)) as call, *_]):
             if kind == "command":

@@ -1,4 +1,7 @@
-"""Follows a project's code under one configuration, such as its default run config."""
+"""Constant propagation over a project's code under one configuration, such as its run config.
+
+``flwr-gossip convert`` uses it to find the branches, strategy and node count that apply by default.
+"""
 
 from __future__ import annotations
 
@@ -57,18 +60,18 @@ class Known:
 
 def _applied(function: Callable[..., Any], arguments: Iterable[Known | None]) -> Known | None:
     """Return a function's result with the sources of all arguments; None if one is unknown."""
-    given = list(arguments)
-    parts = [one for one in given if one]
-    if len(parts) < len(given):
+    operands = list(arguments)
+    parts = [k for k in operands if k]
+    if len(parts) < len(operands):
         return None
-    sources = tuple(dict.fromkeys(source for one in parts for source in one.sources))
-    return Known(function(*(one.value for one in parts)), sources)
+    sources = tuple(dict.fromkeys(source for k in parts for source in k.sources))
+    return Known(function(*(k.value for k in parts)), sources)
 
 
 def _agreed(alternatives: Iterable[Known | None]) -> Known | None:
     """Return the value that all alternatives are known to have, or None."""
     first, *others = alternatives
-    return first if first and all(one and one.value == first.value for one in others) else None
+    return first if first and all(k and k.value == first.value for k in others) else None
 
 
 class ConfiguredCode(Code):
@@ -85,7 +88,7 @@ class ConfiguredCode(Code):
         self.settings = settings
         returns = (node for node in self.module if isinstance(node, ast.Return))
         self._returning = {outer for node in returns for outer in self.around(node)}
-        self._by_key = {_key(key): one for key, one in settings.items()}
+        self._by_key = {_key(key): setting for key, setting in settings.items()}
         self._known: dict[ast.AST, Known | None] = {}
         self._depth = 0
 
@@ -105,7 +108,7 @@ class ConfiguredCode(Code):
         return self._known.get(node)
 
     def is_skipped(self, node: ast.AST) -> bool:
-        """Return True if the settings decide a condition against this node."""
+        """Return True if the settings rule out the branch that contains this node."""
         inner = node
         for outer in self.around(node):
             taken = self._taken(outer) if inner in _alternatives(outer) else None
@@ -136,13 +139,13 @@ class ConfiguredCode(Code):
 
     def alternatives(self) -> Iterator[tuple[str, Any]]:
         """Yield the keys of settings that conditions depend on, each with another value."""
-        keys = {id(one): key for key, one in self.settings.items()}
+        keys = {id(setting): key for key, setting in self.settings.items()}
         for node in self.live:
             subject: ast.expr
             match node:
                 case ast.Compare(subject, _, parts) | ast.Match(subject, parts):
                     compared = [getattr(part, "pattern", part) for part in parts]
-                    nodes = [one for part in compared for one in ast.walk(part)]
+                    nodes = [n for part in compared for n in ast.walk(part)]
                 case ast.Subscript(table, subject) | ast.Call(
                     ast.Attribute(table, "get"), [subject, *_]
                 ):
@@ -151,17 +154,17 @@ class ConfiguredCode(Code):
                     nodes = []
                 case _:
                     continue
-            known = self.constant_value(subject)
-            for setting in known.sources if known else ():
-                others = [one.value for one in nodes if isinstance(one, ast.Constant)]
+            constant = self.constant_value(subject)
+            for setting in constant.sources if constant else ():
+                others = [n.value for n in nodes if isinstance(n, ast.Constant)]
                 if isinstance(setting.value, bool):
                     others = [not setting.value]
-                yield from ((keys[id(setting)], one) for one in others if one != setting.value)
+                yield from ((keys[id(setting)], v) for v in others if v != setting.value)
 
     def _has_run(self, statement: ast.stmt, around: Sequence[ast.AST]) -> bool:
         if super()._has_run(statement, around):
             return True
-        parents = [one for one in self.around(statement) if not isinstance(one, ast.match_case)]
+        parents = [n for n in self.around(statement) if not isinstance(n, ast.match_case)]
         is_decided = isinstance(parents[0], ast.If | ast.Match) and self._taken(parents[0])
         return bool(is_decided) and self._has_run(parents[0], around)  # type: ignore[arg-type]
 
@@ -178,15 +181,15 @@ class ConfiguredCode(Code):
             return None
         for case in node.cases:
             patterns = getattr(case.pattern, "patterns", [case.pattern])
-            known = [
+            constants = [
                 self.constant_value(p.value) if isinstance(p, ast.MatchValue) else None
                 for p in patterns
             ]
             if ast.unparse(case.pattern) == "_" and not case.guard:
                 return [case]
-            if case.guard or not all(known):
+            if case.guard or not all(constants):
                 return None
-            if any(one and one.value == subject.value for one in known):
+            if any(c and c.value == subject.value for c in constants):
                 return [case]
         return []
 
@@ -256,11 +259,11 @@ class ConfiguredCode(Code):
         # A loop or a call for its effect may change a value in ways that are not followed.
         effects = (ast.For, ast.While, ast.Expr)
         body = function.body[bool(ast.get_docstring(function)) :]
-        if any(isinstance(one, effects) for statement in body for one in ast.walk(statement)):
+        if any(isinstance(n, effects) for statement in body for n in ast.walk(statement)):
             return None
-        results = [one for one in self._results(function) if not self.is_skipped(one)]
-        known = _agreed(map(self.constant_value, results))
-        return known if known and known.sources else None
+        results = [r for r in self._results(function) if not self.is_skipped(r)]
+        constant = _agreed(map(self.constant_value, results))
+        return constant if constant and constant.sources else None
 
     def _looked_up(self, node: ast.AST) -> Known | None:
         """Return the value of an expression that reads a dictionary or the configuration."""
@@ -278,20 +281,20 @@ class ConfiguredCode(Code):
 
     def _is_parameter(self, node: ast.AST) -> bool:
         """Return True for a parameter of a command of click or Typer."""
-        functions = [one for one in self.around(node) if isinstance(one, ast.FunctionDef)]
-        names = [argument.arg for one in functions for argument in one.args.args]
+        functions = [n for n in self.around(node) if isinstance(n, ast.FunctionDef)]
+        names = [argument.arg for f in functions for argument in f.args.args]
         setting = self._by_key.get(getattr(node, "id", ""))
         return bool(setting and setting.name.startswith("-") and vars(node)["id"] in names)
 
     def _short_circuit(self, parts: Sequence[ast.expr], stops_at: bool) -> Known | None:
         sources: tuple[ProjectSetting, ...] = ()
         for part in parts:
-            known = self.constant_value(part)
-            if known is None:
+            constant = self.constant_value(part)
+            if constant is None:
                 return None
-            sources += known.sources
-            if bool(known.value) == stops_at or part is parts[-1]:
-                return Known(known.value, sources)
+            sources += constant.sources
+            if bool(constant.value) == stops_at or part is parts[-1]:
+                return Known(constant.value, sources)
         return None
 
     def _definitions(self, node: ast.Name | ast.Attribute) -> list[ast.expr | None]:
@@ -300,31 +303,31 @@ class ConfiguredCode(Code):
         if isinstance(node, ast.Name):
             bound = self._reaching(module, node.id, node)
             if bound:
-                return [value for one in bound for value in self._given(one)]
+                return [value for binding in bound for value in self._given(binding)]
         full = module.full_name(node)
         names = [full] if full else [prefix + ast.unparse(node) for prefix in module.starred]
         for name in names:
             outer, _, last = name.rpartition(".")
             for owner in self._imported(module, outer or ".", set()):
                 if isinstance(owner, Module):
-                    return [self._assigned(one) for one in self._reaching(owner, last, None)]
+                    return [self._assigned(b) for b in self._reaching(owner, last, None)]
         if isinstance(node, ast.Name):
             return []
-        owners = [one for one in self.values(node.value) if isinstance(one, ast.ClassDef)]
+        owners = [v for v in self.values(node.value) if isinstance(v, ast.ClassDef)]
         is_own = ast.unparse(node.value) == "self"
         if is_own:
-            owners = [one for one in self.around(node) if isinstance(one, ast.ClassDef)][:1]
+            owners = [n for n in self.around(node) if isinstance(n, ast.ClassDef)][:1]
         elif self._setting(self._path(node)):
             return []  # the object was probably filled from the configuration
-        targets = [one for owner in owners for one in self._bindings.get((owner, node.attr), [])]
-        for one in (inner for owner in owners for inner in ast.walk(owner)):
-            is_stored = isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store)
-            if is_stored and ast.unparse(one) == f"self.{node.attr}":
-                targets.append(one)
+        targets = [b for owner in owners for b in self._bindings.get((owner, node.attr), [])]
+        for member in (inner for owner in owners for inner in ast.walk(owner)):
+            is_stored = isinstance(member, ast.Attribute) and isinstance(member.ctx, ast.Store)
+            if is_stored and ast.unparse(member) == f"self.{node.attr}":
+                targets.append(member)
         # The caller of a dataclass may give it other values than its defaults.
         calls = [call for owner in owners for call in self._calls_of(owner)]
-        given = [item.value for call in calls for item in call.keywords if item.arg == node.attr]
-        return [*given] or [self._assigned(one) for one in targets]
+        passed = [kw.value for call in calls for kw in call.keywords if kw.arg == node.attr]
+        return [*passed] or [self._assigned(target) for target in targets]
 
     def _given(self, binding: ast.AST) -> list[ast.expr | None]:
         """Return the expressions that an assignment or the calls of a function give a name."""
@@ -340,13 +343,13 @@ class ConfiguredCode(Code):
             defaults | dict(zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True))
         ).get(binding)
         position = positional.index(binding) if binding in positional else None
-        given = []
+        passed = []
         for call in self._calls_of(owner if function.name == "__init__" else function):
             if function.decorator_list and not is_method:  # the decorator passes the arguments
                 continue
-            found = argument_of(call, binding.arg, position)
-            given.append(found or (None if unpacks(call) else default))
-        return given
+            argument = argument_of(call, binding.arg, position)
+            passed.append(argument or (None if unpacks(call) else default))
+        return passed
 
     def _calls_of(self, definition: ast.AST) -> list[ast.Call]:
         name = getattr(definition, "name", "")
@@ -371,10 +374,10 @@ class ConfiguredCode(Code):
         match node:
             case ast.Subscript(table, key) | ast.Call(ast.Attribute(table, "get"), [key, *_]):
                 literal = self._definition(table)
-                wanted = self.constant_value(key)
-                if isinstance(literal, ast.Dict) and wanted:
+                constant = self.constant_value(key)
+                if isinstance(literal, ast.Dict) and constant:
                     for name, value in zip(literal.keys, literal.values, strict=True):
-                        if isinstance(name, ast.Constant) and name.value == wanted.value:
+                        if isinstance(name, ast.Constant) and name.value == constant.value:
                             return value
         return None
 
@@ -414,8 +417,8 @@ def _alternatives(node: ast.AST) -> list[Any]:
 
 def _field_default(call: ast.Call) -> ast.expr | None:
     """Return the expression that gives a field of a dataclass its default."""
-    for item in call.keywords:
-        match item:
+    for keyword in call.keywords:
+        match keyword:
             case ast.keyword("default", value) | ast.keyword(
                 "default_factory", ast.Lambda(body=value)
             ):
@@ -427,7 +430,7 @@ def _reads_environment(function: ast.FunctionDef | None) -> bool:
     """Return True for a function such as ``env_int(name, default)``."""
     if function is None or len(function.args.args) != 2:
         return False
-    name, default = (one.arg for one in function.args.args)
+    name, default = (a.arg for a in function.args.args)
     reading = rf"\b(getenv|environ\.get)\({name}\b"
     return "default" in default and bool(re.search(reading, ast.unparse(function)))
 

@@ -1,4 +1,4 @@
-"""Read and edit the Python modules of an app without importing them.
+"""Parses and edits a project's modules for ``flwr-gossip convert``, without importing them.
 
 Edits change only pieces of the text, so that formatting and comments stay as they are.
 """
@@ -19,7 +19,7 @@ from flwr_gossip.tools.convert.packaging.dependency import VENDORED
 
 Node = ast.expr | ast.stmt | ast.keyword | ast.alias
 
-_USUAL_NAMES = {
+_CANONICAL_NAMES = {
     "flwr_gossip.Gossip": "flwr_gossip.strategies.Gossip",
     "flwr_gossip.Teleportation": "flwr_gossip.strategies.Teleportation",
     "flwr_gossip.serverless": "flwr_gossip.strategies.serverless",
@@ -28,31 +28,31 @@ _USUAL_NAMES = {
 
 
 CHOICES = {
-    f"flwr_gossip.strategies.{one}": one for one in ("serverless", "Gossip", "Teleportation")
+    f"flwr_gossip.strategies.{name}": name for name in ("serverless", "Gossip", "Teleportation")
 }
 """The full names of the strategies that ``convert`` can write -> their short names."""
 
 
 def usual_name(name: str) -> str:
-    """Return a full name, with the subpackage if it is one from the top of this package."""
-    return _USUAL_NAMES.get(name, name)
+    """Map a top-level name such as ``flwr_gossip.Gossip`` to its full name; keep other names."""
+    return _CANONICAL_NAMES.get(name, name)
 
 
 def _own_starred(prefix: str) -> dict[str, str]:
     """Return name -> full name for the strategies and the mod that ``import *`` brings in."""
-    found = {}
-    for top, usual in _USUAL_NAMES.items():
+    names = {}
+    for top, canonical in _CANONICAL_NAMES.items():
         name = top.rpartition(".")[2]
-        if prefix + name in (top, usual):
-            found[name] = usual
-    return found
+        if prefix + name in (top, canonical):
+            names[name] = canonical
+    return names
 
 
 class Module:
     """A parsed module, and edits of its text.
 
-    A ``text`` stands for that of the file. Raises ``PlanError`` if the file cannot be read or has a
-    syntax error.
+    ``text``, if given, replaces the file's content. Raises ``PlanError`` if the file cannot be read
+    or has a syntax error.
 
     Attributes
     ----------
@@ -110,7 +110,7 @@ class Module:
 
     def makes_app(self, node: ast.AST) -> bool:
         """Return whether the code in ``node`` calls ``ServerApp``."""
-        calls = (one for one in ast.walk(node) if isinstance(one, ast.Call))
+        calls = (n for n in ast.walk(node) if isinstance(n, ast.Call))
         return any(self.full_name(call.func).endswith(".ServerApp") for call in calls)
 
     def mentioned_names(self) -> set[str | None]:
@@ -123,7 +123,7 @@ class Module:
         return bool(self.starred or {name, "__getattr__", "globals"} & bound)
 
     def file_of(self, name: str, roots: Sequence[Path]) -> list[Path]:
-        """Return the file of a module that this one imports, as a list that may be empty."""
+        """Return the file of an imported module, as a list that may be empty."""
         key = name, *roots
         if key not in self._files:  # it is asked at each use of a name, and the disk is slow
             self._files[key] = self._find(name, roots)
@@ -163,26 +163,26 @@ class Module:
         if (start, end, text) not in self._edits or start == end:
             self._edits.append((start, end, text))
 
-    def wrap(self, node: ast.expr, before: str, after: str) -> None:
+    def wrap(self, node: ast.expr, prefix: str, suffix: str) -> None:
         """Put text around an expression."""
         start, end = self.span(node)
-        self.replace(start, start, before)
-        self.replace(end, end, after)
+        self.replace(start, start, prefix)
+        self.replace(end, end, suffix)
 
     def add_argument(self, call: ast.Call, text: str) -> None:
-        """Add a last argument, on a line of its own if the one before has that."""
+        """Append an argument, on a separate line if the previous argument is on one too."""
         items: list[Node] = [*call.args, *call.keywords]
         end = self.span(call)[1] - 1
         if items:
             last = max(items, key=self.span)
             end = len(self.text[:end].rstrip())
-            rest = re.sub("#.*", "", self.text[self.span(last)[1] : end])
-            if ")" not in rest:  # else the last argument is in brackets
+            tail = re.sub("#.*", "", self.text[self.span(last)[1] : end])
+            if ")" not in tail:  # else the last argument is in brackets
                 end = self.span(last)[1]
                 text = f",{self.space_before(last)}{text}"
             else:
                 end = self.span(call)[1] - 1
-                text = f"{'' if ',' in rest else ','} {text}"
+                text = f"{'' if ',' in tail else ','} {text}"
         self.replace(end, end, text)
 
     def remove_item(self, items: Sequence[Node], item: Node) -> None:
@@ -197,13 +197,13 @@ class Module:
     def remove_statement(self, node: ast.stmt) -> None:
         """Remove a statement with its lines, or put ``pass`` there if it shares them."""
         start, end = self.span(node)
-        before = self.text[:start].rpartition("\n")[2]
-        after = self.text[end:].partition("\n")[0]
+        prefix = self.text[:start].rpartition("\n")[2]
+        suffix = self.text[end:].partition("\n")[0]
         is_only = getattr(self.enclosing(node)[0], "body", None) == [node]
-        if is_only or before.strip() or after.partition("#")[0].strip():
+        if is_only or prefix.strip() or suffix.partition("#")[0].strip():
             self.replace(start, end, "pass")
         else:
-            self.replace(start - len(before), min(end + len(after) + 1, len(self.text)), "")
+            self.replace(start - len(prefix), min(end + len(suffix) + 1, len(self.text)), "")
 
     def space_before(self, node: Node) -> str:
         """Return the line break and the indentation if ``node`` begins a line, else a space."""
@@ -211,7 +211,7 @@ class Module:
         return " " if indentation.strip() else f"\n{indentation}"
 
     def add_import(self, line: str, near: ast.AST) -> None:
-        """Add an import that comes before ``near``, next to those from Flower if there are any."""
+        """Add an import before ``near``, next to the imports from Flower if there are any."""
         statement = [near, *self.enclosing(near)][-2]
         first = getattr(statement, "lineno", 0)
         above = [n for n in self.tree.body if (n.end_lineno or 0) < first]
@@ -220,11 +220,11 @@ class Module:
         if line in map(ast.unparse, imports):
             return
         # Without any import, it follows the docstring, if there is one.
-        before = flowers or imports or self.tree.body[: bool(ast.get_docstring(self.tree))]
-        lines = self.text.split("\n")[: before[-1].end_lineno if before else 0]
-        place = sum(len(text) + 1 for text in lines)
-        if (place, place, f"{line}\n") not in self._edits:
-            self._edits.insert(0, (place, place, f"{line}\n"))
+        preceding = flowers or imports or self.tree.body[: bool(ast.get_docstring(self.tree))]
+        lines = self.text.split("\n")[: preceding[-1].end_lineno if preceding else 0]
+        offset = sum(len(text) + 1 for text in lines)
+        if (offset, offset, f"{line}\n") not in self._edits:
+            self._edits.insert(0, (offset, offset, f"{line}\n"))
 
     def import_fedavg(self, package: str, near: ast.AST) -> str:
         """Import FedAvg from Flower's "server" or "serverapp", and return its name here."""
@@ -254,8 +254,8 @@ class Module:
         lines = self.text.split("\n")
 
         def position(line: int, column: int) -> int:  # ast counts columns in bytes
-            before = sum(len(text) + 1 for text in lines[: line - 1])
-            return before + len(lines[line - 1].encode()[:column].decode())
+            line_start = sum(len(text) + 1 for text in lines[: line - 1])
+            return line_start + len(lines[line - 1].encode()[:column].decode())
 
         last_line, last_column = node.end_lineno or 0, node.end_col_offset or 0
         return position(node.lineno, node.col_offset), position(last_line, last_column)
@@ -263,21 +263,21 @@ class Module:
 
 def argument_of(call: ast.Call, name: str, position: int | None = None) -> ast.expr | None:
     """Return the argument of a call that has this name or position, if it is given."""
-    given = [item.value for item in call.keywords if item.arg == name]
+    matches = [kw.value for kw in call.keywords if kw.arg == name]
     if position is not None:
-        given += [arg for arg in call.args[position:][:1] if not isinstance(arg, ast.Starred)]
-    return given[0] if given else None
+        matches += [arg for arg in call.args[position:][:1] if not isinstance(arg, ast.Starred)]
+    return matches[0] if matches else None
 
 
 def arguments_of(call: ast.Call) -> list[ast.expr]:
     """Return the values of all arguments of a call."""
-    return [*call.args, *(item.value for item in call.keywords)]
+    return [*call.args, *(kw.value for kw in call.keywords)]
 
 
 def unpacks(call: ast.Call) -> bool:
     """Return True if ``*`` or ``**`` may pass arguments that the call does not show."""
-    is_starred = any(isinstance(one, ast.Starred) for one in call.args)
-    return is_starred or any(item.arg is None for item in call.keywords)
+    is_starred = any(isinstance(arg, ast.Starred) for arg in call.args)
+    return is_starred or any(kw.arg is None for kw in call.keywords)
 
 
 def name_in(folder: Path, path: Path) -> str:
@@ -308,15 +308,15 @@ def importers(paths: Sequence[Path], texts: dict[Path, bytes]) -> list[Path]:
 
 def project_files(folder: Path, pattern: str) -> list[Path]:
     """Return the matching files at any depth, except in hidden folders and libraries."""
-    found = []
+    paths = []
     for parent, folders, names in os.walk(folder):
         if "pyvenv.cfg" in names or "conda-meta" in folders or is_flower(Path(parent)):
             folders.clear()
             continue
         skipped = ("site-packages", "node_modules", VENDORED)
         folders[:] = [name for name in folders if name[0] != "." and name not in skipped]
-        found += [Path(parent, name) for name in names if Path(name).match(pattern)]
-    return sorted(found)
+        paths += [Path(parent, name) for name in names if Path(name).match(pattern)]
+    return sorted(paths)
 
 
 def sources(folder: Path) -> dict[Path, bytes]:

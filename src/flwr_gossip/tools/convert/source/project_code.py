@@ -1,4 +1,8 @@
-"""Finds the code of a project that can run, and the classes that its expressions stand for."""
+"""Static analysis of a project's modules for ``flwr-gossip convert``.
+
+It finds the reachable ("live") code, and follows imports, assignments and calls to the classes that
+an expression may stand for.
+"""
 
 from __future__ import annotations
 
@@ -73,37 +77,37 @@ class Code:
         """Each live call -> the full names that its function may have or extend."""
         return {
             call: [
-                one
+                name
                 for value in self.values(call.func)
-                for one in self.ancestry(value)
-                if isinstance(one, str)
+                for name in self.ancestry(value)
+                if isinstance(name, str)
             ]
             for call in self._calls
         }
 
     def base(self, value: Value, pattern: str) -> str:
         """Return the matching full name that ``value`` has or extends; "" if there is none."""
-        names = (one for one in self.ancestry(value) if isinstance(one, str))
+        names = (v for v in self.ancestry(value) if isinstance(v, str))
         return next((name for name in names if re.fullmatch(pattern, name)), "")
 
     def ancestry(self, value: Value) -> list[Value]:
         """Return a class and all that may be its bases."""
-        return list(dict.fromkeys(one for line in self.lineages(value) for one in line))
+        return list(dict.fromkeys(cls for lineage in self.lineages(value) for cls in lineage))
 
     def lineages(self, value: Value, below: Sequence[Value] = ()) -> list[list[Value]]:
-        """Return a class and its bases in Python's order of search, for each choice of bases."""
+        """Return a class and its bases in method resolution order, for each choice of bases."""
         bases = value.bases if isinstance(value, ast.ClassDef) and value not in below else ()
         options = [
-            [line for one in self.values(base) for line in self.lineages(one, [*below, value])]
+            [line for v in self.values(base) for line in self.lineages(v, [*below, value])]
             for base in bases
         ]
-        lines = (sum(chosen, [value]) for chosen in product(*options))
-        return [[one for i, one in enumerate(line) if one not in line[i + 1 :]] for line in lines]
+        lines = (sum(choice, [value]) for choice in product(*options))
+        return [[cls for i, cls in enumerate(line) if cls not in line[i + 1 :]] for line in lines]
 
     def function(self, node: ast.AST) -> ast.FunctionDef | None:
         """Return the project's function that an expression names."""
         values = self.values(node) if isinstance(node, ast.Name | ast.Attribute) else []
-        return next((one for one in values if isinstance(one, ast.FunctionDef)), None)
+        return next((v for v in values if isinstance(v, ast.FunctionDef)), None)
 
     def values(self, node: ast.AST, seen: set[ast.AST] | None = None) -> list[Value]:
         """Return all that an expression may stand for, through variables, choices and factories."""
@@ -112,15 +116,15 @@ class Code:
             return []
         seen.add(node)
         parts: Sequence[ast.AST] = []
-        found: list[Value] = []
+        resolved: list[Value] = []
         match node:
             case ast.Name():
-                found += self._variable(self.module[node], node.id, node, seen)
+                resolved += self._variable(self.module[node], node.id, node, seen)
             case ast.Call(ast.Name("type"), [inner]) | ast.Attribute(inner, "__class__"):
                 parts = [inner]
             case ast.Attribute():
                 for owner in self.values(node.value, seen):
-                    found += self._member(owner, node, seen)
+                    resolved += self._member(owner, node, seen)
             case ast.IfExp():
                 parts = [node.body, node.orelse]
             case ast.BoolOp(values=parts) | ast.Dict(values=parts) | ast.List(elts=parts):
@@ -133,13 +137,13 @@ class Code:
                 for called in self.values(node.func, seen):
                     if isinstance(called, ast.FunctionDef):
                         parts = [*parts, *self._results(called)]
-                    elif called in CHOICES and (own := argument_of(node, "strategy")):
-                        parts = [*parts, own]
+                    elif called in CHOICES and (strategy := argument_of(node, "strategy")):
+                        parts = [*parts, strategy]
                     elif self.base(called, _TRANSPARENT):
                         parts = [*parts, *node.args[:1]]
                     else:
-                        found.append(called)
-        return found + [value for part in parts for value in self.values(part, seen)] or [node]
+                        resolved.append(called)
+        return resolved + [value for part in parts for value in self.values(part, seen)] or [node]
 
     def _results(self, function: ast.FunctionDef) -> list[ast.expr]:
         returns = [node for node in ast.walk(function) if isinstance(node, ast.Return)]
@@ -153,10 +157,10 @@ class Code:
             return self._imported(self.module[node], f"{owner}.{node.attr}", seen)
         if isinstance(owner, Module):
             inner = f".{node.attr}" if owner.path.name == "__init__.py" else ""
-            found = list(self._variable(owner, node.attr, None, seen))
-            return found or (self._imported(owner, inner, seen) if inner else [node])
+            values = list(self._variable(owner, node.attr, None, seen))
+            return values or (self._imported(owner, inner, seen) if inner else [node])
         bound = self._bindings.get((owner, node.attr), [])
-        return [one for one in bound if isinstance(one, _DEFINITIONS)] or [node]
+        return [b for b in bound if isinstance(b, _DEFINITIONS)] or [node]
 
     def _imported(self, module: Module, name: str, seen: set[ast.AST]) -> list[Value]:
         """Return what a module means by a full name."""
@@ -175,49 +179,47 @@ class Code:
     def _variable(
         self, module: Module, name: str, use: ast.AST | None, seen: set[ast.AST]
     ) -> Iterator[Value]:
-        """Yield the values of a variable at the place ``use``, or after its module has run."""
+        """Yield the values of a variable at the node ``use``, or after its module has run."""
         bound = self._reaching(module, name, use)
-        for one in bound:
-            assigned = self._assigned(one)
-            yield from self.values(assigned, seen) if assigned else [one]
+        for binding in bound:
+            assigned = self._assigned(binding)
+            yield from self.values(assigned, seen) if assigned else [binding]
         if bound and self._has_run(self._statement(bound[-1]), self._place(module, use)):
             return  # it hides an import too
         if name in module.names:
             yield from self._imported(module, module.names[name], seen)
         for prefix in module.starred if not bound and name not in module.names else ():
-            found = self._imported(module, prefix + name, seen)
+            imported = self._imported(module, prefix + name, seen)
             is_flowers = prefix.startswith("flwr.") and name[0].isupper()
-            yield from (one for one in found if one != prefix + name or is_flowers)
+            yield from (v for v in imported if v != prefix + name or is_flowers)
 
     def _reaching(self, module: Module, name: str, use: ast.AST | None) -> list[ast.AST]:
-        """Return the bindings of a name that may hold at the place ``use``, the last one first."""
+        """Return the reaching definitions of a name at the node ``use``, the latest first."""
         around = self._place(module, use)
-        scopes = [one for one in around if isinstance(one, _SCOPES)]
+        scopes = [n for n in around if isinstance(n, _SCOPES)]
         # The names in a class are visible neither in its methods nor in its list of bases.
         scopes = [
-            one
-            for one in scopes
-            if not isinstance(one, ast.ClassDef)
-            or (one is scopes[0] and set(one.bases).isdisjoint(around))
+            s
+            for s in scopes
+            if not isinstance(s, ast.ClassDef)
+            or (s is scopes[0] and set(s.bases).isdisjoint(around))
         ]
-        scope = next((one for one in scopes if (one, name) in self._bindings), None)
+        scope = next((s for s in scopes if (s, name) in self._bindings), None)
         bound = self._bindings[scope, name] if scope else []
         if use and scope is scopes[0]:
-            earlier = [one for one in bound if one.lineno <= use.lineno]  # type: ignore[attr-defined]
+            above = [b for b in bound if b.lineno <= use.lineno]  # type: ignore[attr-defined]
             bound = [
-                one
-                for one in earlier
-                if self._statement(one) not in around[:-1] or isinstance(one, ast.arg)
+                b for b in above if self._statement(b) not in around[:-1] or isinstance(b, ast.arg)
             ]
         reaching = []
-        for one in reversed(bound):
-            statement = self._statement(one)
+        for binding in reversed(bound):
+            statement = self._statement(binding)
             is_declaration = isinstance(statement, ast.AnnAssign) and not statement.value
             if is_declaration or self.is_skipped(statement):
                 continue
-            reaching.append(one)
+            reaching.append(binding)
             if self._has_run(statement, around):
-                break  # it hides those before it
+                break  # it hides the earlier bindings
         return reaching
 
     def _place(self, module: Module, use: ast.AST | None) -> list[ast.AST]:
@@ -238,7 +240,7 @@ class Code:
         )
 
     def _statement(self, node: ast.AST) -> ast.stmt:
-        return next(one for one in (node, *self.around(node)) if isinstance(one, ast.stmt))
+        return next(n for n in (node, *self.around(node)) if isinstance(n, ast.stmt))
 
     def _find_live(self, modules: Sequence[Module], is_imported: bool) -> list[ast.AST]:
         waiting: list[ast.stmt] = []
@@ -252,11 +254,11 @@ class Code:
                 waiting.append(node)
         live: set[ast.AST] = set()
         for statement in waiting:  # grows meanwhile
-            for one in ast.walk(statement):
-                live.add(one)
-                match one:
+            for inner in ast.walk(statement):
+                live.add(inner)
+                match inner:
                     case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(str(name)):
-                        imported = self.module[one].names.get(name, name).rpartition(".")[2]
+                        imported = self.module[inner].names.get(name, name).rpartition(".")[2]
                         waiting += unmentioned.pop(name, []) + unmentioned.pop(imported, [])
         return [node for node in self.module if node in live]
 

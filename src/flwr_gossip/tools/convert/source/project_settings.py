@@ -1,4 +1,7 @@
-"""Reads the values that a project's configuration has by default: run config, Hydra and files."""
+"""Reads a project's default settings: run config, Hydra, and YAML, JSON or TOML files.
+
+``flwr-gossip convert`` uses them to work out which code runs by default.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ class ProjectSetting:
 
 
 Settings = dict[str, ProjectSetting]
-"""By the keys that the code reads, such as "strategy.name"."""
+"""Settings by the keys that the code reads, such as "strategy.name"."""
 
 
 def read_table(file: Path) -> dict[str, Any]:
@@ -45,39 +48,39 @@ def read_table(file: Path) -> dict[str, Any]:
     return content if isinstance(content, dict) else {}
 
 
-def flattened(table: Mapping[str, Any], place: str, prefix: str = "") -> Settings:
+def flattened(table: Mapping[str, Any], location: str, prefix: str = "") -> Settings:
     """Return the values in nested tables, under keys with dots."""
     settings: Settings = {}
     for key, value in table.items():
         name = f"{prefix}{key}"
         if not isinstance(value, dict):
-            settings[name] = ProjectSetting(name, value, place)
+            settings[name] = ProjectSetting(name, value, location)
         elif name.count(".") < _MAX_DEPTH and len(settings) < _MAX_SETTINGS:
-            settings |= flattened(value, place, f"{name}.")
+            settings |= flattened(value, location, f"{name}.")
     return settings
 
 
 def file_settings(modules: Sequence[Module], folder: Path, names: Sequence[str] = ()) -> Settings:
-    """Return the values in the configuration files that ``names`` or else the code names.
+    """Return the values in the config files among ``names``, or else named in the code.
 
     Keys on which these files disagree are left out.
     """
     texts = [n.value for module in modules for n in module.nodes if isinstance(n, ast.Constant)]
     pattern = re.compile(r"(?!.*\.\.)\w[\w./-]{0,200}\.(ya?ml|json|toml)")
-    given = [name.removeprefix("./") for name in names]
+    provided = [name.removeprefix("./") for name in names]
     named = [text.removeprefix("./") for text in texts if isinstance(text, str)]
-    chosen = list(filter(pattern.fullmatch, given)) or list(filter(pattern.fullmatch, named))
+    selected = list(filter(pattern.fullmatch, provided)) or list(filter(pattern.fullmatch, named))
     bases = dict.fromkeys([modules[0].path.parent, folder])
-    files = dict.fromkeys(base / name for name in chosen for base in bases)
+    files = dict.fromkeys(base / name for name in selected for base in bases)
     settings: Settings = {}
     disputed = set()
     for file in files:
         is_config = file.suffix != ".json" or re.search(r"conf|setting|param", file.as_posix())
         if is_config and file.name != "pyproject.toml":
-            for key, one in flattened(read_table(file), name_in(folder, file)).items():
-                if settings.setdefault(key, one).value != one.value:
+            for key, setting in flattened(read_table(file), name_in(folder, file)).items():
+                if settings.setdefault(key, setting).value != setting.value:
                     disputed.add(key)
-    return {key: one for key, one in settings.items() if key not in disputed}
+    return {key: setting for key, setting in settings.items() if key not in disputed}
 
 
 def hydra_settings(
@@ -92,22 +95,24 @@ def hydra_settings(
     module, call = mains[0]
     path = constant_text(argument_of(call, "config_path", 0))
     name = constant_text(argument_of(call, "config_name", 1))
-    chosen = re.search(r"(?:--config-name|-cn)[ =](\S+)", " ".join(arguments))
+    name_flag = re.search(r"(?:--config-name|-cn)[ =](\S+)", " ".join(arguments))
     pairs = [word.lstrip("+").partition("=") for word in arguments if not word.startswith("-")]
     overrides = {key: value for key, sign, value in pairs if sign}
     directory = module.path.parent / path
-    settings = _composed(directory, chosen[1] if chosen else name, "", overrides, folder)
+    settings = _composed(directory, name_flag[1] if name_flag else name, "", overrides, folder)
     for key, text in overrides.items():
         if not (directory / key).is_dir():
             settings[key] = ProjectSetting(key, typed(text), "the command")
     for _ in range(_MAX_DEPTH):
-        for key, one in settings.items():
+        for key, setting in settings.items():
             reference = (
-                re.fullmatch(r"\$\{([\w.]+)\}", one.value) if type(one.value) is str else None
+                re.fullmatch(r"\$\{([\w.]+)\}", setting.value)
+                if type(setting.value) is str
+                else None
             )
             if reference and reference[1] in settings:
                 settings[key] = settings[reference[1]]
-    return {key: one for key, one in settings.items() if not _is_unresolved(one.value)}
+    return {key: setting for key, setting in settings.items() if not _is_unresolved(setting.value)}
 
 
 def constant_text(node: ast.expr | None) -> str:
@@ -120,10 +125,8 @@ def constant_text(node: ast.expr | None) -> str:
 
 def strategy_files(settings: Settings, roots: Sequence[Path]) -> list[Path]:
     """Return the project's modules from which Hydra imports a strategy."""
-    targets = [one for key, one in settings.items() if re.search(r"strateg.*_target_$", key)]
-    return [
-        path for one in targets for path in find_module(str(one.value).rpartition(".")[0], roots)
-    ]
+    targets = [s for key, s in settings.items() if re.search(r"strateg.*_target_$", key)]
+    return [path for s in targets for path in find_module(str(s.value).rpartition(".")[0], roots)]
 
 
 def typed(text: str) -> Any:
@@ -142,10 +145,10 @@ def _is_unresolved(value: Any) -> bool:
 def _composed(
     directory: Path, name: str, prefix: str, groups: Mapping[str, str], folder: Path, depth: int = 0
 ) -> Settings:
-    """Return a file of Hydra's config together with those in its list of defaults."""
+    """Return the settings of a Hydra config file, merged with its defaults list."""
     stem = re.sub(r"\.ya?ml$", "", name)
     files = [directory / f"{stem}{suffix}" for suffix in (".yaml", ".yml")]
-    file = next((one for one in files if one.is_file()), None)
+    file = next((path for path in files if path.is_file()), None)
     if file is None or depth > _MAX_DEPTH:
         return {}
     table = read_table(file)
@@ -161,7 +164,9 @@ def _composed(
             settings |= _composed(directory, entry, prefix, groups, folder, depth + 1)
         elif isinstance(entry, dict):
             for group, option in entry.items():
-                chosen = str(groups.get(group, option))
+                selected = str(groups.get(group, option))
                 inner = f"{prefix}{str(group).replace('/', '.')}."
-                settings |= _composed(directory / str(group), chosen, inner, {}, folder, depth + 1)
+                settings |= _composed(
+                    directory / str(group), selected, inner, {}, folder, depth + 1
+                )
     return settings
