@@ -1,4 +1,4 @@
-"""The option ``wait_for``: rounds that go on without their slowest nodes.
+"""Straggler mitigation for the option ``wait_for``: rounds go on without their slowest nodes.
 
 :mod:`.client.stale_updates` has the formula, and :mod:`.server.late_sites` says how long an update
 is used. These rules hold too:

@@ -1,4 +1,7 @@
-"""The rules by which ``wait_for`` closes an order early, and keeps the mean stable."""
+"""The rules by which ``wait_for`` ends an order without its stragglers, and damps stale updates.
+
+The ServerApp applies them in deployments and on the simulated clock.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +9,14 @@ from collections.abc import Collection
 from math import floor, inf
 
 GRACE = 0.25
-"""The share of an order's time so far that its other nodes get once enough are ready."""
+"""The grace period once enough nodes are ready, as a share of the order's duration so far."""
 
 STABLE_DELAY = 0.5
 """The mean delay of the models, in rounds, up to which old updates can be added in full."""
 
 
 def catch_up(delay: float) -> float:
-    """Return the factor c of :mod:`.stale_updates` for models with this weighted mean delay."""
+    """Return the damping factor c of :mod:`.stale_updates` for this weighted mean delay."""
     return STABLE_DELAY / max(STABLE_DELAY, delay)
 
 
@@ -23,26 +26,26 @@ def num_needed(share: float, num_nodes: int) -> int:
 
 
 class ReadyCount:
-    """Counts the replies to an order that ``began`` at some time, on any clock.
+    """Counts the replies to an order to decide when it closes. Times may be on any clock.
 
-    The ``fresh`` nodes have got this order, and the ``earlier`` ones are still at an older one.
-    A node that fails counts neither as ready nor as awaited.
+    The ``fresh`` nodes have received this order, and the ``ongoing`` nodes still work on an older
+    one. A node that fails counts neither as ready nor as awaited.
     """
 
     def __init__(
-        self, share: float, fresh: Collection[int], earlier: Collection[int], began: float
+        self, share: float, fresh: Collection[int], ongoing: Collection[int], began: float
     ) -> None:
         self._share = share
         self._fresh = set(fresh)
-        self._earlier = set(earlier)
+        self._earlier = set(ongoing)
         self._began = began
         self._num_ready = 0
         self._has_fresh = False
-        self.closes_at = inf if fresh or earlier else began
+        self.closes_at = inf if fresh or ongoing else began
         """The time at which the order ends; infinite until enough nodes are ready."""
 
     def add(self, node: int, is_ready: bool, now: float) -> None:
-        """Take note of a node's reply, or of its failure."""
+        """Count a node's reply or failure, and update ``closes_at``."""
         if node not in self._fresh and node not in self._earlier:
             return
         self._has_fresh |= is_ready and node in self._fresh

@@ -1,4 +1,4 @@
-"""The terms of a site that insists on secure sums, which both sides check."""
+"""The conditions of a site that *insists* on secure aggregation by setting ``gossip-min-group``."""
 
 from __future__ import annotations
 

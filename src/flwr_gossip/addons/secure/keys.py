@@ -1,6 +1,8 @@
-"""The keys of one member in one attempt at a secure sum; :mod:`.protocol` says when each is sent.
+"""Derives a member's masking keys for one attempt at a secure sum (secure aggregation).
 
-Each arrow is a derivation by HKDF. All but the first depend on the attempt's context::
+Pairwise masks cancel in the sum. A member's own mask (self-mask) can be removed once its *token*
+and *openers* are revealed; :mod:`.protocol` says when. Each arrow is a derivation by HKDF. All but
+the first depend on the *context*, a hash that identifies the attempt::
 
     secret                          -> private key
     secret                          -> token
@@ -34,11 +36,13 @@ class AttemptKeys:
     """Each other member -> the secret of that pair."""
 
     @staticmethod
-    def agree(node: int, secret: bytes, context: bytes, others: Mapping[int, bytes]) -> AttemptKeys:
-        """Return a member's keys; ``others`` has the public key of each other member."""
+    def agree(
+        node: int, secret: bytes, context: bytes, public_keys: Mapping[int, bytes]
+    ) -> AttemptKeys:
+        """Run the key agreement with the other members, given their ``public_keys``."""
         private = _private_key(secret)
         pairs = {}
-        for other, public in others.items():
+        for other, public in public_keys.items():
             # Without the numbers, a member that sends another's public key as its own would make
             # this one add and subtract the same mask.
             low, high = sorted((node, other))
@@ -56,7 +60,7 @@ class AttemptKeys:
         return masks.derive(material, "own mask", self.context)
 
     def masked(self, vector: Vector) -> Vector:
-        """Return a vector with the own mask and those of all pairs; its body changes in place."""
+        """Return ``vector`` with the self-mask and the pairs' masks; its body changes in place."""
         keys = self._of_pairs("mask")
         own_key = self.own_mask(self.token, self.openers())
         return masks.masked(
@@ -66,7 +70,9 @@ class AttemptKeys:
         )
 
     def _of_pairs(self, purpose: str) -> dict[int, bytes]:
-        return {node: masks.derive(one, purpose, self.context) for node, one in self.pairs.items()}
+        return {
+            node: masks.derive(pair, purpose, self.context) for node, pair in self.pairs.items()
+        }
 
 
 def _private_key(secret: bytes) -> bytes:

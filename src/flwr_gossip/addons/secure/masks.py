@@ -1,4 +1,8 @@
-"""Vectors of integers, and the masks that hide them. All primitives come from ``cryptography``."""
+"""The integer vectors of secure aggregation, and the pseudorandom masks that hide them.
+
+A vector's *head* holds weights and metrics, and its *body* the quantized model update. All
+primitives come from ``cryptography``.
+"""
 
 from __future__ import annotations
 
@@ -51,14 +55,14 @@ class Partition(NamedTuple):
         return tuple(array[self._slice(owner, array.size)] for array in body)
 
     def is_part(self, body: Body, owner: int) -> bool:
-        """Return whether arrays have the dtypes and the sizes of that part."""
-        cuts = [(dtype, self._slice(owner, size)) for dtype, size in self.arrays]
-        expected = [(dtype, cut.stop - cut.start) for dtype, cut in cuts]
+        """Return whether ``body`` has the dtypes and sizes of the part that ``owner`` adds up."""
+        slices = [(dtype, self._slice(owner, size)) for dtype, size in self.arrays]
+        expected = [(dtype, span.stop - span.start) for dtype, span in slices]
         return [(array.dtype.str, array.size) for array in body] == expected
 
     def _slice(self, owner: int, size: int) -> slice:
-        place, count = self.members.index(owner), len(self.members)
-        return slice(size * place // count, size * (place + 1) // count)
+        index, count = self.members.index(owner), len(self.members)
+        return slice(size * index // count, size * (index + 1) // count)
 
 
 def public_key(secret: bytes) -> bytes:
@@ -82,7 +86,7 @@ def is_public_key(public: bytes) -> bool:
 
 
 def derive(material: bytes, purpose: str, context: bytes) -> bytes:
-    """Return 32 bytes that tell nothing about those for another purpose or context (HKDF)."""
+    """Derive 32 bytes by HKDF, which are independent for each purpose and context."""
     info = b"\0".join([_DOMAIN, purpose.encode(), context])
     return HKDF(SHA256(), SECRET_BYTES, None, info).derive(material)
 

@@ -1,4 +1,8 @@
-"""The messages of a secure sum, and their form at a peer. Other members are not trusted."""
+"""The messages of secure aggregation (see :mod:`.protocol`), and their serialization.
+
+A message is a header, called its *note*, plus arrays. ``context`` identifies the attempt, and
+tokens and openers are the secrets that unmask the sum. Other members are not trusted.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ class _Note(msgspec.Struct, frozen=True, array_like=True, tag=True, forbid_unkno
 
 
 class Hello(_Note, frozen=True):
-    """Begins an attempt. The fields are those of :class:`.Terms` and :class:`.Member`."""
+    """Begins an attempt with a public ``key``; see :class:`.SumParams` and :class:`.Member`."""
 
     label: Secret
     key: Secret
@@ -90,12 +94,12 @@ PASS = SumMessage(Pass())
 def to_model(message: SumMessage) -> Model:
     """Return a message in the form in which peers store it."""
     note = np.frombuffer(msgspec.msgpack.encode(message.note), np.uint8)
-    return {_NOTE: note, **{str(place): array for place, array in enumerate(message.body)}}
+    return {_NOTE: note, **{str(index): array for index, array in enumerate(message.body)}}
 
 
 def from_model(model: Model) -> SumMessage:
     """Return the message that another member has published; raises ``WireError`` if invalid."""
-    names = [str(place) for place in range(len(model) - 1)]
+    names = [str(index) for index in range(len(model) - 1)]
     if list(model) != [_NOTE, *names] or len(names) > len(_RINGS):
         raise WireError(f"it has the arrays {sanitize(repr(list(model)[:5]))}, and no valid note")
     for name, array in model.items():

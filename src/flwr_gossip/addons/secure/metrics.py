@@ -1,4 +1,6 @@
-"""The metrics of a training or an evaluation as integers, and the group's means from their sum.
+"""Encodes a node's metrics in fixed point for a secure sum, and decodes the group's means.
+
+The integers (*words*) form the *head* of the vector that each member of the group adds.
 
 Each number becomes its weighted mean over the members. A second mean with other weights would show
 too much: if all sites but one are equally large, the two give that one's value. The total of the
@@ -28,7 +30,7 @@ from .messages import MOST_ABOUT_BYTES, MOST_WORDS
 from .updates import LARGEST, ONE
 
 MAX_NUMBERS = MOST_WORDS // 2 - 8
-"""Each takes two words of a head. Further metrics stay at their node."""
+"""The limit on summed numbers, which take two words each. Further metrics stay at their node."""
 
 _SCALAR = -1
 _MOST_TEXT = MOST_ABOUT_BYTES // 4
@@ -83,20 +85,20 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
     def of(reply: Reply) -> MetricLayout:
         """Return the layout of the numbers in a reply, as far as they fit into a sum."""
         entries, floats = [], set()
-        num_numbers = text = 0
+        num_numbers = name_bytes = 0
         for (record, name), value in _values(reply).items():
             numbers = value if isinstance(value, list) else [value]
-            if not all(type(one) is not bool and isinstance(one, int | float) for one in numbers):
+            if not all(type(n) is not bool and isinstance(n, int | float) for n in numbers):
                 continue
             entry = Entry(record, name, len(value) if isinstance(value, list) else _SCALAR)
-            written = f"{record}{name}"
-            length = 2 * len(written.encode(errors="ignore")) + 32
-            fits = num_numbers + entry.size <= MAX_NUMBERS and text + length <= 2 * _MOST_TEXT
-            if fits and written.isprintable():
+            full_name = f"{record}{name}"
+            length = 2 * len(full_name.encode(errors="ignore")) + 32
+            fits = num_numbers + entry.size <= MAX_NUMBERS and name_bytes + length <= 2 * _MOST_TEXT
+            if fits and full_name.isprintable():
                 num_numbers += entry.size
-                text += length
+                name_bytes += length
                 entries.append(entry)
-                if not all(isinstance(one, int) for one in numbers):
+                if not all(isinstance(number, int) for number in numbers):
                     floats.add(entry)
         return MetricLayout(tuple(_records(reply)), tuple(entries), frozenset(floats))
 
@@ -105,15 +107,15 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
         """Return the part that all layouts have, in the order of the first."""
         if not layouts:
             return MetricLayout()
-        records = set(layouts[0].records).intersection(*(one.records for one in layouts))
-        entries = set(layouts[0].entries).intersection(*(one.entries for one in layouts))
+        records = set(layouts[0].records).intersection(*(layout.records for layout in layouts))
+        entries = set(layouts[0].entries).intersection(*(layout.entries for layout in layouts))
         keys = {None, *(key for key, _ in records)}
         return MetricLayout(
-            tuple(one for one in dict.fromkeys(layouts[0].records) if one in records),
+            tuple(record for record in dict.fromkeys(layouts[0].records) if record in records),
             tuple(
                 e for e in dict.fromkeys(layouts[0].entries) if e in entries and e.record in keys
             ),
-            frozenset[Entry]().union(*(one.floats for one in layouts)),
+            frozenset[Entry]().union(*(layout.floats for layout in layouts)),
         )
 
 
@@ -129,7 +131,10 @@ class MetricSum:
     def words(
         self, reply: Reply | None, model_weight: float, weight: float, hides: bool
     ) -> tuple[int, ...]:
-        """Return a member's head. Its metrics count only if it ``hides``; then it has them all."""
+        """Return a member's head. Its metrics count only if it ``hides`` (has a real input).
+
+        Such a member has all metrics of the layout.
+        """
         values = _values(reply) if reply and hides else {}
         words = [_fixed(model_weight), _fixed(weight) if values else 0]
         for entry in self.layout.entries:
@@ -145,17 +150,17 @@ class MetricSum:
         """Return the sum of the members' weights."""
         return total[0] / ONE
 
-    def reply(self, total: Sequence[int], place: int, num_replies: int) -> Reply:
-        """Return the reply at a ``place`` among all, from the sum of the heads."""
-        _, weight, *rest = total
-        pairs = zip(rest[::2], rest[1::2], strict=True)
+    def reply(self, total: Sequence[int], index: int, num_replies: int) -> Reply:
+        """Return reply ``index`` of ``num_replies``, from the sum of the heads."""
+        _, weight, *metric_words = total
+        pairs = zip(metric_words[::2], metric_words[1::2], strict=True)
         metrics: dict[str, Any] = {}
         records: PlainRecords = {key: (kind, {}) for key, kind in self.layout.records}
         for entry in self.layout.entries:
             divisor = num_replies * ONE if self._is_count(entry) else weight
             sums = [next(pairs) for _ in range(entry.size)]
-            means = [signed(s) / divisor if divisor and not odd else math.nan for s, odd in sums]
-            numbers = self._typed(entry, means, (place + 0.5) / num_replies)
+            means = [signed(s) / divisor if divisor and not bad else math.nan for s, bad in sums]
+            numbers = self._typed(entry, means, (index + 0.5) / num_replies)
             values = metrics if entry.record is None else records[entry.record][1]
             values[entry.name] = numbers[0] if entry.length == _SCALAR else numbers
         return Reply(metrics, records)
@@ -191,18 +196,18 @@ _OLD_COUNT = (OLD_RESULT, "num_examples")
 
 
 def _records(reply: Reply) -> Iterator[tuple[str, Literal["metrics", "config"]]]:
-    text = 0
+    name_bytes = 0
     for key, (kind, _) in reply.records.items():
         length = len(key.encode(errors="ignore")) + 16
-        if kind != "arrays" and key.isprintable() and text + length <= _MOST_TEXT:
-            text += length
+        if kind != "arrays" and key.isprintable() and name_bytes + length <= _MOST_TEXT:
+            name_bytes += length
             yield key, kind
 
 
 def _values(reply: Reply) -> dict[tuple[str | None, str], Any]:
     by_record: dict[str | None, Mapping[str, Any]] = {None: reply.metrics}
     by_record |= {key: values for key, (kind, values) in reply.records.items() if kind != "arrays"}
-    return {(key, name): one for key, values in by_record.items() for name, one in values.items()}
+    return {(key, name): v for key, values in by_record.items() for name, v in values.items()}
 
 
 def _fixed(number: float) -> int:

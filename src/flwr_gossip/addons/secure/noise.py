@@ -85,7 +85,7 @@ _MARGIN = 1 - 2.0**-30  # for the rounding errors of a norm
 
 @dataclass(frozen=True, slots=True)
 class NoisyBodies:
-    """The bodies of one attempt, in which ``size`` members have trained from ``base``."""
+    """Encodes and decodes the noisy updates of ``size`` members that have trained from ``base``."""
 
     base: StartModel
     noise: SharedNoise
@@ -98,7 +98,7 @@ class NoisyBodies:
 
     @property
     def scale(self) -> Scale:
-        """The form of the bodies. It depends on nobody's data."""
+        """The quantization of the updates. It depends on nobody's data."""
         bound = self.size * (self.noise.clipping_norm + TAIL * self.share)
         coding = Coding(bound / (2 ** (WIDE - 1) - 1 - self.size))
         names = [name for name in self.base.model if name not in self.noise.unchanged]
@@ -114,12 +114,12 @@ class NoisyBodies:
         ring = np.zeros(lengths.get(WIDE, 0), np.int32)
         if trained is not None:
             factor = self._clipping_factor(trained, scale.codings)
-            for name, cut, block in self._changes(trained, scale.codings):
+            for name, span, block in self._changes(trained, scale.codings):
                 step = scale.codings[name].step
                 integers = np.rint(gaussians(stream, block.size) * (self.share / step))
                 if factor:  # else the block may have infinities
                     integers += np.trunc(block * factor / step)
-                ring[slices[name]][cut] = integers
+                ring[slices[name]][span] = integers
         return (ring.view(np.uint32),) if lengths else ()
 
     def mean(self, total: Body) -> Model:
@@ -139,8 +139,8 @@ class NoisyBodies:
 
     def _changes(self, trained: Model, names: Iterable[str]) -> Iterator[tuple[str, slice, Floats]]:
         for name in names:
-            for cut, block in changes(trained[name], self.base.model[name]):
-                yield name, cut, block
+            for span, block in changes(trained[name], self.base.model[name]):
+                yield name, span, block
 
 
 def noise_key() -> bytes:
@@ -158,8 +158,8 @@ def gaussians(stream: CipherContext, count: int) -> Floats:
 
 def multipliers(noise: SharedNoise) -> dict[Mechanism, float]:
     """Return relation -> the deviation of the noise in a sum, divided by its sensitivity."""
-    counted = noise.multiplier if noise.multiplier >= _LEAST_MULTIPLIER else 0.0
-    return {ADD_OR_REMOVE: counted, REPLACE: counted / 2}
+    multiplier = noise.multiplier if noise.multiplier >= _LEAST_MULTIPLIER else 0.0
+    return {ADD_OR_REMOVE: multiplier, REPLACE: multiplier / 2}
 
 
 def epsilon_of(sums: Mapping[float, int]) -> float:

@@ -1,4 +1,6 @@
-"""From the members' inputs to the vectors of a sum, and from their total to the means.
+"""Encodes the members' inputs as the vectors of a secure sum, and decodes the total into means.
+
+A vector's *head* holds the weight and the metrics, and its *body* the quantized update.
 
 Nodes that add these vectors under masks and simulations that add them in the open both use this
 module, so they get the same numbers.
@@ -44,7 +46,7 @@ class _About(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Input(NamedTuple):
-    """A member's own numbers, apart from its model."""
+    """A member's input to a sum, apart from its model."""
 
     weight: float
     reply: Reply | None
@@ -74,11 +76,11 @@ class Input(NamedTuple):
 
     @property
     def hides(self) -> bool:
-        """True for a real input, which the other members cannot guess."""
+        """True for a real input, which the other members cannot guess, so that it hides theirs."""
         return self.weight > 0 and self.reply is not None
 
     def about(self, secure: Secure) -> bytes:
-        """Return the member's entry in ``Group.about``."""
+        """Return the serialized public part of this input, for ``Group.about``."""
         is_summed = self.hides and not secure.site_metrics
         layout = MetricLayout.of(self.reply) if self.reply and is_summed else MetricLayout()
         about = _About(
@@ -100,15 +102,15 @@ NO_MODEL = Input(0.0, None, has_model=False)
 
 
 def group_of(inputs: Mapping[int, Input], secure: Secure) -> Group:
-    """Return the group that the hellos of these nodes would form."""
-    hiding = frozenset(node for node, own in inputs.items() if own.hides)
-    about = {node: own.about(secure) for node, own in inputs.items()}
+    """Return the group that the protocol's first step would form from these nodes."""
+    hiding = frozenset(node for node, input_ in inputs.items() if input_.hides)
+    about = {node: input_.about(secure) for node, input_ in inputs.items()}
     return Group(tuple(sorted(inputs)), hiding, about)
 
 
 @dataclass(frozen=True)
 class Heads:
-    """The sum of the weights and the metrics of a ``group``."""
+    """Encodes the weights and metrics of a ``group``, and decodes their sum."""
 
     secure: Secure
     group: Group
@@ -118,32 +120,41 @@ class Heads:
         """The members whose models are in the mean."""
         return frozenset(node for node in self.group.members if self._about(node).has_model)
 
-    def shortage(self, terms: SumParams) -> str:
-        """Return why the group has too few real inputs for a member with these terms, or ""."""
+    def shortage(self, params: SumParams) -> str:
+        """Return why the group has too few real inputs for a member with ``params``, or ""."""
         hiding = self.group.hiding
         changed = [node for node in hiding if not self._about(node).is_unchanged]
-        if reason := terms.shortage(frozenset(self.group.members), hiding):
+        if reason := params.shortage(frozenset(self.group.members), hiding):
             return reason
-        if len(self.with_model) < terms.quorum:
+        if len(self.with_model) < params.quorum:
             return (
-                f"only {len(self.with_model)} of {len(terms.planned)} nodes had a model to add, "
-                f"and {terms.quorum} are needed"
+                f"only {len(self.with_model)} of {len(params.planned)} nodes had a model to add, "
+                f"and {params.quorum} are needed"
             )
-        if 0 < len(changed) < terms.minimum:  # a sum of zeros shows nothing
+        if 0 < len(changed) < params.minimum:  # a sum of zeros shows nothing
             return (
-                f"only {format_count(len(changed), 'node')} changed the model, and {terms.rule}. "
+                f"only {format_count(len(changed), 'node')} changed the model, and {params.rule}. "
                 f"Let {node_list(hiding.difference(changed))} take a step, as with smaller batches"
             )
         return ""
 
-    def head(self, own: Input) -> tuple[int, ...]:
+    def head(self, member_input: Input) -> tuple[int, ...]:
         """Return the head of a member's vector; its last word is the class of its size."""
-        weight = own.weight if own.metric_weight is None else own.metric_weight
+        weight = (
+            member_input.weight
+            if member_input.metric_weight is None
+            else member_input.metric_weight
+        )
         size_class = 0
         if self.secure.compares_sizes:
-            size = _metric_weight(own.reply, self.secure, by_examples=True)
+            size = _metric_weight(member_input.reply, self.secure, by_examples=True)
             size_class = math.ceil(math.log(max(size, 1), _SIZE_CLASS))
-        return (*self._metrics.words(own.reply, own.weight, weight, own.hides), size_class)
+        return (
+            *self._metrics.words(
+                member_input.reply, member_input.weight, weight, member_input.hides
+            ),
+            size_class,
+        )
 
     def weight(self, total: Sequence[int]) -> float:
         """Return the sum of the members' weights; raises ``ModelError`` if it is impossible."""
@@ -153,13 +164,15 @@ class Heads:
         return weight
 
     def result(
-        self, node: int, own: Input, total: Sequence[int], retries: int = 0
+        self, node: int, member_input: Input, total: Sequence[int], retries: int = 0
     ) -> tuple[Reply | None, SumReport]:
         """Return a member's reply and its report, from the sum of the heads."""
         report = SumReport(members=tuple(sorted(self.group.hiding)), retries=retries)
-        if own.reply is None or self.secure.site_metrics:
-            return own.reply, report
-        withheld = self._metrics.withheld(own.reply)[:MOST_WITHHELD] if own.hides else []
+        if member_input.reply is None or self.secure.site_metrics:
+            return member_input.reply, report
+        withheld = (
+            self._metrics.withheld(member_input.reply)[:MOST_WITHHELD] if member_input.hides else []
+        )
         replying = sorted({node, *self._replying})
         reply = self._metrics.reply(total[:-1], replying.index(node), len(replying))
         size = _metric_weight(reply, self.secure, by_examples=True) - 1  # it may be rounded up
@@ -191,7 +204,7 @@ class Heads:
 
 @dataclass(frozen=True, slots=True)
 class Bodies:
-    """The sum of the updates of ``round``, whose trainings began with ``base``."""
+    """Encodes the updates of ``round``, which was trained from ``base``, and decodes their sum."""
 
     base: StartModel
     scale: Scale
@@ -202,7 +215,7 @@ class Bodies:
     def after_survey(
         base: StartModel, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
     ) -> Bodies:
-        """Return the sum of up to ``size`` members, from the total of their ``survey``."""
+        """Return the encoder for up to ``size`` members; ``survey`` is the sum of their bounds."""
         update_bits = options.secure.update_bits if options.secure else 0
         scale = base.scale(survey, size, update_bits, options.roles)
         return Bodies(base, scale, options.seed, round)

@@ -1,4 +1,4 @@
-"""One secure sum at one member, as a state machine that neither sends nor waits.
+"""The secure aggregation protocol: one member's side of one sum, as a state machine without I/O.
 
 The masks are the double masks of K. Bonawitz et al., "Practical Secure Aggregation for
 Privacy-Preserving Machine Learning", CCS 2017. Their Shamir shares are replaced by a rule for
@@ -62,14 +62,14 @@ ATTEMPTS = 3
 
 
 STRANGER = -1
-"""In ``Terms.bound_to``: the members of an earlier run's sum that this run lacks or reweights."""
+"""In ``SumParams.bound_to``: members of an earlier run's sum that this run lacks or reweights."""
 OTHER_CONDITIONS = -2
-"""In ``Terms.bound_to``: the earlier sum has had another config, clipping or own weight."""
+"""In ``SumParams.bound_to``: the earlier sum had another config, clipping or local weight."""
 
 N = TypeVar("N", Part, Sum, Ack, Release)
 
 ReceivedMessages = Mapping[int, SumMessage]
-"""Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
+"""Sender -> its message of a step. Missing and invalid messages are left out."""
 
 
 class Step(IntEnum):
@@ -99,17 +99,17 @@ class SumParams:
 
     @staticmethod
     def of_training(planned: frozenset[int]) -> SumParams:
-        """Return the terms of a training, without a label and a site's own conditions."""
+        """Return the parameters for a training, without a label and a site's own conditions."""
         return SumParams(b"", planned, quorum_of(len(planned)))
 
     @staticmethod
     def of_evaluation(planned: frozenset[int]) -> SumParams:
-        """Return those of an evaluation. It needs no majority, since two results do no harm."""
+        """Return an evaluation's parameters. It needs no majority, as two results do no harm."""
         return SumParams(b"", planned, SMALLEST_GROUP)
 
     @property
     def rule(self) -> str:
-        """The words for the ``minimum`` in a reason."""
+        """The ``minimum`` as a clause for an error message."""
         if self.minimum > SMALLEST_GROUP:
             return f"{MIN_GROUP_KEY} is {self.minimum} at this node"
         return f"{SMALLEST_GROUP} are needed"
@@ -127,7 +127,7 @@ class SumParams:
         return ""
 
     def refusal(self) -> Skipped:
-        """Return the result at a node that joins no sum with other members than ``bound_to``."""
+        """Return the result at a node that refuses because the members differ from ``bound_to``."""
         bound_to = self.bound_to or frozenset()
         members = node_list(bound_to)
         if STRANGER in bound_to:
@@ -153,7 +153,7 @@ class Group(NamedTuple):
 
 
 class StepMessages(NamedTuple):
-    """The messages of one step, and the members whose messages :meth:`Member.hear` then needs.
+    """The messages to send in one step, and the ``senders`` that :meth:`Member.receive` then needs.
 
     A step that a member skips has a :class:`.Pass`, as has one without a message.
     """
@@ -185,7 +185,7 @@ Next = StepMessages | Opened | Skipped
 
 @dataclass(slots=True)
 class Member:
-    """One member of one sum. Call :meth:`begin`, and :meth:`hear` after each :class:`StepMessages`.
+    """One member of one sum. Call :meth:`begin`, then :meth:`receive` after sending each step.
 
     Parameters
     ----------
@@ -203,7 +203,7 @@ class Member:
     Attributes
     ----------
     exposed_with : frozenset of int, optional
-        ``Group.hiding`` of the sum that may become readable. Store it before sending a turn.
+        ``Group.hiding`` of the sum that may become readable. Store it before sending a step.
     """
 
     node: int
@@ -216,21 +216,21 @@ class Member:
     exposed_with: frozenset[int] | None = None
     attempt: int = 0
     _step: Step = Step.HELLO
-    _candidates: frozenset[int] = frozenset()  # those with whom it would try again
+    _candidates: frozenset[int] = frozenset()  # the members with whom it would retry
     _hellos: Mapping[int, Hello] = field(default_factory=dict)  # of the latest roster
     _keys: AttemptKeys = field(default_factory=AttemptKeys)
     _partition: Partition = field(default_factory=Partition)
-    _held: Vector = field(default=Vector(()), repr=False)  # its part, then its sum, then all sums
+    _held: Vector = field(default=Vector(()), repr=False)  # its part, its sum, then all sums
     _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
 
     def begin(self) -> Next:
-        """Return the first turn."""
+        """Return the messages of the first step, or the reason to skip the sum."""
         planned, bound_to = self.params.planned, self.params.bound_to
         self._candidates = planned if bound_to is None else planned & bound_to
         return self._hello()
 
-    def hear(self, heard: ReceivedMessages) -> Next:
-        """Take the answers to the latest turn, and return the next turn or the end."""
+    def hear(self, received: ReceivedMessages) -> Next:
+        """Process the others' messages of the latest step; return the next step or the result."""
         return {
             Step.HELLO: self._after_hellos,
             Step.PARTS: self._after_parts,
@@ -238,7 +238,7 @@ class Member:
             Step.ACK: self._after_acks,
             Step.RELEASE: self._after_releases,
             Step.LATE_RELEASE: self._after_late_releases,
-        }[self._step](heard)
+        }[self._step](received)
 
     # ----- the steps
 
@@ -247,10 +247,10 @@ class Member:
             return skipped
         return self._turn(Step.HELLO, self._candidates, self._own_hello())
 
-    def _after_hellos(self, heard: ReceivedMessages) -> Next:
+    def _after_hellos(self, received: ReceivedMessages) -> Next:
         hellos = {self.node: self._own_hello()}
-        for node in self._candidates.intersection(heard) - {self.node}:
-            if isinstance(note := heard[node].note, Hello) and self._accepts(node, note):
+        for node in self._candidates.intersection(received) - {self.node}:
+            if isinstance(note := received[node].note, Hello) and self._accepts(node, note):
                 hellos[node] = note
         excluded = {node for hello in hellos.values() for node in hello.excluded}
         self._hellos = {node: hellos[node] for node in sorted(hellos.keys() - excluded)}
@@ -262,17 +262,17 @@ class Member:
             return self.params.refusal()
         if self.shortage_in and (reason := self.shortage_in(group)):
             return Skipped(reason)
-        self.exposed_with = None  # enough members have given up the attempt before
+        self.exposed_with = None  # enough members have given up the previous attempt
         agreed = msgspec.msgpack.encode([self.params.label, self.attempt, self._hellos])
         context = hashlib.sha256(agreed).digest()
-        others = {node: hello.key for node, hello in self._hellos.items() if node != self.node}
-        self._keys = AttemptKeys.agree(self.node, self.secret, context, others)
+        public_keys = {node: hello.key for node, hello in self._hellos.items() if node != self.node}
+        self._keys = AttemptKeys.agree(self.node, self.secret, context, public_keys)
         return self._send_parts(group)
 
     def _send_parts(self, group: Group) -> StepMessages:
-        own = self.input_for(group)
+        unmasked = self.input_for(group)
         # The sum of the leading ones shows whether the masks have come off.
-        vector = self._keys.masked(Vector((1, *own.head), own.body))
+        vector = self._keys.masked(Vector((1, *unmasked.head), unmasked.body))
         self._partition = Partition.of(vector.body, group.members)
         parts = {node: self._partition.part(vector.body, node) for node in group.members}
         self._held = Vector(vector.head, tuple(array.copy() for array in parts.pop(self.node)))
@@ -280,25 +280,26 @@ class Member:
         to_each = {node: SumMessage(note, part) for node, part in parts.items()}
         return self._turn(Step.PARTS, group.members)._replace(to_each=to_each)
 
-    def _after_parts(self, heard: ReceivedMessages) -> Next:
+    def _after_parts(self, received: ReceivedMessages) -> Next:
         head_bytes = masks.WORD_BYTES * len(self._held.head)
         parts = [
-            Vector(masks.head_from(note.head), heard[node].body)
-            for node, note in self._notes(Part, heard).items()
-            if len(note.head) == head_bytes and self._partition.is_part(heard[node].body, self.node)
+            Vector(masks.head_from(note.head), received[node].body)
+            for node, note in self._notes(Part, received).items()
+            if len(note.head) == head_bytes
+            and self._partition.is_part(received[node].body, self.node)
         ]
         if len(parts) < len(self._keys.pairs):
-            return self._retry(heard)
+            return self._retry(received)
         self._held = masks.added_up([self._held, *parts])
         if not self._held.body:
             return self._ack()
         return self._turn(Step.SUMS, self._hellos, Sum(self._keys.context), self._held.body)
 
-    def _after_sums(self, heard: ReceivedMessages) -> Next:
-        bodies = {node: heard[node].body for node in self._notes(Sum, heard)}
-        sums = {node: one for node, one in bodies.items() if self._partition.is_part(one, node)}
+    def _after_sums(self, received: ReceivedMessages) -> Next:
+        bodies = {node: received[node].body for node in self._notes(Sum, received)}
+        sums = {node: body for node, body in bodies.items() if self._partition.is_part(body, node)}
         if len(sums) < len(self._keys.pairs):
-            return self._retry(heard)
+            return self._retry(received)
         sums[self.node] = self._held.body
         columns = zip(*(sums[node] for node in self._hellos), strict=True)
         self._held = Vector(self._held.head, tuple(map(np.concatenate, columns)))
@@ -308,19 +309,19 @@ class Member:
         self.exposed_with = self._group().hiding
         return self._turn(Step.ACK, self._hellos, Ack(self._keys.context, self._keys.token))
 
-    def _after_acks(self, heard: ReceivedMessages) -> Next:
-        tokens = {node: note.token for node, note in self._notes(Ack, heard).items()}
+    def _after_acks(self, received: ReceivedMessages) -> Next:
+        tokens = {node: note.token for node, note in self._notes(Ack, received).items()}
         if len(tokens) < len(self._keys.pairs):
             return self._turn(Step.RELEASE, self._hellos)
         return self._release(Step.RELEASE, {**tokens, self.node: self._keys.token}, self._hellos)
 
-    def _after_releases(self, heard: ReceivedMessages) -> Next:
+    def _after_releases(self, received: ReceivedMessages) -> Next:
         has_released = self.node in self._releases
-        self._add_releases(heard)
+        self._add_releases(received)
         if not self._releases:
-            return self._retry(heard)
-        # Those that have passed may see a release just now, too.
-        undecided = (self._hellos.keys() & heard.keys()) - self._releases.keys()
+            return self._retry(received)
+        # Members that have sent a pass may have just received a release, too.
+        undecided = (self._hellos.keys() & received.keys()) - self._releases.keys()
         if has_released:
             return self._turn(Step.LATE_RELEASE, undecided) if self._lacks_two() else self._open()
         tokens = next(iter(self._releases.values())).tokens
@@ -333,11 +334,11 @@ class Member:
         self._releases = {**self._releases, self.node: note}
         return self._turn(step, senders, note)
 
-    def _after_late_releases(self, heard: ReceivedMessages) -> Next:
-        self._add_releases(heard)
+    def _after_late_releases(self, received: ReceivedMessages) -> Next:
+        self._add_releases(received)
         if self._lacks_two():  # no retry: another member may have got more, and can read the sum
-            lacking = node_list(self._hellos.keys() - self._releases.keys())
-            return Skipped(f"{lacking} dropped out just before the masks could be removed")
+            missing = node_list(self._hellos.keys() - self._releases.keys())
+            return Skipped(f"{missing} dropped out just before the masks could be removed")
         return self._open()
 
     def _open(self) -> Next:
@@ -354,9 +355,9 @@ class Member:
             return Skipped("the masks did not cancel, so a member has sent a false message")
         return Opened(self._group(), Vector(total.head[1:], total.body))
 
-    def _retry(self, heard: ReceivedMessages) -> Next:
+    def _retry(self, received: ReceivedMessages) -> Next:
         """Give up an attempt that this member has not released, and never will."""
-        self._candidates &= {self.node, *heard}
+        self._candidates &= {self.node, *received}
         self._held = Vector(())  # it may be as large as a model
         if self.attempt + 1 == ATTEMPTS:
             return Skipped(f"messages were missing in all {ATTEMPTS} attempts")
@@ -373,18 +374,18 @@ class Member:
     def _accepts(self, node: int, hello: Hello) -> bool:
         if self.attempt:
             # A restarted member has another key, and has forgotten whether it has released.
-            before = self._hellos[node]
-            return hello == msgspec.structs.replace(before, excluded=hello.excluded)
+            previous_hello = self._hellos[node]
+            return hello == msgspec.structs.replace(previous_hello, excluded=hello.excluded)
         return hello.label == self.params.label and masks.is_public_key(hello.key)
 
     def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> Skipped | None:
-        """Return why this member joins no sum of at most these members, if it does not."""
-        terms = self.params
-        if terms.bound_to is not None and not terms.bound_to <= hiding:
-            return terms.refusal()
+        """Return why this member refuses any sum of at most these members, or None."""
+        params = self.params
+        if params.bound_to is not None and not params.bound_to <= hiding:
+            return params.refusal()
         if self.node not in members:
             return Skipped("the others did not hear from this node, and went on without it")
-        reason = terms.shortage(members, hiding)
+        reason = params.shortage(members, hiding)
         return Skipped(reason) if reason else None
 
     def _group(self) -> Group:
@@ -404,20 +405,20 @@ class Member:
         to_all = None if note is None else SumMessage(note, body)
         return StepMessages(self.attempt, step, frozenset(senders) - {self.node}, to_all)
 
-    def _notes(self, kind: type[N], heard: ReceivedMessages) -> dict[int, N]:
-        """Return the notes of this kind that other members have sent for this very roster."""
-        notes = {node: heard[node].note for node in self._keys.pairs if node in heard}
+    def _notes(self, kind: type[N], received: ReceivedMessages) -> dict[int, N]:
+        """Return the headers of this kind that other members have sent for this very roster."""
+        notes = {node: received[node].note for node in self._keys.pairs if node in received}
         return {
             node: note
             for node, note in notes.items()
             if isinstance(note, kind) and note.context == self._keys.context
         }
 
-    def _add_releases(self, heard: ReceivedMessages) -> None:
+    def _add_releases(self, received: ReceivedMessages) -> None:
         members = self._hellos.keys()
         valid = {
             node: note
-            for node, note in self._notes(Release, heard).items()
+            for node, note in self._notes(Release, received).items()
             if note.tokens.keys() == members and note.openers.keys() == members - {node}
         }
         self._releases = {**self._releases, **valid}

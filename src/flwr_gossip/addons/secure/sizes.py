@@ -1,4 +1,7 @@
-"""The bytes of the messages of secure sums, for simulations and forecasts."""
+"""Computes the message sizes of secure aggregation, for simulations and forecasts.
+
+Without shared noise, a training takes two sums: a *survey* of the updates' range, then the updates.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from .updates import StartModel
 StepBytes = dict[Step, int]
 """The steps of one sum without a retry -> the bytes that each member sends to each other one."""
 
-_USUAL = Input(1.0, Reply({"train_loss": 1.0, "num-examples": 1}, {}))
+_TYPICAL_INPUT = Input(1.0, Reply({"train_loss": 1.0, "num-examples": 1}, {}))
 """Stands for each member's metrics, whose size hardly matters."""
 
 
@@ -47,18 +50,20 @@ class SumSizes:
             everything = [1] * self._survey_words
             scale = self._base.scale(everything, size, self.secure.update_bits, self.roles)
         _, slices = scale.places(self.model)
-        sent = {name: cut.stop - cut.start for name, cut in slices.items() if name not in omitted}
+        sent = {
+            name: span.stop - span.start for name, span in slices.items() if name not in omitted
+        }
         return sum(length * scale.codings[name].bits // 8 for name, length in sent.items())
 
     def of_training(self, size: int, body_bytes: int) -> list[StepBytes]:
-        """Return the sums of a training, one after the other."""
+        """Return the message sizes of each sum of a training among ``size`` members."""
         update = _steps(size, self._about, self._head_words, body_bytes)
         if self.secure.noise:
             return [update]
         return [_steps(size, self._about, self._survey_words, 0), update]
 
     def of_evaluation(self, size: int) -> list[StepBytes]:
-        """Return the sums of an evaluation."""
+        """Return the message sizes of each sum of an evaluation among ``size`` members."""
         return [] if self.secure.site_metrics else [_steps(size, self._about, self._head_words, 0)]
 
     @cached_property
@@ -71,15 +76,17 @@ class SumSizes:
 
     @cached_property
     def _about(self) -> bytes:
-        return _USUAL.about(self.secure)
+        return _TYPICAL_INPUT.about(self.secure)
 
     @cached_property
     def _head_words(self) -> int:
-        return len(Heads(self.secure, group_of({0: _USUAL}, self.secure)).head(_USUAL))
+        return len(
+            Heads(self.secure, group_of({0: _TYPICAL_INPUT}, self.secure)).head(_TYPICAL_INPUT)
+        )
 
 
 def pair_bytes(sums: list[StepBytes]) -> int:
-    """Return all that one member sends to another one in these sums."""
+    """Return the total bytes that a member sends to each other member in these sums."""
     return sum(sum(steps.values()) for steps in sums)
 
 
@@ -89,14 +96,14 @@ def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> StepByte
     secrets = dict.fromkeys(range(size), secret)
     body = (np.broadcast_to(np.uint8(0), ceil(body_bytes / size)),) if body_bytes else ()
     steps = {
-        Step.HELLO: _encoded(Hello(secret, secret, True, (), about)),
-        Step.PARTS: _encoded(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body),
-        Step.SUMS: _encoded(Sum(secret), body),
-        Step.ACK: _encoded(Ack(secret, secret)),
-        Step.RELEASE: _encoded(Release(secret, secrets, dict.fromkeys(range(1, size), secret))),
+        Step.HELLO: _wire_bytes(Hello(secret, secret, True, (), about)),
+        Step.PARTS: _wire_bytes(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body),
+        Step.SUMS: _wire_bytes(Sum(secret), body),
+        Step.ACK: _wire_bytes(Ack(secret, secret)),
+        Step.RELEASE: _wire_bytes(Release(secret, secrets, dict.fromkeys(range(1, size), secret))),
     }
-    return {step: one for step, one in steps.items() if body or step != Step.SUMS}
+    return {step: nbytes for step, nbytes in steps.items() if body or step != Step.SUMS}
 
 
-def _encoded(note: Note, body: Body = ()) -> int:
+def _wire_bytes(note: Note, body: Body = ()) -> int:
     return encoded_bytes(signature(to_model(SumMessage(note, body))))

@@ -1,4 +1,4 @@
-"""A model's update as integers whose sum cannot overflow, without a range that a user must choose.
+"""Quantizes model updates for secure aggregation, with an automatic range that cannot overflow.
 
 A first secure sum, the *survey*, adds up for each array the largest ``|n (h - z)|`` of each member,
 where n is its weight, h its trained model and z the model that all began with. With that bound B,
@@ -50,7 +50,7 @@ from flwr_gossip.server_free.support.rng import random_words, uniforms
 from .masks import Body
 
 ONE = 1 << 100
-"""The word of a head that stands for 1."""
+"""The fixed-point representation of 1 in a *word*, a wide integer of the survey or the metrics."""
 
 LARGEST = 2.0**140
 """The sum of any group's numbers up to this one fits into a word."""
@@ -87,7 +87,7 @@ class Coding(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """The form of the bodies of one sum. Arrays that it does not name stay as they are."""
+    """The quantization of the arrays in one sum. Arrays that it does not name stay as they are."""
 
     codings: Mapping[str, Coding]
     tied: Mapping[str, str]
@@ -107,7 +107,7 @@ class Scale:
 
 @dataclass(frozen=True)
 class StartModel:
-    """The ``model`` that all members began with."""
+    """The ``model`` that all members began with; encodes and decodes updates relative to it."""
 
     model: Model
 
@@ -129,7 +129,7 @@ class StartModel:
 
     @cached_property
     def telling(self) -> set[str]:
-        """The arrays that can show by themselves that a reply is no model."""
+        """The arrays that can show by themselves that a reply is a change rather than a model."""
         return {name for name in self.floats if is_telling(self.model[name])}
 
     @cached_property
@@ -162,7 +162,7 @@ class StartModel:
         return {name: word / ONE for name, word in zip(self.model, survey, strict=False)}
 
     def _direct_bounds(self, survey: Sequence[int]) -> dict[str, float]:
-        """Return the bounds of the arrays whose bodies stand for h, since it is no model."""
+        """Return the bounds of the arrays that are encoded as h, since h is no model."""
         changed = self._change_bounds(survey)
         arrays = {
             name: Magnitudes(name in self.telling, word / ONE, changed[name])
@@ -171,7 +171,7 @@ class StartModel:
         if not is_no_model(arrays.values()):
             return {}
         # Zeros are exact with any step, but a bound of zero would mean that nothing has changed.
-        return {name: own or change for name, (_, own, change) in arrays.items() if own < change}
+        return {name: peak or change for name, (_, peak, change) in arrays.items() if peak < change}
 
     def equals(self, trained: Model) -> bool:
         """Return whether a training has changed no number."""
@@ -232,15 +232,15 @@ class StartModel:
             # Arrays of one shape are rounded alike: they may be tied without being known as twins.
             stream = random_words(seed, round, f"secure rounding {node} {self.model[name].shape}")
             integers = rings[bits][slices[name]]
-            for cut, block in changes(trained[name], self._origin(name, from_zero)):
+            for span, block in changes(trained[name], self._origin(name, from_zero)):
                 block *= weight / step
                 if bits == FINE:
-                    rest, whole = np.modf(block)
-                    integers[cut] = np.column_stack([whole, np.rint(rest * _SUBSTEPS)])
+                    fraction, whole = np.modf(block)
+                    integers[span] = np.column_stack([whole, np.rint(fraction * _SUBSTEPS)])
                 elif bits == WIDE:
-                    integers[cut] = np.rint(block, out=block)
+                    integers[span] = np.rint(block, out=block)
                 else:
-                    integers[cut] = np.floor(block + uniforms(stream, block.size))
+                    integers[span] = np.floor(block + uniforms(stream, block.size))
         return tuple(ring.ravel().view(f"u{ring.itemsize}") for ring in rings.values())
 
     def mean(self, total: Body, weight: float, scale: Scale) -> dict[str, NDArray[Any]]:
@@ -259,11 +259,13 @@ class StartModel:
             origin = self._origin(name, from_zero)
             try:
                 with np.errstate(over="raise", invalid="raise"):
-                    moved = _moved(origin, rings[bits][slices[name]], step / weight)
+                    updated = _moved(origin, rings[bits][slices[name]], step / weight)
             except FloatingPointError:
                 dtype = self.model[name].dtype
                 raise ModelError(f"the mean of {name!r} is too large for {dtype}") from None
-            mean[name] = np.maximum(moved, 0, out=moved) if name in scale.non_negative else moved
+            mean[name] = (
+                np.maximum(updated, 0, out=updated) if name in scale.non_negative else updated
+            )
         return mean | {name: mean[other] for name, other in scale.tied.items()}
 
     def _origin(self, name: str, from_zero: bool) -> NDArray[Any]:
@@ -273,7 +275,7 @@ class StartModel:
 def swallowed(
     limits: Mapping[str, float], bounds: Mapping[str, float], weight: float
 ) -> tuple[str, ...]:
-    """Return the first arrays in which a sum of this total ``weight`` loses a member's numbers."""
+    """Return the first arrays in which a sum of this total ``weight`` rounds away small numbers."""
     names = [name for name, limit in limits.items() if bounds[name] > limit * weight]
     return tuple(names[:MOST_WITHHELD])
 
@@ -285,13 +287,16 @@ def ring_bits(update_bits: int, size: int) -> int:
 
 
 def _small_size(model: Model) -> int:
-    """Return the size up to which arrays are small. Those of one size may be tied, so all are."""
+    """Return the size up to which arrays are small.
+
+    Arrays of equal size may be tied, so either all of them are small or none is.
+    """
     sizes = [array.size for array in model.values()]
-    room = max(_FINE_NUMBERS, _FINE_SHARE * sum(sizes))
+    budget = max(_FINE_NUMBERS, _FINE_SHARE * sum(sizes))
     small = 0
     for size, count in sorted(Counter(sizes).items()):
-        room -= size * count
-        if room >= 0:
+        budget -= size * count
+        if budget >= 0:
             small = size
     return small
 
@@ -308,11 +313,11 @@ def _fine_coding(base: NDArray[Any], bound: float, weight: float) -> Coding:
 
 def _smallest_changed(trained: NDArray[Any], base: NDArray[Any]) -> float:
     """Return the least magnitude above zero among a training's changes and their results."""
-    after = _flat(trained)
+    new = _flat(trained)
     smallest = math.inf
-    for cut, block in changes(trained, base):
+    for span, block in changes(trained, base):
         sizes = np.abs(block, out=block)
-        np.minimum(sizes, np.abs(after[cut]), out=sizes, where=after[cut] != 0)
+        np.minimum(sizes, np.abs(new[span]), out=sizes, where=new[span] != 0)
         smallest = float(sizes.min(initial=smallest, where=sizes > 0))
     return smallest
 
@@ -343,25 +348,25 @@ def _has_negative(array: NDArray[Any]) -> bool:
 
 def changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, Floats]]:
     """Yield ``trained - base`` in blocks that fit into the processor's cache."""
-    after, before = _flat(trained), _flat(base)
-    for start in range(0, before.size, BLOCK):
-        cut = slice(start, start + BLOCK)
+    new, old = _flat(trained), _flat(base)
+    for start in range(0, old.size, BLOCK):
+        span = slice(start, start + BLOCK)
         with np.errstate(invalid="ignore", over="ignore"):
-            block = np.subtract(after[cut], before[cut], dtype=np.float64)
+            block = np.subtract(new[span], old[span], dtype=np.float64)
         if np.isnan(block).any():  # a mask has infinities that stay as they are
-            block[after[cut] == before[cut]] = 0.0
-        yield cut, block
+            block[new[span] == old[span]] = 0.0
+        yield span, block
 
 
 def _moved(base: NDArray[Any], integers: NDArray[Any], unit: float) -> NDArray[Any]:
     """Return ``base + unit * integers`` in the dtype of ``base``."""
-    before = _flat(base)
-    after = np.empty_like(before)
-    for start in range(0, before.size, BLOCK):
-        cut = slice(start, start + BLOCK)
-        change = integers[cut] * unit
+    old = _flat(base)
+    new = np.empty_like(old)
+    for start in range(0, old.size, BLOCK):
+        span = slice(start, start + BLOCK)
+        change = integers[span] * unit
         if base.dtype.kind in "fc":
-            after[cut] = np.add(change, before[cut], out=change)
+            new[span] = np.add(change, old[span], out=change)
         else:  # in integers, since a float would lose the last bits of large ones
-            after[cut] = before[cut].astype(np.int64) + np.rint(change).astype(np.int64)
-    return after.view(base.dtype).reshape(base.shape)
+            new[span] = old[span].astype(np.int64) + np.rint(change).astype(np.int64)
+    return new.view(base.dtype).reshape(base.shape)

@@ -1,4 +1,4 @@
-"""The parts of an app that a site approves, and their digest.
+"""Extracts and hashes the parts of a Flower app that a site approves with ``join --app``.
 
 Our run folders and checkpoints are no such parts. They are recognized by the content of their
 files, since an app may have a file of the same name.
@@ -55,14 +55,14 @@ def is_code(name: str) -> bool:
 def without_outputs(app: App, folder: Path | None = None) -> App:
     """Return an app without the files that our runs have written, in which errors may be quoted.
 
-    Its ``folder`` may have marks that the bundle lacks.
+    Its ``folder`` may have marker files (see ``_OUTPUTS``) that the bundle lacks.
     """
 
     def is_output(name: str) -> bool:
         if PurePosixPath(name).name == RESULT:
             return _is_compare_result(app.files[name])
         return any(
-            (found := files.fullmatch(name)) and head.match(_head(app, folder, f"{found[1]}{mark}"))
+            (match := files.fullmatch(name)) and head.match(_head(app, folder, f"{match[1]}{mark}"))
             for mark, head, files in _OUTPUTS
         )
 
@@ -98,8 +98,8 @@ def approvable(app: App, folder: Path | None = None) -> App:
 
 def data_files(app: App) -> list[str]:
     """Return the names of the files that are neither code nor the project's usual ones."""
-    usual = (PROJECT, "README.md", "LICENSE")
-    return sorted(name for name in app.files if not is_code(name) and name not in usual)
+    standard_files = (PROJECT, "README.md", "LICENSE")
+    return sorted(name for name in app.files if not is_code(name) and name not in standard_files)
 
 
 @dataclass(frozen=True, slots=True)

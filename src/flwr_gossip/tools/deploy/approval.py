@@ -103,7 +103,7 @@ class Approval(msgspec.Struct, frozen=True):
         return msgspec.json.decode((home / _FILE).read_bytes(), type=Approval)
 
     def write(self, home: Path) -> str:
-        """Write the files of a SuperNode into a site's folder, and return its further option."""
+        """Write the SuperNode's files into a site's folder, and return the flag that it needs."""
         write_atomic(home / _FILE, [to_json(self)])
         write_atomic(home / _TRUSTED, [self.bundle.trusted.encode()])
         return f"--trusted-entities={home / _TRUSTED}"
@@ -125,40 +125,42 @@ class Approval(msgspec.Struct, frozen=True):
 
     def test_guard(self) -> None:
         """Raise ``FlowerVersionError`` unless a SuperNode would run this app, and no other."""
-        own = AppContent.of(self.bundle.content)
+        approved = AppContent.of(self.bundle.content)
         foreign = App(files_in(self.bundle.content) | {"flwr_gossip_foreign.py": b""}).bundle()
 
         def decide(run: ArrivingRun) -> UserConfig | None:
-            return None if judge(own, run, self.allowed, self.has_project_dir).objections else {}
+            return (
+                None if judge(approved, run, self.allowed, self.has_project_dir).objections else {}
+            )
 
         check_guard(self.bundle, foreign, decide)
 
-    def enforce(self, home: Path, say: Callable[[str], None]) -> None:
+    def enforce(self, home: Path, echo: Callable[[str], None]) -> None:
         """Have the SuperNode of this process admit only this app's runs, and explain why."""
         check_flower(self.allows_untested)  # it may have been upgraded since join began
         self.test_guard()
-        own = AppContent.of(self.bundle.content)
-        told: deque[str] = deque(maxlen=16)  # Flower asks again for each message of a refused run
+        approved = AppContent.of(self.bundle.content)
+        logged: deque[str] = deque(maxlen=16)  # Flower asks again for each message of a refused run
 
         def decide(run: ArrivingRun) -> UserConfig | None:
-            decision = judge(own, run, self.allowed, self.has_project_dir)
+            decision = judge(approved, run, self.allowed, self.has_project_dir)
             if not decision.objections:
-                decision = self._after_restoring(decision, say)
-            if (text := decision.describe(self.folder)) not in told:
-                told.append(text)
-                say(text)
+                decision = self._after_restoring(decision, echo)
+            if (text := decision.describe(self.folder)) not in logged:
+                logged.append(text)
+                echo(text)
                 try:
-                    decision.append_to(home / RECORD, own.digest)
+                    decision.append_to(home / RECORD, approved.digest)
                 except OSError as error:
-                    say(f"This decision is missing from {home / RECORD}: {error.strerror}.")
+                    echo(f"This decision is missing from {home / RECORD}: {error.strerror}.")
             return None if decision.objections else decision.changes
 
         admit_runs(self.bundle, decide)
 
-    def _after_restoring(self, decision: Decision, say: Callable[[str], None]) -> Decision:
+    def _after_restoring(self, decision: Decision, echo: Callable[[str], None]) -> Decision:
         """Make the installed copy equal to the app; if that fails, return a refusal."""
         try:
-            restore(install(self.bundle.content), self._installed_files(), say)
+            restore(install(self.bundle.content), self._installed_files(), echo)
         except OSError as error:
             reason = f"the site's own copy cannot be installed: {one_line(error)}"
             return replace(decision, objections=(reason,))
@@ -178,15 +180,15 @@ class Approval(msgspec.Struct, frozen=True):
 
 
 def _importable(folder: Path) -> Iterator[str]:
-    """Yield the modules in a folder and its links to folders, except those of environments."""
+    """Yield the modules and the links to folders below ``folder``, skipping environments."""
     for parent, folders, files in os.walk(folder):
-        place = Path(parent)
-        folders[:] = [name for name in folders if not _is_apart(place / name)]
-        links = (name for name in folders if (place / name).is_symlink())
+        directory = Path(parent)
+        folders[:] = [name for name in folders if not _is_skipped(directory / name)]
+        links = (name for name in folders if (directory / name).is_symlink())
         for name in (*links, *filter(is_code, files)):
-            yield (place / name).relative_to(folder).as_posix()
+            yield (directory / name).relative_to(folder).as_posix()
 
 
-def _is_apart(folder: Path) -> bool:
+def _is_skipped(folder: Path) -> bool:
     is_environment = any(os.path.exists(folder / mark) for mark in ("pyvenv.cfg", "conda-meta"))
     return is_environment or folder.name in (".git", "__pycache__")

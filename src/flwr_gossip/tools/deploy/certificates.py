@@ -1,8 +1,8 @@
-"""The coordinator's CA, and the certificate that the sites see.
+"""Creates the coordinator's certificate authority (CA) and its TLS server certificate.
 
-Invitations carry the CA, so it never changes, and the certificate can be replaced at any time. That
-also names the coordinator's versions: a site reads them in the handshake, which needs no endpoint,
-and an upgrade needs no new invitations.
+The sites' invitations carry the CA, so it never changes, and the certificate can be replaced at any
+time. The certificate also names the coordinator's versions: a site reads them in the handshake,
+which needs no endpoint, and an upgrade needs no new invitations.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def own_versions() -> dict[str, str]:
 def versions_in(certificate: x509.Certificate) -> dict[str, str]:
     """Return the :func:`own_versions` of the machine that has made a certificate."""
     named = certificate.subject.get_attributes_for_oid(_VERSION)
-    pairs = (str(one.value).partition(" ") for one in named)
+    pairs = (str(attribute.value).partition(" ") for attribute in named)
     return {package: version for package, _, version in pairs}
 
 
@@ -86,7 +86,7 @@ def renew(folder: Path, host: str, margin: timedelta) -> bool:
 
 
 def _name(common: str, *versions: str) -> x509.Name:
-    named = [x509.NameAttribute(_VERSION, one) for one in versions]
+    named = [x509.NameAttribute(_VERSION, version) for version in versions]
     return x509.Name([*named, x509.NameAttribute(x509.NameOID.COMMON_NAME, common)])
 
 

@@ -1,4 +1,4 @@
-"""``flwr-gossip coordinator``, ``join`` and ``sites``; see :mod:`..app` for their docstrings."""
+"""The commands ``flwr-gossip coordinator``, ``join`` and ``sites``; docstrings are their help."""
 
 from __future__ import annotations
 
@@ -158,13 +158,13 @@ def join_coordinator(
         for line in filter(None, [approval.describe(), approval.describe_uncovered(), record]):
             print(printable(line), file=sys.stderr)
     site = Site(invitation, address, values, max_memory, _say, _say, direct, approval)
-    way = "through the relay, since there is neither --direct nor --advertise"
+    route = "through the relay, since there is neither --direct nor --advertise"
     if direct and find_proxy(parse_host_port(invitation.relay, "relay")):
         print("--direct has no effect here: a site never bypasses its proxy.", file=sys.stderr)
-        way = "through the relay"
+        route = "through the relay"
     elif direct:
         print(_EXPOSES, file=sys.stderr)
-        way = "directly if they can, and otherwise through the relay"
+        route = "directly if they can, and otherwise through the relay"
     if systemd:
         words = ["join", str(file), f"--max-memory={max_memory}"]
         words += [f"--advertise={address}"] if address else []
@@ -177,8 +177,8 @@ def join_coordinator(
         print(unit(words, site_folder(invitation), has_low_port))
         return
     if address:
-        way = f"from {address}"
-    online = f"{invitation.name} is online. The other sites fetch its models {way}."
+        route = f"from {address}"
+    online = f"{invitation.name} is online. The other sites fetch its models {route}."
     with flower_variables(), _until_signal() as stop:
         site.serve(stop, partial(_say, online))
 

@@ -1,4 +1,8 @@
-"""Runs the coordinator's programs: Flower's SuperLink, nginx in front of it, and the relay."""
+"""Supervises the programs of ``flwr-gossip coordinator``: Flower's SuperLink, nginx and the relay.
+
+nginx is a reverse proxy in front of the SuperLink. The relay forwards models between sites that
+cannot connect directly.
+"""
 
 from __future__ import annotations
 
@@ -108,7 +112,7 @@ class Coordinator:
             stack.callback(_close, programs)
             for server in servers:
                 programs[server.name] = self._start(server, folder)
-            if not all(_is_ready(one, programs[one.name], stop) for one in servers):
+            if not all(_is_ready(server, programs[server.name], stop) for server in servers):
                 return
             if new:
                 self.echo("Registering the new sites, which takes a few seconds for each.")
@@ -149,8 +153,8 @@ class Coordinator:
         check_can_listen(relay, "--relay")
 
         has_one_port = flower_version() not in SpecifierSet("<1.40", prereleases=True)
-        beside = 0 if public.port + 1 == relay.port else public.port + 1
-        private = HostPort("127.0.0.1", free_port(beside))
+        preferred_port = 0 if public.port + 1 == relay.port else public.port + 1
+        private = HostPort("127.0.0.1", free_port(preferred_port))
         if self.is_trial and has_one_port:
             private = public
         key, ca = str(folder / certificates.SERVER), str(folder / certificates.CA)
@@ -182,13 +186,13 @@ class Coordinator:
     def _note(self, log: logging.Handler, folder: Path, line: str) -> None:
         """Write a program's line to its log, and tell the operator of sites that come and go."""
         log.handle(logging.makeLogRecord({"msg": line}))
-        if found := _ACTIVATION.search(line):
-            forget_offline(folder / sites.RECORD, int(found[2]))
+        if match := _ACTIVATION.search(line):
+            forget_offline(folder / sites.RECORD, int(match[2]))
             with suppress(RunError):  # the program would block if its output were not read
                 for name, site in read_record(folder / sites.RECORD).sites.items():
-                    if site.node_id == int(found[2]):
+                    if site.node_id == int(match[2]):
                         self.echo(
-                            f"{name} is {'online' if found[1] == 'Activated' else 'offline'}."
+                            f"{name} is {'online' if match[1] == 'Activated' else 'offline'}."
                         )
 
     def _supervise(
@@ -268,12 +272,12 @@ def _add_connection(address: HostPort, ca: Path) -> None:
     path = (flower_home() / "config.toml").resolve()
     if not path.exists():
         Flwr("").create_config()  # with Flower's own entries, which flwr run needs
-    ours = {"address": str(address), "root-certificates": str(ca)}
+    connection = {"address": str(address), "root-certificates": str(ca)}
     text = read_text(path)
     try:
         expected, config = tomllib.loads(text), tomlkit.parse(text)
-        for one in (expected, config):
-            one.setdefault("superlink", {})[sites.CONNECTION] = ours
+        for document in (expected, config):
+            document.setdefault("superlink", {})[sites.CONNECTION] = connection
         text = tomlkit.dumps(config)
         if tomllib.loads(text) != expected:  # tomlkit misplaces a table among dotted keys
             raise ValueError("its connections are not tables, as in [superlink.NAME]")

@@ -1,4 +1,4 @@
-"""Judges the runs that reach a site with ``join --app``, and keeps a record of the decisions.
+"""Admits or refuses the runs that reach a site with ``join --app``, and keeps an audit log.
 
 The site runs its own bundle whatever arrives, so a mistake in comparing the files admits no code.
 The comparison keeps it from training with other code than the rest. Of the run itself, only the
@@ -69,7 +69,7 @@ class Decision:
             "decision": "refused" if self.objections else "approved",
             "digest": digest,
             "offered": self.offered,
-            "changes": {key: _shown(value) for key, value in self.changes.items()},
+            "changes": {key: _json_value(value) for key, value in self.changes.items()},
             "unused": [sanitize(name, 200) for name in self.unused[:_MOST_NAMED]],
             "reasons": self.objections,
         }
@@ -77,26 +77,30 @@ class Decision:
             record.write(to_json(line) + b"\n")
 
 
-def judge(own: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir: bool) -> Decision:
-    """Compare a run with the site's app; the last two arguments are those of ``Approval``."""
+def judge(
+    local: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir: bool
+) -> Decision:
+    """Compare a run with the site's ``local`` app; see :class:`.Approval` for the options."""
     try:
-        theirs = AppContent.of(run.bundle)
+        offered = AppContent.of(run.bundle)
     except Exception as error:  # another machine has made it
         reason = f"its bundle cannot be read: {sanitize(one_line(error), 200)}"
         return Decision(run.id, objections=(reason,))
-    config = {**theirs.config, **run.overrides}
-    unused = {name for name in theirs.files.keys() - own.files.keys() if not is_code(name)}
-    files = {name: content for name, content in theirs.files.items() if name not in unused}
-    objections = [*_differences("files", own.files, files)]
+    config = {**offered.config, **run.overrides}
+    unused = {name for name in offered.files.keys() - local.files.keys() if not is_code(name)}
+    files = {name: content for name, content in offered.files.items() if name not in unused}
+    objections = [*_differences("files", local.files, files)]
     advice = _EXCLUDE if objections else ""
-    objections += _differences(f"keys of {PROJECT}", own.settings, theirs.settings)
-    objections += _differences("keys of the run config", *map(dict.fromkeys, (own.config, config)))
+    objections += _differences(f"keys of {PROJECT}", local.settings, offered.settings)
+    objections += _differences(
+        "keys of the run config", *map(dict.fromkeys, (local.config, config))
+    )
     advice = _UPDATE + advice if objections else ""
     if not run.is_of_server_app:
         objections.append("it is not the run of a ServerApp")
     notes = [f"It has files that this site does not use: {_named(unused)}."] if unused else []
     changes = {}
-    for key, approved in own.config.items():
+    for key, approved in local.config.items():
         value = config.get(key, approved)
         if repr(value) == repr(approved):  # unlike ==, this tells 1 from 1.0 and from true
             continue
@@ -109,7 +113,7 @@ def judge(own: AppContent, run: ArrivingRun, allowed: Set[str], has_project_dir:
         if objection := _objection(key, approved, value, allowed):
             objections.append(f"it {change}, {objection}")
     return Decision(
-        run.id, theirs.digest, changes, tuple(notes), tuple(objections), advice, (*sorted(unused),)
+        run.id, offered.digest, changes, tuple(notes), tuple(objections), advice, (*sorted(unused),)
     )
 
 
@@ -128,20 +132,22 @@ def _objection(key: str, approved: object, value: object, allowed: Set[str]) -> 
     return ""
 
 
-def _differences(what: str, own: Mapping[str, object], new: Mapping[str, object]) -> Iterator[str]:
+def _differences(
+    noun: str, local: Mapping[str, object], offered: Mapping[str, object]
+) -> Iterator[str]:
     """Yield a line for each kind of difference, with the names that have it."""
     kinds = {
-        "changes": {name for name in own.keys() & new.keys() if own[name] != new[name]},
-        "adds": new.keys() - own.keys(),
-        "lacks": own.keys() - new.keys(),
+        "changes": {name for name in local.keys() & offered.keys() if local[name] != offered[name]},
+        "adds": offered.keys() - local.keys(),
+        "lacks": local.keys() - offered.keys(),
     }
-    return (f"it {verb} these {what}: {_named(names)}" for verb, names in kinds.items() if names)
+    return (f"it {verb} these {noun}: {_named(names)}" for verb, names in kinds.items() if names)
 
 
 def _named(names: Set[str]) -> str:
     return format_list([sanitize(name, 200) for name in sorted(names)], _MOST_NAMED)
 
 
-def _shown(value: object) -> object:
+def _json_value(value: object) -> object:
     is_plain = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
     return value if is_plain else sanitize(str(value), 200)

@@ -1,4 +1,4 @@
-"""The ClientApp that a site with ``join --app`` puts around the approved one.
+"""Wraps the app that a site has approved with ``join --app``, to guard its imports and error texts.
 
 It is in place before any code of the app runs. So it also withholds the errors of an import, of a
 lifespan and of an app without ``gossip_mod``, and it sees all of the app's imports.

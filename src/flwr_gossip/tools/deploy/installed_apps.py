@@ -1,4 +1,4 @@
-"""Removes the apps of earlier runs, and one that Flower has installed only in part.
+"""Cleans up the apps that Flower has installed at a site: old ones, and half-installed ones.
 
 Flower takes an app for installed as soon as its folder exists, so it never repairs one after a full
 disk or a crash. Nor does it ever delete one, and each ``flwr-gossip run`` brings a new one.
@@ -16,7 +16,7 @@ from zlib import crc32
 from flwr_gossip.server_free.files import delete_folder, flower_home, to_json, write_atomic
 
 
-def remove_if_partial(bundle: str, files: Mapping[str, bytes], say: Callable[[str], None]) -> None:
+def remove_if_partial(bundle: str, files: Mapping[str, bytes], echo: Callable[[str], None]) -> None:
     """Remove the app with the hash ``bundle`` if one of its ``files`` is missing or cut short.
 
     If the app has written into its folder, the folder is only renamed.
@@ -24,35 +24,37 @@ def remove_if_partial(bundle: str, files: Mapping[str, bytes], say: Callable[[st
     for folder in flower_home().glob(f"apps/*.{bundle[:8]}"):
         if not any(_is_unfinished(folder / name, content) for name, content in files.items()):
             continue
-        say(f"Removing the half-installed app {folder}. Flower installs it again.")
+        echo(f"Removing the half-installed app {folder}. Flower installs it again.")
         if _has_other_content(folder, files):
-            kept = folder.rename(f"{folder}.{time.time_ns()}.kept")
-            say(f"The files that it has written are in {kept}.")
+            backup = folder.rename(f"{folder}.{time.time_ns()}.kept")
+            echo(f"The files that it has written are in {backup}.")
         else:
             delete_folder(folder)
 
 
 def remove_earlier(bundle: str, files: Mapping[str, bytes]) -> None:
-    """Remove a SuperNode's earlier apps, and note the ``files`` of this one for the next call.
+    """Remove a SuperNode's earlier apps, and record the current app's ``files`` for the next call.
 
     Call it while no ClientApp runs. If a run is not over, Flower installs its app again with the
-    next message. An app stays if it has written into its folder, or if its files were not noted.
+    next message. An app stays if it has written into its folder, or if its files were not recorded.
     """
-    notes = flower_home() / "app-files"
+    manifests = flower_home() / "app-files"
     for folder in flower_home().glob("apps/*"):
         with suppress(OSError, ValueError):
-            checksums = json.loads((notes / folder.name[-8:]).read_bytes())
+            checksums = json.loads((manifests / folder.name[-8:]).read_bytes())
             if not folder.name.endswith(bundle[:8]) and all(
                 name in checksums and checksums[name] == crc32(file.read_bytes())
                 for name, file in _files_of(folder).items()
             ):
                 delete_folder(folder)
     with suppress(OSError):  # a full disk must not end the SuperNode
-        notes.mkdir(exist_ok=True)
-        write_atomic(notes / bundle[:8], [to_json({name: crc32(files[name]) for name in files})])
+        manifests.mkdir(exist_ok=True)
+        write_atomic(
+            manifests / bundle[:8], [to_json({name: crc32(files[name]) for name in files})]
+        )
 
 
-def set_aside_unapproved(home: Path, approved: str, say: Callable[[str], None]) -> None:
+def set_aside_unapproved(home: Path, approved: str, echo: Callable[[str], None]) -> None:
     """Move a site's apps aside, unless it has run only the bundle with the hash ``approved``.
 
     Flower trusts any folder with the right name, in which the hash has only eight digits. A site
@@ -63,8 +65,8 @@ def set_aside_unapproved(home: Path, approved: str, say: Callable[[str], None]) 
         mark.unlink(missing_ok=True)
     elif not (mark.exists() and mark.read_bytes() == approved.encode()):
         if any(apps.glob("*")):
-            kept = apps.rename(f"{apps}.{time.time_ns()}.kept")
-            say(f"The apps of earlier runs, with any files that they wrote, are now in {kept}.")
+            backup = apps.rename(f"{apps}.{time.time_ns()}.kept")
+            echo(f"The apps of earlier runs, with any files that they wrote, are now in {backup}.")
         write_atomic(mark, [approved.encode()])
 
 

@@ -140,8 +140,8 @@ def read_invitation(path: Path) -> Invitation:
     # Bytes that are not UTF-8, such as a no-break space from Windows, were read as escapes.
     marked = _MARKED.findall(re.sub(r"\\x..", " ", text))
     if len(marked) != 1:
-        found = f"{len(marked)} invitations, not one" if marked else "no whole invitation"
-        raise RunError(f"{path} has {found}. {advice}")
+        contents = f"{len(marked)} invitations, not one" if marked else "no whole invitation"
+        raise RunError(f"{path} has {contents}. {advice}")
     encoded = re.sub(r"[^A-Za-z0-9+/]", "", marked[0])
     try:
         decoded = base64.b64decode(f"{encoded}==")

@@ -30,10 +30,10 @@ _SITE_START_S = 15.0  # further time for each site, since they share the process
 @contextmanager
 def local_deployment(
     node_configs: Sequence[Mapping[str, object]],
-    say: Callable[[str], None],
+    echo: Callable[[str], None],
     interrupts: Callable[[], int],
 ) -> Iterator[None]:
-    """Run a site for each node config. In the block, Flower's home is that of their coordinator.
+    """Run a site for each node config. In the block, ``FLWR_HOME`` is the coordinator's.
 
     Raises ``KeyboardInterrupt`` if ``interrupts`` counts one before all sites are online, and
     ``RunError`` if that takes too long.
@@ -42,19 +42,19 @@ def local_deployment(
     stop = threading.Event()
     is_online = False
 
-    def start(parts: Sequence[Coordinator | Site], left_s: float = math.inf) -> None:
+    def start(parts: Sequence[Coordinator | Site], remaining_s: float = math.inf) -> None:
         ready = [threading.Event() for _ in parts]
         for part, event in zip(parts, ready, strict=True):
             futures.append(pool.submit(part.serve, stop, event.set))
         for event in ready:
             while not event.wait(POLL_S):
                 if interrupts():
-                    say("Stopping what was started.")
+                    echo("Stopping what was started.")
                     raise KeyboardInterrupt
                 for future in filter(Future.done, futures):
                     future.result()
-                left_s -= POLL_S  # not by the clock: the whole machine may have stood still
-                if left_s < 0:
+                remaining_s -= POLL_S  # not by the clock: the whole machine may have stood still
+                if remaining_s < 0:
                     raise RunError(
                         f"{names[ready.index(event)]} has not reported that it is online. If its "
                         "output above shows no fault, try fewer sites."
@@ -63,7 +63,7 @@ def local_deployment(
     def show(name: str, text: str) -> None:
         line = text.partition("\n")[0]  # a message may quote routine lines
         if not (line.startswith(_ROUTINE) or " INFO: " in line or stop.is_set()):
-            say(f"{name}: {text}")
+            echo(f"{name}: {text}")
 
     def show_coordinator(text: str) -> None:
         if is_online:  # its invitations are of no use to the user, but its restarts are
@@ -71,7 +71,7 @@ def local_deployment(
 
     def show_failure(future: Future[None]) -> None:
         if error := future.exception():
-            say(f"{error} Press Ctrl-C to end the run.")
+            echo(f"{error} Press Ctrl-C to end the run.")
 
     futures: list[Future[None]] = []
     with ExitStack() as stack:
@@ -80,19 +80,26 @@ def local_deployment(
         stack.enter_context(flower_variables(home))
         pool = stack.enter_context(ThreadPoolExecutor(len(names) + 1))
         stack.callback(stop.set)
-        say(f"Starting a coordinator and {format_count(len(names), 'site')} on this machine.")
+        echo(f"Starting a coordinator and {format_count(len(names), 'site')} on this machine.")
         address, relay = (HostPort(_LOOPBACK, free_port()) for _ in range(2))
         start([Coordinator(address, relay, names, home, show_coordinator, is_trial=True)])
         sites = []
         for name, config in zip(names, node_configs, strict=True):
-            invitation, own = read_invitation(home / f"{name}.invite"), partial(show, name)
+            invitation, show_site = read_invitation(home / f"{name}.invite"), partial(show, name)
             sites.append(
-                Site(invitation, HostPort(_LOOPBACK, 0), config, DEFAULT_MAX_MEMORY, own, own)
+                Site(
+                    invitation,
+                    HostPort(_LOOPBACK, 0),
+                    config,
+                    DEFAULT_MAX_MEMORY,
+                    show_site,
+                    show_site,
+                )
             )
         start(sites, _START_S + _SITE_START_S * len(sites))
         for future in futures:
             future.add_done_callback(show_failure)
-        say("All sites are online.")
+        echo("All sites are online.")
         is_online = True
         yield
 

@@ -1,4 +1,7 @@
-"""The checks of ``flwr-gossip join``: each failure is one line with its remedy."""
+"""Checks connectivity, TLS, versions, the clock and revocation before ``flwr-gossip join`` starts.
+
+Each failure is one line with its remedy.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class Revoked(RunError):
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
-    """A server's certificate, and the seconds by which this clock is certainly ahead of its own."""
+    """A server's certificate, and the seconds by which the local clock is certainly ahead."""
 
     certificate: x509.Certificate
     ahead_s: float
@@ -52,11 +55,11 @@ class _Answer:
 def check(invitation: Invitation) -> None:
     """Raise ``RunError`` with a line for each reason why this site cannot join."""
     superlink, relay = asyncio.run(_ask_both(invitation))
-    failures = [one for one in (superlink, relay) if isinstance(one, RunError)]
+    failures = [answer for answer in (superlink, relay) if isinstance(answer, RunError)]
     if isinstance(superlink, _Answer):
         failures += _differences(superlink)
     if failures:
-        is_temporary = all(isinstance(one, NoAnswer) for one in failures)
+        is_temporary = all(isinstance(failure, NoAnswer) for failure in failures)
         lines = dict.fromkeys(map(str, failures))
         raise (NoAnswer if is_temporary else RunError)("\n".join(lines))
     if refuses_key(invitation.address, invitation.ca, invitation.private_key(), invitation.node_id):
@@ -66,19 +69,19 @@ def check(invitation: Invitation) -> None:
 
 
 def _differences(answer: _Answer) -> list[RunError]:
-    found = []
+    errors = []
     theirs = versions_in(answer.certificate)
     for package, version in own_versions().items():
         other = sanitize(theirs.get(package, version))
         if other.split(".")[:2] != version.split(".")[:2]:
             text = f"{package} has the version {version} here, and {other} at the coordinator."
-            found.append(RunError(f"{text} Install that version here."))
+            errors.append(RunError(f"{text} Install that version here."))
     # The answer has whole seconds, so the clock may be up to one more ahead.
     if not -MOST_BEHIND_S + 1 < answer.ahead_s < MOST_AHEAD_S - 1:
         side = "ahead of" if answer.ahead_s > 0 else "behind"
         text = f"this clock is {time_text(abs(answer.ahead_s))} {side} the coordinator's."
-        found.append(RunError(f"{text} {SET_CLOCK}"))
-    return found
+        errors.append(RunError(f"{text} {SET_CLOCK}"))
+    return errors
 
 
 async def _ask_both(invitation: Invitation) -> tuple[_Answer | RunError, _Answer | RunError]:
@@ -95,7 +98,7 @@ async def _ask_both(invitation: Invitation) -> tuple[_Answer | RunError, _Answer
 
 
 async def _ask(name: str, address: HostPort, context: ssl.SSLContext) -> _Answer | RunError:
-    """Shake hands with a server on the way that the site will take; return what has failed."""
+    """Try a TLS handshake over the site's route to a server; return the answer or the error."""
     try:
         proxy = find_proxy(address)
     except FAULTS as error:
@@ -130,14 +133,14 @@ async def _ask(name: str, address: HostPort, context: ssl.SSLContext) -> _Answer
 
 async def _clock_ahead_s(connection: Connection) -> float:
     """Compare the clocks by the date of nginx's refusal. Flower 1.38 and 1.39 send none."""
-    before, head = time.time(), b""
+    sent_at, head = time.time(), b""
     with suppress(OSError, ValueError):
         await connection.send(b"HEAD / HTTP/1.0\r\n\r\n")
         head = await connection.receive(4096)
-        if found := _DATE.search(head):
-            theirs = parsedate_to_datetime(found[1].decode()).timestamp()
-            # Their time was read between ours before and now, and was rounded down.
-            return max(0.0, before - theirs - 1) + min(0.0, time.time() - theirs)
+        if match := _DATE.search(head):
+            server_time = parsedate_to_datetime(match[1].decode()).timestamp()
+            # The server read its clock between `sent_at` and now, and rounded down.
+            return max(0.0, sent_at - server_time - 1) + min(0.0, time.time() - server_time)
     return 0.0
 
 

@@ -1,4 +1,4 @@
-"""Asks the programs of this machine for a sign of life; each probe raises ``OSError`` without one.
+"""The watchdog's liveness probes for this machine's programs; a failed probe raises ``OSError``.
 
 A connection alone proves nothing, since the kernel accepts it for a program that hangs.
 """

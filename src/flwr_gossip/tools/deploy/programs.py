@@ -123,11 +123,11 @@ def end_leftovers(owner: Path) -> None:
     for number in (signal.SIGTERM, signal.SIGKILL):
         deadline = time.monotonic() + _LEFTOVER_GRACE_S
         signalled: set[int] = set()
-        while (found := _processes_of(owner)) and time.monotonic() < deadline:
-            for pid in found - signalled:
+        while (pids := _processes_of(owner)) and time.monotonic() < deadline:
+            for pid in pids - signalled:
                 with suppress(ProcessLookupError, PermissionError):
                     os.kill(pid, number)
-            signalled |= found
+            signalled |= pids
             time.sleep(POLL_S)
 
 
@@ -146,7 +146,7 @@ def locked(folder: Path, wait_s: float, refusal: str) -> Iterator[None]:
 
 def _processes_of(owner: Path) -> set[int]:
     mark = os.fsencode(f"\0{_OWNER}={owner}")
-    found = set()
+    pids = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has ended, or is another user's
             if (process / "comm").read_bytes() == b"nginx\n":  # it overwrites its environment
@@ -155,8 +155,8 @@ def _processes_of(owner: Path) -> set[int]:
                 variables = b"\0" + (process / "environ").read_bytes()
                 is_ours = mark + b"\0" in variables or mark + b"/" in variables
             if is_ours:
-                found.add(int(process.name))
-    return found - {os.getpid()}
+                pids.add(int(process.name))
+    return pids - {os.getpid()}
 
 
 def free_port(preferred: int = 0) -> int:
@@ -174,7 +174,7 @@ def flower_variables(home: Path | None = None) -> Iterator[None]:
     exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
     # Flower's programs call each other over HTTP, which must not go to a site's proxy.
     no_proxy = ",".join(filter(None, [exempt, "127.0.0.1", "localhost"]))
-    before = dict(os.environ)
+    old_environment = dict(os.environ)
     os.environ.update(
         FLWR_TELEMETRY_ENABLED="0",
         FLWR_DISABLE_UPDATE_CHECK="1",
@@ -191,4 +191,4 @@ def flower_variables(home: Path | None = None) -> Iterator[None]:
         yield
     finally:
         os.environ.clear()
-        os.environ.update(before)
+        os.environ.update(old_environment)

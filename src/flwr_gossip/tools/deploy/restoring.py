@@ -1,4 +1,7 @@
-"""Restores the installed copy of an approved app, which all runs share."""
+"""Restores the installed copy of the app that a site has approved with ``join --app``.
+
+All runs share that copy, so it is restored before each run.
+"""
 
 from __future__ import annotations
 
@@ -15,33 +18,33 @@ from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE
 from .app_content import is_code
 
 
-def restore(folder: Path, files: Mapping[str, bytes], say: Callable[[str], None]) -> None:
+def restore(folder: Path, files: Mapping[str, bytes], echo: Callable[[str], None]) -> None:
     """Give an installed app these ``files``, and no other code; raises ``OSError``.
 
     Edited files and added modules are moved aside. The app's other files stay.
     """
     parents = {str(parent) for name in files for parent in PurePosixPath(name).parents}
-    kept = Path(f"{folder.parent}.{time.time_ns()}.kept")
-    moved = []
-    for place, folders, names in os.walk(folder):
-        for path in (Path(place, name) for name in (*folders, *names)):
+    backup = Path(f"{folder.parent}.{time.time_ns()}.kept")
+    moved_names = []
+    for directory, folders, names in os.walk(folder):
+        for path in (Path(directory, name) for name in (*folders, *names)):
             name = path.relative_to(folder).as_posix()
             if path.name == "__pycache__" and not path.is_symlink() and path.is_dir():
                 shutil.rmtree(path)  # Python would trust bytecode with the right size and time
             elif name in (PROJECT, WRAPPER_FILE):  # Flower's version, or an earlier one of ours
                 path.unlink()
             elif _is_foreign(path, files.get(name), name in parents):
-                (kept / name).parent.mkdir(parents=True, exist_ok=True)
-                path.rename(kept / name)
-                moved.append(name)
+                (backup / name).parent.mkdir(parents=True, exist_ok=True)
+                path.rename(backup / name)
+                moved_names.append(name)
     for name, content in files.items():
         if not (folder / name).exists():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             write_atomic(folder / name, [content])
-    if moved:
-        say(
-            f"Restored the installed app. Edited or added, and now in {kept}: "
-            f"{format_list(moved, 20)}."
+    if moved_names:
+        echo(
+            f"Restored the installed app. Edited or added, and now in {backup}: "
+            f"{format_list(moved_names, 20)}."
         )
 
 

@@ -1,4 +1,4 @@
-"""Runs an invited site: a SuperNode and its peer, which are restarted together.
+"""Supervises a site for ``flwr-gossip join``: a SuperNode and its peer, which restart together.
 
 A line of Flower's log tells that the site is online, and a later Flower may word it differently. So
 if it has not come after a minute, the SuperNode's output is shown. ``join`` then leaves the
@@ -77,7 +77,7 @@ def site_folder(invitation: Invitation) -> Path:
 
 @dataclass(slots=True)
 class _Output:
-    """Holds back a SuperNode's output until it is online or late: we explain a refusal better."""
+    """Buffers a SuperNode's output until it is online or late: we explain a refusal better."""
 
     show: Callable[[str], None]
     marker: str = ""
@@ -102,8 +102,8 @@ class _Output:
             if self.is_late:
                 self.show(line)
             elif self.is_online:
-                for one in self.held:
-                    self.show(one)
+                for buffered_line in self.held:
+                    self.show(buffered_line)
             if self.is_online:
                 self.held.clear()
 
@@ -160,7 +160,7 @@ class Site:
             was_online, refused_at = False, None
             pause_s = 0.0
             while self._passes_checks(folder, stop, was_online):
-                began = time.monotonic()
+                started_at = time.monotonic()
                 output, part, ending = self._run(folder, stop, on_online)
                 if stop.is_set():
                     return
@@ -169,29 +169,29 @@ class Site:
                     if refused_at is None:
                         refused_at = time.monotonic()
                         self.echo(_STILL_ONLINE.format(name, ONLINE_S))
-                    if began - refused_at <= ONLINE_S:
+                    if started_at - refused_at <= ONLINE_S:
                         stop.wait(RESTART_S)
                         continue
                     failure = _TAKEN.format(name)
-                    may_pass = was_online
+                    may_retry = was_online
                 elif output.has(_WRONG_CLOCK):
                     failure = f"the SuperLink refuses this clock. {preflight.SET_CLOCK}"
-                    may_pass = was_online
+                    may_retry = was_online
                 else:
                     refused_at = None
                     failure = f"the {part} did not start. It {ending}"
                     if output.is_online or output.has_run_long:  # its last lines were shown
                         was_online = True
                         failure = f"the {part} {ending.splitlines()[0]}"
-                    may_pass = was_online or (folder / _JOINED).exists() or output.has(_PORT_TAKEN)
-                if not may_pass:
+                    may_retry = was_online or (folder / _JOINED).exists() or output.has(_PORT_TAKEN)
+                if not may_retry:
                     raise RunError(failure)
-                pause_s = next_pause(pause_s, time.monotonic() - began)
+                pause_s = next_pause(pause_s, time.monotonic() - started_at)
                 self.echo(f"Starting again in {pause_s:.0f} s: {failure}")
                 stop.wait(pause_s)
 
     def _passes_checks(self, folder: Path, stop: threading.Event, was_online: bool) -> bool:
-        """Return False after ``stop``. A site that has joined before waits for its coordinator."""
+        """Run the checks; False after ``stop``. A returning site waits for its coordinator."""
         remind_at = 0.0
         while not stop.is_set():
             try:
@@ -212,7 +212,7 @@ class Site:
     def _run(
         self, folder: Path, stop: threading.Event, on_online: Callable[[], None]
     ) -> tuple[_Output, str, str]:
-        """Run the site until ``stop`` or a part ends; return the output, that part and its end."""
+        """Run until ``stop`` or a program exits; return output, program name and exit report."""
         apps, marker = (str(folder / "apps"), secrets.token_hex()) if self.approval else ("", "")
         output, is_announced = _Output(self.show, marker), False
         variables = {

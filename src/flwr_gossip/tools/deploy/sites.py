@@ -127,20 +127,22 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
     with locked(folder, _WAIT_S, "{}"):
         record = read_record(folder / RECORD)
         check_new(names, record, out)
-        places = {name: (one.partition, one.num_partitions) for name, one in record.sites.items()}
-        total = len({*places, *names})
+        partitions = {
+            name: (site.partition, site.num_partitions) for name, site in record.sites.items()
+        }
+        total = len({*partitions, *names})
         for name in names:
-            places.setdefault(name, (len(places), total))
+            partitions.setdefault(name, (len(partitions), total))
         for name in names:
             key, public = new_key()
             write_atomic(folder / "new-site.pub", [public])
             node_id = Flwr(CONNECTION).register(folder / "new-site.pub")
             ca = (folder / CA).read_text("ascii")
             invitation = Invitation(
-                name, *places[name], node_id, key, record.address, record.relay, ca
+                name, *partitions[name], node_id, key, record.address, record.relay, ca
             )
             # The record comes first, so that every invitation can be revoked after a crash.
-            sites = record.sites | {name: InvitedSite(*places[name], node_id)}
+            sites = record.sites | {name: InvitedSite(*partitions[name], node_id)}
             record = replace(record, sites=sites)
             record.write(folder / RECORD)
             write_atomic(out / f"{name}.invite", [invitation.text().encode()], durable=True)
@@ -150,7 +152,10 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
 
 def describe(written: dict[Path, Invitation]) -> str:
     """Return what the operator must know about new invitations."""
-    lines = [f"    {file}  (partition-id {one.partition})\n" for file, one in written.items()]
+    lines = [
+        f"    {file}  (partition-id {invitation.partition})\n"
+        for file, invitation in written.items()
+    ]
     return (
         f"Wrote these invitations:\n{''.join(lines)}Each is a secret. Send it to its site over a "
         "private channel, and then delete it here. The site runs: flwr-gossip join FILE --direct\n"
@@ -182,8 +187,8 @@ def site_table(folder: Path) -> str:
     rows = [_HEADER]
     slow = []
     labels = {site.node_id: (name, str(site.partition)) for name, site in sites.items()}
-    for node_id, known in nodes.items():
-        if known.status != "unregistered":
+    for node_id, registered in nodes.items():
+        if registered.status != "unregistered":
             labels.setdefault(node_id, ("(by hand)", "-"))
     for node_id, (name, partition) in labels.items():
         node = nodes.get(node_id)

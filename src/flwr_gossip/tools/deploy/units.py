@@ -1,4 +1,4 @@
-"""Writes the systemd unit that runs a command as this user, in this folder.
+"""Generates the systemd unit for ``--systemd``, which runs a command as this user, in this folder.
 
 NVIDIA's driver loads its modules and creates its device files with the setuid program
 ``nvidia-modprobe``, which ``NoNewPrivileges`` blocks. So root runs it first. This follows that
@@ -113,7 +113,7 @@ def unit(words: Sequence[str], folder: Path, has_low_port: bool) -> str:
     )
     arguments = [word.replace("$", "$$") for word in words]
     # An app can write proxy.env, and maybe a folder of libraries. Root would then load its code.
-    is_unsafe_for_root = proxies or any(one.startswith("LD_") for one in variables)
+    is_unsafe_for_root = proxies or any(variable.startswith("LD_") for variable in variables)
     return _UNIT.format(
         gpu="" if is_unsafe_for_root else _GPU,
         gpu_unit=_GPU_UNIT if is_unsafe_for_root else "",
@@ -132,7 +132,7 @@ def _quoted(word: str) -> str:
     """Return a word as systemd.syntax(7) quotes it."""
     if re.fullmatch(r"[\w/=:,.-]+", word):
         return word
-    escaped = re.sub(r'["\\\x00-\x1f\x7f]', lambda one: f"\\x{ord(one[0]):02x}", word)
+    escaped = re.sub(r'["\\\x00-\x1f\x7f]', lambda match: f"\\x{ord(match[0]):02x}", word)
     return f'"{escaped.replace("%", "%%")}"'
 
 

@@ -67,34 +67,35 @@ class Symptom:
 
 def symptoms_of(pid: int, processes: Sequence[ProcessStatus], answers: int) -> list[Symptom]:
     """Return the symptoms of the program ``pid``, which has answered that many probes."""
-    found = [Symptom(pid, "it does not answer", SILENT_S, answers)]
+    symptoms = [Symptom(pid, "it does not answer", SILENT_S, answers)]
     for process in processes:
         subject = f"its process {process.pid} ({process.name})"
         if process.state == "T":
-            found.append(Symptom(process.pid, f"{subject} is frozen", FROZEN_S, process.wakeups))
+            symptoms.append(Symptom(process.pid, f"{subject} is frozen", FROZEN_S, process.wakeups))
         elif process.state == "Z" and process.parent == pid:
             # Flower neither waits for its SuperExec nor replaces it, and no app starts without one.
-            found.append(Symptom(pid, f"{subject} has died", 2 * CHECK_S))
+            symptoms.append(Symptom(pid, f"{subject} has died", 2 * CHECK_S))
         elif process.name == _SUPEREXEC and process.wakeups:  # some sandboxes always report 0
             # It asks for work every second, even while an app runs.
             is_busy = process.state in "RD"
-            found.append(Symptom(pid, f"{subject} hangs", SILENT_S, process.wakeups, is_busy))
-    return found
+            symptoms.append(Symptom(pid, f"{subject} hangs", SILENT_S, process.wakeups, is_busy))
+    return symptoms
 
 
 def aged(
     ages: Mapping[Symptom, float], symptoms: Sequence[Symptom], step_s: float, is_busy: bool
 ) -> dict[Symptom, float]:
-    """Return the seconds that count for each of the current symptoms, ``step_s`` after ``ages``."""
+    """Return the age in seconds of each current symptom, ``step_s`` after ``ages``."""
     return {
-        one: ages.get(one, 0.0) + step_s * (_BUSY_SHARE if is_busy or one.is_busy else 1)
-        for one in symptoms
+        symptom: ages.get(symptom, 0.0)
+        + step_s * (_BUSY_SHARE if is_busy or symptom.is_busy else 1)
+        for symptom in symptoms
     }
 
 
 def has_no_app(processes: Sequence[ProcessStatus]) -> bool:
     """Return whether a SuperNode's only descendant is an idle SuperExec."""
-    alive = [(one.name, one.state) for one in processes[1:] if one.state != "Z"]
+    alive = [(process.name, process.state) for process in processes[1:] if process.state != "Z"]
     return alive == [(_SUPEREXEC, "S")]
 
 
@@ -102,13 +103,13 @@ class Watchdog:
     """Watches a program until it ends. ``probe`` raises ``OSError`` unless the program answers."""
 
     def __init__(
-        self, name: str, program: Program, probe: Callable[[], None], say: Callable[[str], None]
+        self, name: str, program: Program, probe: Callable[[], None], echo: Callable[[str], None]
     ) -> None:
         self._program = program
         self._answers = 0
         # The probe has its own thread, so that it can wait for a very late answer.
         threading.Thread(target=self._ask, args=[probe], daemon=True).start()
-        threading.Thread(target=self._watch, args=[name, say], daemon=True).start()
+        threading.Thread(target=self._watch, args=[name, echo], daemon=True).start()
 
     def _ask(self, probe: Callable[[], None]) -> None:
         while not self._program.has_ended:
@@ -117,7 +118,7 @@ class Watchdog:
                 self._answers += 1
             time.sleep(_PROBE_S)
 
-    def _watch(self, name: str, say: Callable[[str], None]) -> None:
+    def _watch(self, name: str, echo: Callable[[str], None]) -> None:
         pid = self._program.pid
         ages: dict[Symptom, float] = {}
         while not self._program.has_ended:
@@ -127,7 +128,7 @@ class Watchdog:
             for symptom, age_s in ages.items():
                 if age_s < symptom.limit_s:
                     continue
-                say(f"Fault in {name}: {symptom.text}. Ending process {symptom.pid}.")
+                echo(f"Fault in {name}: {symptom.text}. Ending process {symptom.pid}.")
                 if symptom.pid == pid:
                     self._program.end()
                     return
@@ -165,10 +166,10 @@ def _parent(pid: str, inode: int) -> int:
 
 
 def _status(pid: int) -> ProcessStatus:
-    found = _STATUS.match(Path(f"/proc/{pid}/status").read_text(errors="replace"))
-    if not found:
+    match = _STATUS.match(Path(f"/proc/{pid}/status").read_text(errors="replace"))
+    if not match:
         raise ProcessLookupError(pid)
-    name, state, parent, wakeups = found.groups()
+    name, state, parent, wakeups = match.groups()
     return ProcessStatus(pid, int(parent), name, state, int(wakeups))
 
 

@@ -1,1 +1,1 @@
-"""Stores a node's update, and lets it stand in for a late one."""
+"""Stores a node's update, and reuses it in the rounds in which that node is late."""

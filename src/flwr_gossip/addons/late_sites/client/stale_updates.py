@@ -1,6 +1,9 @@
-"""Lets the newest updates of late nodes stand in for their models in an ordered mean.
+"""Substitutes stale updates for the models of stragglers when a client computes a mean.
 
-A late node i has trained h_i from z_i, and the round began from z. If a way of averaging asks for
+This serves the option ``wait_for``, for means that the ServerApp directs. A late node's peer stores
+its newest update in *shards*, one for each part of the model.
+
+A late node i has trained h_i from z_i, and the round began from z. If the averaging code fetches
 that node's model or a part of it, it gets::
 
     h_i + c (z - z_i)          c = min(1, 0.5 / sum_i s_i (d_i - 1))
@@ -12,7 +15,7 @@ and only the update u = h_i - z_i is fetched. That adds one update d_i times, wh
 nodes have much of the weight. An array that the training has not changed is taken from z.
 
 Only weights are reused. All other arrays, such as BatchNorm's statistics, are averaged over the
-nodes that were on time: an old step can take a variance below zero. So a stand-in notes that it is
+nodes that were on time: an old step can take a variance below zero. So a substitute is marked as
 late, and has no weight in their sums.
 
 Weights may be a variance too, if they began without a negative number, and have none in z or after
@@ -64,17 +67,17 @@ from .stored_updates import (
 
 
 class StaleUpdatePeerClient:
-    """A :class:`.PeerClient` that never asks another one for the late models of a ``mean``."""
+    """Wraps a :class:`.PeerClient`, and builds the late models of ``mean`` from stale updates."""
 
     def __init__(
         self,
-        link: PeerClient,
+        peer_client: PeerClient,
         mean: ModelAtNodes,
         parts: ModelParts,
         validator: ModelValidator,
         timeouts: FetchTimeouts,
     ) -> None:
-        self._link = link
+        self._link = peer_client
         self._mean = mean
         self._parts = parts
         self._validator = validator
@@ -86,7 +89,7 @@ class StaleUpdatePeerClient:
             for slot, update in mean.stand_ins.items()
             if update and slot in mean.weights
         }
-        self._joined: dict[int, dict[int, Model | Missing]] = {}  # by place, of the latest node
+        self._joined: dict[int, dict[int, Model | Missing]] = {}  # by buffer, for the latest node
         self._findings: set[tuple[Finding, str]] = set()
 
     def __getattr__(self, name: str) -> Any:
@@ -103,151 +106,156 @@ class StaleUpdatePeerClient:
         oldest: int = 0,
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
-        """Yield the answers; pieces of updates are fetched together with all other messages."""
-        asked = [self._asked_for(id) for id in wants]
-        answers = iter(self._link.fetch_each(list(chain(*asked)), timeouts, oldest, into))
-        for id, instead in zip(wants, asked, strict=True):
-            if not instead:
+        """Yield the answers; shards of updates are fetched together with all other messages."""
+        requests = [self._asked_for(id) for id in wants]
+        answers = iter(self._link.fetch_each(list(chain(*requests)), timeouts, oldest, into))
+        for id, requested in zip(wants, requests, strict=True):
+            if not requested:
                 yield Missing(id, "known", f"node {id.node} is still training")
-            elif instead == [id]:
+            elif requested == [id]:
                 yield next(answers)
             else:
-                yield self._stand_in(id, [next(answers) for _ in instead])
+                yield self._stand_in(id, [next(answers) for _ in requested])
 
     def completed(self, mixed: Mixed) -> Mixed:
-        """Return an average of the mean's models, with what the ServerApp is to learn of it."""
+        """Add the findings to ``mixed``, and do not report left-out late nodes as missing."""
         mean = self._mean
         left_out = mean.stand_ins.keys() - mean.weights.keys()  # the ServerApp knows them
         missing = [
-            one for one in mixed.missing if one.round != mean.round or one.slot not in left_out
+            model
+            for model in mixed.missing
+            if model.round != mean.round or model.slot not in left_out
         ]
         return replace(mixed, missing=missing, findings=mixed.findings | self._findings)
 
     def _asked_for(self, id: ModelId) -> list[ModelId]:
-        """Return the ids to fetch for ``id``; none if it is of a late node without an update."""
+        """Return the ids to fetch for ``id``; none for a late node without an update."""
         is_trained = id.round == self._mean.round and id.kind in (Kind.HALF_STEP, Kind.PART)
         if not is_trained or id.node not in self._slots:
             return [id]
         if id.node not in self._updates:
             return []
-        place = self._updates[id.node].place
-        places = [place, model_buffer(place)] if self._mean.catch_up < 1 else [place]
-        return [shard_id(id.node, one, self._number(id)) for one in places]
+        buffer = self._updates[id.node].place
+        buffers = [buffer, model_buffer(buffer)] if self._mean.catch_up < 1 else [buffer]
+        return [shard_id(id.node, buffer, self._number(id)) for buffer in buffers]
 
     def _number(self, id: ModelId) -> int:
         """Return which part of its model ``id`` is."""
-        names = self._parts.part_slots(self._slots[id.node], id.round)
-        return names.index(id.slot) if id.kind == Kind.PART else 0
+        part_slots = self._parts.part_slots(self._slots[id.node], id.round)
+        return part_slots.index(id.slot) if id.kind == Kind.PART else 0
 
     def _stand_in(self, id: ModelId, fetched: Sequence[Model | Missing]) -> Model | Missing:
-        """Return the message ``id``, from the answers to :meth:`_asked_for`."""
+        """Build the model or part ``id`` from the shards that :meth:`_ids_to_fetch` has named."""
         slot, signature = self._slots[id.node], self._parts.signature
         update = self._updates[id.node]
-        cut = cuts_of(self._parts, slot, id.round)[self._number(id)]
-        piece = self._piece(id.node, update.place, cut, fetched[0])
-        if isinstance(piece, Missing):
-            return Missing(id, piece.kind, piece.reason)
+        shard_spec = cuts_of(self._parts, slot, id.round)[self._number(id)]
+        shard = self._piece(id.node, update.place, shard_spec, fetched[0])
+        if isinstance(shard, Missing):
+            return Missing(id, shard.kind, shard.reason)
         try:
-            notes = ModelMetadata.of(piece, id.node, signature)
+            metadata = ModelMetadata.of(shard, id.node, signature)
         except WireError as error:
             return Missing(id, "damaged", f"the update of node {id.node}: {error}")
         model = dict(self._start)
         if id.kind == Kind.PART:
             model = self._parts.part(id.round, id.slot, of_slot=slot).of(model)
         catch_up = self._mean.catch_up
-        # Without h, the stand-in is z + c u, which is stable too.
+        # Without h, the substitute is z + c u, which is stable too.
         trained: Model | Missing = model
-        if catch_up < 1 and has_model(piece):
-            trained = self._piece(id.node, model_buffer(update.place), cut, fetched[1])
+        if catch_up < 1 and has_model(shard):
+            trained = self._piece(id.node, model_buffer(update.place), shard_spec, fetched[1])
         if isinstance(trained, Missing):
             return Missing(id, trained.kind, trained.reason)
-        signed = signed_in(piece, signature)
-        for name, step in piece.items():
+        signed = signed_in(shard, signature)
+        for name, step in shard.items():
             z = model.get(name)
             fits = z is not None and _fits(step, z) and _fits(trained.get(name), z)
             if z is None or not fits or not self._validator.roles.is_trained(name, z):
                 return Missing(id, "refused", f"the update of node {id.node} has other arrays")
-            moved = np.add(z.reshape(-1), step.reshape(-1))
+            updated = np.add(z.reshape(-1), step.reshape(-1))
             if catch_up < 1:
                 h = trained[name].reshape(-1)
-                moved = (h + catch_up * (moved - h)).astype(z.dtype, copy=False)
-            moved = moved.reshape(z.shape)
-            model[name] = moved if name in signed else self._kept_positive(name, moved, z)
-        for name in ties.omitted_ties(notes.tied, signature) & model.keys():
+                updated = (h + catch_up * (updated - h)).astype(z.dtype, copy=False)
+            updated = updated.reshape(z.shape)
+            model[name] = updated if name in signed else self._kept_positive(name, updated, z)
+        for name in ties.omitted_ties(metadata.tied, signature) & model.keys():
             if id.kind == Kind.PART:
                 del model[name]
             else:
-                model[name] = model[notes.tied[name]]
-        own = ModelMetadata(
-            examples=update.examples, late_share=1.0, names=notes.names, tied=notes.tied
+                model[name] = model[metadata.tied[name]]
+        late_metadata = ModelMetadata(
+            examples=update.examples, late_share=1.0, names=metadata.names, tied=metadata.tied
         )
-        return own.attached_to(model, signature)
+        return late_metadata.attached_to(model, signature)
 
-    def _kept_positive(self, name: str, moved: Array, z: Array) -> Array:
-        """Return a ``moved`` part of z, without the steps that would spoil a possible variance."""
+    def _kept_positive(self, name: str, updated: Array, z: Array) -> Array:
+        """Return an ``updated`` part of z, without steps that would spoil a possible variance."""
         roles = self._validator.roles
-        if not roles.is_positive(name, self._start[name]):  # all of z, so that all parts agree
-            return moved
-        kept = roles.kept_positive(name, moved, z)
-        if kept is not moved:
+        # Test all of z, so that all parts agree.
+        if not roles.is_positive(name, self._start[name]):
+            return updated
+        positive = roles.kept_positive(name, updated, z)
+        if positive is not updated:
             self._findings.add(("update kept positive", name))
-        return kept
+        return positive
 
     def _piece(
-        self, node: int, place: int, cut: ShardSpec, fetched: Model | Missing
+        self, node: int, buffer: int, shard_spec: ShardSpec, fetched: Model | Missing
     ) -> Model | Missing:
-        """Return a cut of an update or its model: usually the piece that was ``fetched``."""
+        """Return the ``fetched`` shard if it matches; else slice it from the joined shards."""
         if isinstance(fetched, Missing):
             if fetched.kind != "dropped":  # else the update may only have fewer pieces
                 return fetched
-        elif is_of_round(fetched, self._updates[node].round) and has_shard_spec(fetched, cut):
+        elif is_of_round(fetched, self._updates[node].round) and has_shard_spec(
+            fetched, shard_spec
+        ):
             return fetched
         if node not in self._joined:
             self._joined = {node: {}}
-        if place not in self._joined[node]:
-            self._joined[node][place] = self._whole(node, place)
-        whole = self._joined[node][place]
-        if isinstance(whole, Missing):
-            return whole
-        piece = {name: whole[name][where] for name, where in cut if name in whole}
-        return with_metadata(piece, **raw_metadata_of(whole))
+        if buffer not in self._joined[node]:
+            self._joined[node][buffer] = self._whole(node, buffer)
+        joined = self._joined[node][buffer]
+        if isinstance(joined, Missing):
+            return joined
+        shard = {name: joined[name][where] for name, where in shard_spec if name in joined}
+        return with_metadata(shard, **raw_metadata_of(joined))
 
-    def _whole(self, node: int, place: int) -> Model | Missing:
-        """Return the flattened arrays of all pieces, with the metadata of the first."""
+    def _whole(self, node: int, buffer: int) -> Model | Missing:
+        """Fetch all shards, and join their flat arrays; keep the first shard's metadata."""
         update = self._updates[node]
-        id = partial(shard_id, node, place)
+        id = partial(shard_id, node, buffer)
         (first,) = self._link.fetch([id(0)], self._timeouts)
         if isinstance(first, Missing):
             return first
-        others = [id(number) for number in range(1, num_shards(first))]
+        other_ids = [id(number) for number in range(1, num_shards(first))]
         slices: dict[str, list[Array]] = {}
-        for piece in [first, *self._link.fetch(others, self._timeouts)]:
-            if isinstance(piece, Missing):
-                return piece
-            if not is_of_round(piece, update.round):
+        for shard in [first, *self._link.fetch(other_ids, self._timeouts)]:
+            if isinstance(shard, Missing):
+                return shard
+            if not is_of_round(shard, update.round):
                 reason = f"node {node} no longer has its update of round {update.round}"
                 return Missing(id(0), "dropped", reason)
-            for name, array in piece.items():
+            for name, array in shard.items():
                 slices.setdefault(name, []).append(array.reshape(-1))
-        whole = {name: np.concatenate(arrays) for name, arrays in slices.items()}
-        return with_metadata(whole, **raw_metadata_of(first))
+        joined = {name: np.concatenate(arrays) for name, arrays in slices.items()}
+        return with_metadata(joined, **raw_metadata_of(first))
 
     @cached_property
     def _start(self) -> Model:
-        """The model z from which the round began, from the own peer if that has it."""
+        """The model z from which the round began, preferably from the local peer."""
         start, node = self._mean.start or ModelAtNodes(), self._link.context.node
         if start.number == INITIAL_NUMBER:
             return initial_arrays(self._link, self._timeouts)
-        has_own = node in self._active and node not in self._slots
+        has_local = node in self._active and node not in self._slots
         advice = "Check that this peer can reach theirs."
-        for holder in dict.fromkeys([*([node] if has_own else []), *start.holders]):
+        for holder in dict.fromkeys([*([node] if has_local else []), *start.holders]):
             id = ModelId(start.stored, start.number, holder, Kind.ORDERED)
             (answer,) = self._link.fetch([id], without_waiting(self._timeouts))
-            if isinstance(found := self._validator.accept(id, answer), ValidModel):
-                # An own copy that lacks models may have lost the vote.
-                if holder in start.holders or not found.metadata.missing_slots:
-                    return found.model
-            elif found.kind == "dropped":
+            if isinstance(validated := self._validator.accept(id, answer), ValidModel):
+                # A local copy with missing models may have lost the vote.
+                if holder in start.holders or not validated.metadata.missing_slots:
+                    return validated.model
+            elif validated.kind == "dropped":
                 advice = "This node began so late that they no longer had it."
         raise PeerError(
             f"no node has delivered the model from which round {self._mean.round} began; it was at "

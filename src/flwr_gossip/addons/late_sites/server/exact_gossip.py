@@ -1,4 +1,8 @@
-"""The loop of Gossip with ``wait_for``, in which no plan can say who is on time."""
+"""The ServerApp's loop for Gossip with ``wait_for``, which does not wait for stragglers.
+
+No plan can predict who is on time, so the ServerApp orders each round separately, and then directs
+the nodes to average their models.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,9 @@ class ExactGossip:
         """Let all nodes that can do so train, and order the mean of their models."""
         run, steps, roster = self._run, self._steps, self._run.roster
         planned = roster.live.intersection(run.state.plan.live_in(round) or roster.live)
-        online = run.runtime.time.offered([roster.members[one].node_id for one in sorted(planned)])
+        online = run.runtime.time.offered(
+            [roster.members[node].node_id for node in sorted(planned)]
+        )
         tasks = dict.fromkeys(sorted(map(roster.node_of, online)), Task())
         records = self._hooks.train_records(SegmentOrder(first=round, last=round, tasks=tasks))
         nodes = [node for node in tasks if records.by_node is None or node in records.by_node]

@@ -1,4 +1,4 @@
-"""The orders that ``wait_for`` has closed before their nodes had replied.
+"""Tracks at the ServerApp the orders that ``wait_for`` has closed before their nodes replied.
 
 A late training is collected by the order of a later round, or given up. A late evaluation is given
 up at once, but its node gets the next order only when it is free: that order's model might be gone
@@ -40,7 +40,10 @@ def has_result(reported: Reported) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class LateOrder:
-    """An order at which a node still works; it is overdue at the ``deadline`` of its stopwatch."""
+    """An order on which a node still works. ``is_wanted`` is True if its result may be collected.
+
+    It is overdue when its ``stopwatch`` reaches the ``deadline``.
+    """
 
     request: WorkRequest
     message: Message
@@ -85,7 +88,7 @@ class LateOrder:
 
 @dataclass(slots=True)
 class LateOrders:
-    """The ``orders`` at which the nodes of a run still work, and the wait for the latest one."""
+    """A run's unfinished ``orders`` by node, and the state of the wait for the latest order."""
 
     roster: Roster
     orders: dict[int, LateOrder] = field(default_factory=dict)
@@ -97,9 +100,9 @@ class LateOrders:
     _held: dict[int, tuple[WorkRequest, Message]] = field(init=False)
     _count: ReadyCount = field(init=False)
 
-    def wait(self, closing: EarlyCutoff, pending: PendingMessages, timeout_s: float) -> Self:
-        """Begin the wait for an order. It includes the late ones whose nodes have not left."""
-        self.early_cutoff = closing
+    def wait(self, early_cutoff: EarlyCutoff, pending: PendingMessages, timeout_s: float) -> Self:
+        """Begin the wait for an order, and carry over the late orders of live nodes."""
+        self.early_cutoff = early_cutoff
         self._pending = pending
         self._timeout_s = timeout_s
         self._unread = PendingMessages(self.roster.grid)
@@ -108,19 +111,25 @@ class LateOrders:
             if not order.is_for_live_node(self.roster):
                 self._forget(order)
                 continue
-            is_wanted = order.is_wanted and (closing.earlier is None or node in closing.earlier)
+            is_wanted = order.is_wanted and (
+                early_cutoff.earlier is None or node in early_cutoff.earlier
+            )
             self.orders[node] = replace(order, is_wanted=is_wanted)
             if not is_wanted:
                 self._unread.add(order.message)
-            elif closing.earlier is not None:
+            elif early_cutoff.earlier is not None:
                 pending.add(order.message)
         return self
 
     @property
     def earlier(self) -> dict[int, WorkRequest]:
         """Node -> its request, for the earlier trainings that count for this order."""
-        wanted = self.early_cutoff.earlier or ()
-        return {n: one.request for n, one in self.orders.items() if one.is_wanted and n in wanted}
+        counted_nodes = self.early_cutoff.earlier or ()
+        return {
+            n: order.request
+            for n, order in self.orders.items()
+            if order.is_wanted and n in counted_nodes
+        }
 
     @property
     def is_closed(self) -> bool:
@@ -128,7 +137,7 @@ class LateOrders:
         return time.monotonic() >= self._count.closes_at
 
     def begin(self, outgoing: Sequence[tuple[WorkRequest, Message]]) -> None:
-        """Take the messages of this order; :meth:`advance` sends them."""
+        """Queue the messages of this order; :meth:`advance` sends them."""
         self._held = {request.node: (request, message) for request, message in outgoing}
         self._count = ReadyCount(
             self.early_cutoff.share, self._held, self.earlier, time.monotonic()
@@ -146,23 +155,23 @@ class LateOrders:
         return [unavailable(message) for message in refused]
 
     def add(self, node: int, reported: Reported | None) -> None:
-        """Take note of a reply that was read."""
+        """Count a node's reply toward the cutoff, and drop its order."""
         self.orders.pop(node, None)
         self._count.add(node, reported is not None and has_result(reported), time.monotonic())
 
     def end(self, silent: Collection[int]) -> tuple[StillWorking, set[int]]:
-        """Return the nodes that work on, and those that are overdue.
+        """Finish the wait, and return the nodes that keep working and the overdue nodes.
 
         The ``silent`` nodes have not replied to this order. They are late only if it has closed.
         """
         # An evaluation does not read the replies to trainings, which may have come in time.
         trains = self.early_cutoff.earlier is not None
-        polled = {n: one for n, one in self.orders.items() if trains or not one.is_wanted}
-        overdue = {n for n, one in polled.items() if one.is_overdue}
+        polled = {n: order for n, order in self.orders.items() if trains or not order.is_wanted}
+        overdue = {n for n, order in polled.items() if order.is_overdue}
         overdue.update(() if self.is_closed else silent)
         for node in overdue & self.orders.keys():
             self._forget(self.orders.pop(node))
-        training = frozenset(node for node, one in self.orders.items() if one.is_training)
+        training = frozenset(node for node, order in self.orders.items() if order.is_training)
         evaluating = frozenset(self.orders) - training
         return StillWorking(frozenset(silent) - overdue, training, evaluating), overdue
 
@@ -173,7 +182,9 @@ class LateOrders:
         """
         roster = self.roster
         self._unread = PendingMessages(roster.grid)
-        self.orders = {n: one for n, one in self.orders.items() if one.is_for_live_node(roster)}
+        self.orders = {
+            n: order for n, order in self.orders.items() if order.is_for_live_node(roster)
+        }
         for order in self.orders.values():
             self._unread.add(order.message)
         self._drop_ended()
@@ -184,7 +195,7 @@ class LateOrders:
         roster.log_exchange()
 
     def _drop_ended(self) -> None:
-        """Drop the orders whose unread replies have come, and record the failures in these."""
+        """Drop the abandoned orders whose replies have arrived, and record any failures."""
         for reply in self._unread.pull():
             node = self.roster.node_of(reply.metadata.src_node_id)
             order = self.orders.pop(node, None)

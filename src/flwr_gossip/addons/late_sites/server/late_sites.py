@@ -1,6 +1,6 @@
-"""The ServerApp's account of ``wait_for``: who is late, and which update stands in for each node.
+"""The ServerApp's bookkeeping for ``wait_for``: the stragglers, and their stale updates.
 
-A reply counts for the round in which it arrives. The node's update then stands in for it in each
+A reply counts for the round in which it arrives. The node's update then replaces its model in each
 of the next 20 rounds in which it is late. The rounds count from that arrival, so that a very slow
 site's data stay in the model until it replies again.
 
@@ -55,7 +55,7 @@ _TIMELY_ONLY = (
 
 @dataclass(frozen=True, slots=True)
 class Attendance:
-    """The nodes of one round. Each dict is by slot."""
+    """Which nodes of a round have replied, and which are late. Each mapping is keyed by slot."""
 
     round: int = 0
     nodes: Sequence[int] = ()
@@ -63,32 +63,36 @@ class Attendance:
     replied: Mapping[int, Update] = field(default_factory=dict)
     """The updates that have arrived in this round."""
     late: Mapping[int, Update | None] = field(default_factory=dict)
-    """The nodes that were too late for this round, with the updates that stand in for them."""
+    """The nodes that were too late for this round, with their stale updates, if any."""
     reuses: bool = False
     """False if late nodes are left out, so that no node stores its updates."""
 
     @property
     def stand_ins(self) -> dict[int, Update | None]:
-        """The slots without a model of this round that have not failed."""
-        earlier = {slot: one for slot, one in self.replied.items() if one.round < self.round}
-        return dict(sorted({**self.late, **earlier}.items()))
+        """Slot -> its stale update, if the slot has neither failed nor a model of this round."""
+        stale = {slot: update for slot, update in self.replied.items() if update.round < self.round}
+        return dict(sorted({**self.late, **stale}.items()))
 
     def completed(self, weights: Mapping[int, float]) -> dict[int, float] | None:
-        """Return the weights of some replies with those of the late nodes' updates.
+        """Return the ``weights`` of some replies, extended by weights for the stale updates.
 
-        The result is None if they are not in proportion to the examples, since nobody knows then
-        what weight a node without a reply would have got.
+        The result is None if updates are reused and the weights are not proportional to the
+        examples, since the weight of a node without a reply is then unknown.
         """
-        reused = {slot: one.examples for slot, one in self.late.items() if one and one.examples}
+        reused = {
+            slot: update.examples
+            for slot, update in self.late.items()
+            if update and update.examples
+        }
         ratios = [self.replied[slot].examples / weight for slot, weight in weights.items()]
-        if self.reuses and not all(isclose(one, ratios[0], rel_tol=1e-5) for one in ratios):
+        if self.reuses and not all(isclose(ratio, ratios[0], rel_tol=1e-5) for ratio in ratios):
             return None
         if not ratios[0]:
             return dict(weights)
         return {**weights, **{slot: examples / ratios[0] for slot, examples in reused.items()}}
 
     def catch_up(self, weights: Mapping[int, float]) -> float:
-        """Return ``ModelAtNodes.catch_up`` for the mean with these completed weights."""
+        """Return the factor that damps stale updates, given the weights from :meth:`completed`."""
         delay = sum(
             weights.get(slot, 0.0) * update.delay(self.round)
             for slot, update in self.stand_ins.items()
@@ -98,14 +102,16 @@ class Attendance:
 
     def outcome(self, averaged: Collection[int]) -> Outcome:
         """Return the outcome of the round, whose last mean has the ``averaged`` slots."""
-        used = {s: one for s, one in {**self.late, **self.replied}.items() if s in averaged}
-        reusable = {self.nodes[slot]: one for slot, one in {**self.late, **used}.items() if one}
+        included = {s: u for s, u in {**self.late, **self.replied}.items() if s in averaged}
+        reusable = {self.nodes[slot]: u for slot, u in {**self.late, **included}.items() if u}
         late = []
         for slot in self.stand_ins:
-            one, node = used.get(slot), self.nodes[slot]
-            about = (one.round, one.arrived, one.examples) if one else (None, None, 0.0)
-            late.append(LateUpdate(self.round, node, *about))
-        left_out = (self.nodes[slot] for slot, one in self.late.items() if not one)
+            update, node = included.get(slot), self.nodes[slot]
+            details = (
+                (update.round, update.arrived, update.examples) if update else (None, None, 0.0)
+            )
+            late.append(LateUpdate(self.round, node, *details))
+        left_out = (self.nodes[slot] for slot, update in self.late.items() if not update)
         skipped = tuple((self.round, node) for node in left_out)
         return [
             ModelOrderChange(updates=reusable if self.reuses else None, late_updates=tuple(late)),
@@ -115,24 +121,25 @@ class Attendance:
 
 @dataclass(slots=True)
 class LateSites:
-    """Says how the orders of a run close. Unless it ``reuses`` updates, late nodes are left out."""
+    """Decides the orders' cutoffs. Unless it ``reuses`` updates, late nodes are left out."""
 
     run: TrainingRun
     reuses: bool
     working: StillWorking = field(default_factory=StillWorking)
     _logged: set[str] = field(default_factory=set)
-    _places: dict[int, int] = field(default_factory=dict)  # node -> that of its latest training
+    # node -> the buffer of its latest training
+    _places: dict[int, int] = field(default_factory=dict)
     _due: dict[int, int] = field(default_factory=dict)  # left-out node -> the round of its warning
     _named: set[int] = field(default_factory=set)  # the nodes in these warnings
 
     @property
     def share(self) -> float:
-        """The share of the nodes that an order waits for. It is all where no node can be slow."""
+        """The share of the nodes that an order waits for; 1 in a runtime without transfers."""
         runtime = self.run.runtime
         return self.run.spec.settings.wait_for if runtime.has_transfers else 1.0
 
     def for_training(self, nodes: Collection[int], is_initial: bool) -> EarlyCutoff | None:
-        """Return how the order closes in which these nodes are to train; None if it waits."""
+        """Return the cutoff for an order to train ``nodes``, or None if it waits for all."""
         # An update needs the real starting model, and the initial arrays may be placeholders.
         if self.share == 1 or (is_initial and self.run.spec.initial.layout.has_stand_ins):
             return None
@@ -141,20 +148,20 @@ class LateSites:
         )
 
     def for_evaluation(self) -> EarlyCutoff | None:
-        """Return how an evaluation closes. The last planned one waits, and is of all nodes."""
+        """Return the cutoff for an evaluation. The last planned one has none, and waits for all."""
         return None if self.share == 1 or self.run.state.is_over else EarlyCutoff(self.share)
 
     def take_buffers(self, nodes: Collection[int]) -> dict[int, int]:
-        """Return node -> the place for its next update, beside the one that may still be read."""
+        """Assign each node the buffer for its next update, sparing the update that may be read."""
         if not self.reuses:
             return {}
         updates = self.run.state.updates
-        places = {node: 1 - updates[node].place if node in updates else 0 for node in nodes}
-        self._places |= places
-        return places
+        buffers = {node: 1 - updates[node].place if node in updates else 0 for node in nodes}
+        self._places |= buffers
+        return buffers
 
     def add(self, working: StillWorking) -> None:
-        """Take note of the nodes that are at work after an order has closed."""
+        """Record the nodes that are still working after an order has closed."""
         self.working = working
 
     def announce(self, round: int, nodes: Collection[int]) -> None:
@@ -167,28 +174,28 @@ class LateSites:
             self._logged.add("late")
             log(INFO, "%s A late node's newest update stands in for it, once it has one.", text)
 
-    def warn_of_evaluation(self, round: int, lacking: Collection[int]) -> None:
+    def warn_of_evaluation(self, round: int, missing: Collection[int]) -> None:
         """Warn once that evaluations are of different nodes, which looks like a change in loss."""
-        if lacking:
+        if missing:
             text = (
                 "With wait_for, the evaluation after round %d lacks %s. Its metrics cannot be "
                 "compared with those of all nodes: stop early or choose a model by evaluate_fn."
             )
-            warn_once(self._logged, "evaluation", text, round, node_list(lacking))
+            warn_once(self._logged, "evaluation", text, round, node_list(missing))
 
     def note_left_out(self, attendance: Attendance) -> None:
-        """Take note of the nodes for which nothing stands in, and warn of those that are due."""
+        """Record the late nodes without a usable update, and log the warnings that are due."""
         round, sizes = attendance.round, self.run.roster.examples
         for slot, update in attendance.late.items():
             node = attendance.nodes[slot]
             if not update:
                 last = self.run.state.updates.get(node)
                 self._due.setdefault(node, (last.arrived + 1 if last else round) + MAX_AGE)
-        # A real node tells its size only in its first reply, so its warning waits for that.
+        # A real node reports its size only in its first reply, so its warning waits for that.
         self._warn_of_lost({n for n, due in self._due.items() if due <= round and n in sizes})
         for slot in attendance.replied:
             self._due.pop(attendance.nodes[slot], None)
-        late = {attendance.nodes[slot] for slot, one in attendance.stand_ins.items() if one}
+        late = {attendance.nodes[slot] for slot, update in attendance.stand_ins.items() if update}
         self._warn_of_statistics(late)
         self._tell_of_pace(attendance, late)
 
@@ -207,8 +214,8 @@ class LateSites:
         names = [name for name, role in roles.items() if role is Role.STATISTICS]
         share = sum(weights.get(node, 0) for node in late) / (sum(weights.values()) or 1)
         if names and share > _LARGE_SHARE:
-            about = node_list(late), 100 * share, format_list(names)
-            warn_once(self._logged, "statistics", _TIMELY_ONLY, *about)
+            details = node_list(late), 100 * share, format_list(names)
+            warn_once(self._logged, "statistics", _TIMELY_ONLY, *details)
 
     def _tell_of_pace(self, attendance: Attendance, late: set[int]) -> None:
         if not late or "pace" in self._logged:

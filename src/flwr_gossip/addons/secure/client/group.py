@@ -1,4 +1,9 @@
-"""Replaces a node's trained model and its metrics by the means of its group."""
+"""Replaces a node's trained model and metrics by its group's means, using secure aggregation.
+
+The client calls this after a training or an evaluation, before it publishes or reports anything.
+The *ledger* records earlier sums, so that two sums from one model cannot reveal an update by their
+difference.
+"""
 
 from __future__ import annotations
 
@@ -65,35 +70,35 @@ class SecureGroup:
         """
         options, active = self.session.run.options, self.session.plan.active(round)
         base = StartModel(start)
-        own = training_input(base, trained, training, options.weighted_by, self.secure)
+        local_input = training_input(base, trained, training, options.weighted_by, self.secure)
         trained = trained or start
         survey: tuple[int, ...] = ()
         if not self.secure.noise:
             try:
-                survey = base.survey(trained, own.weight)
+                survey = base.survey(trained, local_input.weight)
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
-                own = NO_MODEL
+                local_input = NO_MODEL
                 survey = base.survey(start, 0.0)
 
         key = digest("train", content_digest(start))
         planned = frozenset(active) - {VACANT}
-        sums = self._sums(key, round, records, own, SumParams.of_training(planned))
+        sums = self._sums(key, round, records, local_input, SumParams.of_training(planned))
         if self.secure.noise:
             summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
             summed = sums.add_updates(base, trained, survey)
-        end, retries, mean, surveyed = summed
-        if isinstance(end, Skipped):
-            self._log_skip(f"round {round}", end)
-            return Pooled(None, _without_result(training, end, retries))
+        outcome, retries, mean, surveyed = summed
+        if isinstance(outcome, Skipped):
+            self._log_skip(f"round {round}", outcome)
+            return Pooled(None, _without_result(training, outcome, retries))
 
-        heads = Heads(self.secure, end.group)
-        pooled, report = heads.result(self._node, own, end.total.head, retries)
+        heads = Heads(self.secure, outcome.group)
+        pooled, report = heads.result(self._node, local_input, outcome.total.head, retries)
         if mean is None:
             return Pooled(None, structs.replace(training, secure_sum=report))
-        total_weight, with_model = heads.weight(end.total.head), heads.with_model
-        if own.hides:
+        total_weight, with_model = heads.weight(outcome.total.head), heads.with_model
+        if local_input.hides:
             bounds = base.bounds(surveyed)
             # Searching all arrays would take longer than encoding them.
             coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}
@@ -108,44 +113,57 @@ class SecureGroup:
             secure_sum=report,
         )
         absent = [slot for slot, node in enumerate(active) if node in planned - with_model]
-        failed = [slot for slot in absent if active[slot] in end.group.members]
+        failed = [slot for slot in absent if active[slot] in outcome.group.members]
         return Pooled(mean, training, tuple(absent), tuple(failed))
 
     def pool_evaluation(
-        self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
+        self,
+        round: int,
+        model: Model | None,
+        records: RecordDict,
+        evaluation: EvaluationOutcome | None,
     ) -> EvaluationOutcome | None:
         """Return an evaluation of ``model`` with the group's metrics, or with none."""
         if self.secure.site_metrics:
-            return own
-        if model is None or own is None or own.fault:
+            return evaluation
+        if model is None or evaluation is None or evaluation.fault:
             transport_of(self.session, round, Purpose.EVALUATION).decline()
-            return own
+            return evaluation
         run = self.session.run
-        given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
+        local_input = Input.of_evaluation(
+            Reply(evaluation.metrics, evaluation.records), self.secure
+        )
         key = digest("evaluate", content_digest(run.layout.arranged(model)))
-        terms = SumParams.of_evaluation(frozenset(run.evaluators))
-        end, retries, *_ = self._sums(key, round, records, given, terms).add_metrics()
-        if isinstance(end, Skipped):
-            self._log_skip(f"the evaluation after round {round}", end)
-            report = SumReport(retries=retries, skipped=end.reason, is_refusal=end.is_refusal)
-            return EvaluationOutcome(round, own.seconds, secure_sum=report)
-        heads = Heads(self.secure, end.group)
-        pooled, report = heads.result(self._node, given, end.total.head, retries)
+        params = SumParams.of_evaluation(frozenset(run.evaluators))
+        outcome, retries, *_ = self._sums(key, round, records, local_input, params).add_metrics()
+        if isinstance(outcome, Skipped):
+            self._log_skip(f"the evaluation after round {round}", outcome)
+            report = SumReport(
+                retries=retries, skipped=outcome.reason, is_refusal=outcome.is_refusal
+            )
+            return EvaluationOutcome(round, evaluation.seconds, secure_sum=report)
+        heads = Heads(self.secure, outcome.group)
+        pooled, report = heads.result(self._node, local_input, outcome.total.head, retries)
         means = pooled or Reply({}, {})
         return EvaluationOutcome(
-            round, own.seconds, means.metrics, means.records, secure_sum=report
+            round, evaluation.seconds, means.metrics, means.records, secure_sum=report
         )
 
     @property
     def _node(self) -> int:
         return self.session.peer_client.context.node
 
-    def _log_skip(self, subject: str, end: Skipped) -> None:
-        reason = sanitize(end.reason, 500)
+    def _log_skip(self, subject: str, skipped: Skipped) -> None:
+        reason = sanitize(skipped.reason, 500)
         self.log.warning(f"gossip: this node has skipped the secure sum of {subject}: {reason}.")
 
     def _sums(
-        self, key: bytes, round: int, records: RecordDict, own: Input, common: SumParams
+        self,
+        key: bytes,
+        round: int,
+        records: RecordDict,
+        local_input: Input,
+        shared_params: SumParams,
     ) -> NodeSums:
         """Return sums that only nodes with the same model, config and order can join.
 
@@ -153,21 +171,23 @@ class SecureGroup:
         """
         order = self.session.run.encoded, self.message_type, round
         label = digest(key, order, ascii((sorted(records), plain_contents(records))))
-        conditions = self._conditions(records, own) if own.hides else b""
+        conditions = self._conditions(records, local_input) if local_input.hides else b""
         bound_to = self.ledger.bound_to(key, conditions)
-        terms = replace(common, label=label, minimum=self.minimum, bound_to=bound_to)
-        return NodeSums(self.session, self.secure, round, terms, own, self.ledger, key, conditions)
+        params = replace(shared_params, label=label, minimum=self.minimum, bound_to=bound_to)
+        return NodeSums(
+            self.session, self.secure, round, params, local_input, self.ledger, key, conditions
+        )
 
-    def _conditions(self, records: RecordDict, own: Input) -> bytes:
+    def _conditions(self, records: RecordDict, local_input: Input) -> bytes:
         """Return a digest of all but the model by which an order can change this node's input.
 
         Ledgers store it, so later releases must compute the same. It lacks the round's number,
         since the round after a lost sum begins from the same model.
         """
-        config = [one for one in plain_contents(records) if not _ROUND.fullmatch(one[1])]
+        config = [entry for entry in plain_contents(records) if not _ROUND.fullmatch(entry[1])]
         noise = self.secure.noise
         clipping = noise and (noise.clipping_norm, noise.unchanged)
-        weights = float(own.weight), own.metric_weight, self.secure.count_key
+        weights = float(local_input.weight), local_input.metric_weight, self.secure.count_key
         return digest(ascii(config), self.message_type, clipping, weights)
 
 
@@ -178,7 +198,7 @@ def secure_group(session: Session, code: UserCode, secure: Secure) -> SecureGrou
     if minimum and not session.run.local:
         # With other weights, the same sites are another group: two such sums would show one's size.
         weighting = session.run.options.weighted_by
-        names = [f"{one} {weighting}" for one in site_rules.identities(session.run)]
+        names = [f"{identity} {weighting}" for identity in site_rules.identities(session.run)]
         ledger = Ledger.of_site(session.peer, session.peer_client.info, names)
     else:
         ledger = Ledger.of_training(session.peer_client, session.plan.num_nodes)
@@ -200,10 +220,10 @@ def training_input(
     return Input.of_training(reply, training.examples, weighted_by, secure, base.equals(trained))
 
 
-def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> TrainingOutcome:
+def _without_result(training: TrainingOutcome, skipped: Skipped, retries: int) -> TrainingOutcome:
     """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
     report = SumReport(
-        retries=retries, skipped=sanitize(end.reason, 500), is_refusal=end.is_refusal
+        retries=retries, skipped=sanitize(skipped.reason, 500), is_refusal=skipped.is_refusal
     )
     return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
 

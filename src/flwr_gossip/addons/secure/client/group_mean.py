@@ -1,4 +1,7 @@
-"""The models of a run with secure sums: each node publishes its group's mean, so one is enough."""
+"""A client's model exchange under secure aggregation.
+
+Each node publishes its group's mean instead of its own model, so a reader needs only one model.
+"""
 
 from __future__ import annotations
 
@@ -39,73 +42,73 @@ class GroupMean(Averaging):
     fallback: Fallback
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
-        """Publish the mean for the slot's next holder, and for nodes that could not open it."""
-        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+        """Publish the mean for the slot's next holder, and for nodes that could not unmask it."""
+        return self.publisher.publish(slot, round, h, private, metadata, self._encode)
 
-    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
-        """Return the mean from the first node that has it: this one, the slot's holder, any."""
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
+        """Return the first available copy of the mean: local, the slot holder's, or any other."""
         node = self.peer_client.context.node
         row = in_fetch_order(self.plan.row(slot, round), slot)
-        heard = NOTHING_RECEIVED
-        lacking: NotArrived = []
-        for source in sorted(row, key=lambda one: (one.node != node, one.slot != slot)):
+        received = NOTHING_RECEIVED
+        not_arrived: NotArrived = []
+        for source in sorted(row, key=lambda source: (source.node != node, source.slot != slot)):
             answer = self.fetcher.fetch(ModelId(round, source.slot, source.node))
-            heard |= received_metadata_in(answer)
+            received |= received_metadata_in(answer)
             if isinstance(answer, ValidModel):
                 missing = self._left_out(answer.metadata, slot, round)
                 return Mixed(
                     dict(answer.model),
                     round + 1,
                     missing=missing,
-                    received_metadata=_with_starts_of(heard, {source.slot}),
+                    received_metadata=_with_starts_of(received, {source.slot}),
                     metadata=ModelMetadata(mean_round=round),
                     is_common=True,
                 )
-            lacking.append((source, answer))
-            report_dead_nodes(self.peer_client, lacking[-1:])
-        return self._after_skip(slot, round, lacking, heard)
+            not_arrived.append((source, answer))
+            report_dead_nodes(self.peer_client, not_arrived[-1:])
+        return self._after_skip(slot, round, not_arrived, received)
 
     def _after_skip(
-        self, slot: int, round: int, lacking: NotArrived, heard: ReceivedMetadata
+        self, slot: int, round: int, not_arrived: NotArrived, received: ReceivedMetadata
     ) -> Mixed:
-        """Return the newest model with which a node has begun a round that has no mean.
+        """Fall back on the newest starting model of any node, after a round without a mean.
 
         A node that has missed a mean sums with nobody. If it kept its own model, and the others
         were too few without it, no sum would open again.
         """
-        latest = max((notes.mean_round for notes in heard.by_model.values()), default=0)
-        newest = {one for one, notes in heard.by_slot.items() if notes.mean_round == latest}
-        lacking = sorted(lacking, key=lambda one: one[0].slot not in newest)
-        heard = _with_starts_of(heard, newest)
-        mixed = self.fallback.replacement(slot, round, slot, lacking, heard)
+        latest = max((metadata.mean_round for metadata in received.by_model.values()), default=0)
+        newest = {s for s, metadata in received.by_slot.items() if metadata.mean_round == latest}
+        not_arrived = sorted(not_arrived, key=lambda pair: pair[0].slot not in newest)
+        received = _with_starts_of(received, newest)
+        mixed = self.fallback.replacement(slot, round, slot, not_arrived, received)
         return replace(mixed, metadata=ModelMetadata(mean_round=latest))
 
     def _encode(
-        self, slot: int, round: int, h: Model, notes: ModelMetadata, bases: Mapping[int, Base]
+        self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
     ) -> Outgoing:
         node = self.peer_client.context.node
         readers = {self.plan.next_holder(slot, round)} - {node, VACANT}
-        return Outgoing([Publication(ModelId(round, slot, node), h, readers)], notes, h, {})
+        return Outgoing([Publication(ModelId(round, slot, node), h, readers)], metadata, h, {})
 
-    def _left_out(self, notes: ModelMetadata, slot: int, round: int) -> list[MissingModel]:
-        """Return the models that a mean lacks, by its ``notes``; the ServerApp adds the causes."""
-        lacking: NotArrived = []
+    def _left_out(self, metadata: ModelMetadata, slot: int, round: int) -> list[MissingModel]:
+        """Return the models that a mean lacks, by its metadata; the ServerApp adds the causes."""
+        not_arrived: NotArrived = []
         for source in self.plan.row(slot, round):
             id = ModelId(round, source.slot, source.node)
-            if source.slot in notes.failed_slots:
-                lacking.append((source, Missing(id, FAILED, f"node {id.node} {NOT_TRAINED}")))
-            elif source.slot in (notes.missing_slots or ()):
+            if source.slot in metadata.failed_slots:
+                not_arrived.append((source, Missing(id, FAILED, f"node {id.node} {NOT_TRAINED}")))
+            elif source.slot in (metadata.missing_slots or ()):
                 reason = f"node {id.node} {LEFT_OUT}"
-                lacking.append((source, Missing(id, "known", reason)))
-        used = replaced_by(has_own=False, is_exact=True)
-        return missing_models(lacking, self.peer_client.context.node, slot, used)
+                not_arrived.append((source, Missing(id, "known", reason)))
+        replacement = replaced_by(has_own=False, is_exact=True)
+        return missing_models(not_arrived, self.peer_client.context.node, slot, replacement)
 
 
-def _with_starts_of(heard: ReceivedMetadata, slots: Collection[int]) -> ReceivedMetadata:
-    """Return the notes with only these slots' votes on the state of a server optimizer."""
-    notes = heard.by_model.items()
+def _with_starts_of(received: ReceivedMetadata, slots: Collection[int]) -> ReceivedMetadata:
+    """Return the metadata with only these slots' votes on the state of a server optimizer."""
+    entries = received.by_model.items()
     return ReceivedMetadata(
-        {id: one if id.slot in slots else replace(one, start=None) for id, one in notes}
+        {id: entry if id.slot in slots else replace(entry, start=None) for id, entry in entries}
     )

@@ -28,7 +28,7 @@ from .group import plain_contents, training_input
 
 @dataclass(frozen=True, slots=True)
 class InTurnGroup:
-    """Takes the place of a :class:`.SecureGroup`, and leaves the sums to others."""
+    """Replaces :class:`.SecureGroup`, and leaves the sums to the readers and the ServerApp."""
 
     session: Session
     secure: Secure
@@ -47,39 +47,47 @@ class InTurnGroup:
         Shared noise is counted at once, since the node does not learn if its sum is skipped.
         """
         options, base = self.session.run.options, StartModel(start)
-        given = training_input(base, trained, training, options.weighted_by, self.secure)
-        own = Unsummed(content_digest(start), _config_of(records))
+        local_input = training_input(base, trained, training, options.weighted_by, self.secure)
+        unsummed = Unsummed(content_digest(start), _config_of(records))
         if trained is not None and self.secure.noise:
-            own = Unsummed(own.model, own.config, given.weight, True, given.is_unchanged)
+            unsummed = Unsummed(
+                unsummed.model, unsummed.config, local_input.weight, True, local_input.is_unchanged
+            )
             if training.metrics is not None:
                 charge()
         elif trained is not None:
             try:
-                bounds = base.bounds(base.survey(trained, given.weight))
-                own = structs.replace(
-                    own,
-                    weight=given.weight,
+                bounds = base.bounds(base.survey(trained, local_input.weight))
+                unsummed = structs.replace(
+                    unsummed,
+                    weight=local_input.weight,
                     binds=any(bounds.values()),
-                    is_unchanged=given.is_unchanged,
+                    is_unchanged=local_input.is_unchanged,
                     bounds=bounds,
                     limits=base.limits(trained, self.secure.update_bits, options.roles),
                 )
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
                 trained = None
-        return Pooled(trained, structs.replace(training, secure_sum=SumReport(unsummed=own)))
+        return Pooled(trained, structs.replace(training, secure_sum=SumReport(unsummed=unsummed)))
 
     def pool_evaluation(
-        self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
+        self,
+        round: int,
+        model: Model | None,
+        records: RecordDict,
+        evaluation: EvaluationOutcome | None,
     ) -> EvaluationOutcome | None:
         """Return the node's own evaluation of ``model``, with what the ServerApp needs to know."""
-        if self.secure.site_metrics or model is None or own is None or own.fault:
-            return own
+        if self.secure.site_metrics or model is None or evaluation is None or evaluation.fault:
+            return evaluation
         run = self.session.run
-        given = Input.of_evaluation(Reply(own.metrics, own.records), self.secure)
+        local_input = Input.of_evaluation(
+            Reply(evaluation.metrics, evaluation.records), self.secure
+        )
         digest = content_digest(run.layout.arranged(model))
-        unsummed = Unsummed(digest, _config_of(records), given.weight, binds=True)
-        return replace(own, secure_sum=SumReport(unsummed=unsummed))
+        unsummed = Unsummed(digest, _config_of(records), local_input.weight, binds=True)
+        return replace(evaluation, secure_sum=SumReport(unsummed=unsummed))
 
 
 def _config_of(records: RecordDict) -> str:

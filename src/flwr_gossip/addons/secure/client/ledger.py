@@ -1,12 +1,13 @@
-"""Remembers, for each model, the members of this node's sums of updates or metrics from it.
+"""Guards against differencing attacks: records the members of this node's secure sums by model.
 
 Two trainings from one model give nearly the same update. Two sums of them, with and without a node,
 would reveal that node's update. So all readable sums from one model must have the same members.
 
-The ledger is in the own peer, like the account of a privacy budget. It outlasts the client and a
-resumed run, and with ``--store`` the peer. Each training has its own, but a site that insists keeps
-one for all, in which members count by their peers' keys or addresses. A ledger has the latest
-32,768 models, and recognizes a model by its exact bits.
+The ledger is stored in the local peer, like the account of a privacy budget. It outlasts the client
+and a resumed run, and with ``--store`` the peer. Each training has its own, but a site that
+*insists* on secure sums (``gossip-min-group``) keeps one for all, in which members count by their
+peers' keys or addresses. A ledger has the latest 32,768 models, and recognizes a model by its exact
+bits.
 
 Two sums with the same members can differ by one update too, if only that one is clipped or weighted
 differently. So a site that insists also keeps a digest of its *conditions*: its own weights, the
@@ -55,7 +56,7 @@ its key need not be secret."""
 class _Stored(msgspec.Struct, frozen=True, array_like=True):
     groups: list[frozenset[int]]
     models: list[tuple[bytes, int]]
-    """The digest of each, oldest first, and the place of its group."""
+    """Each model's digest and its index into ``groups``, oldest first."""
     conditions: dict[bytes, bytes] = {}
 
 
@@ -73,13 +74,13 @@ class Ledger:
     _conditions: dict[bytes, bytes] = field(default_factory=dict)
 
     @staticmethod
-    def of_training(link: PeerClient, num_nodes: int) -> Ledger:
-        """Return the ledger of the link's node in its training."""
-        return Ledger(lambda: nullcontext(link), range(num_nodes))
+    def of_training(peer_client: PeerClient, num_nodes: int) -> Ledger:
+        """Return the ledger of the peer client's node for its current training."""
+        return Ledger(lambda: nullcontext(peer_client), range(num_nodes))
 
     @staticmethod
     def of_site(local: str, peer: PeerInfo, identities: Sequence[str]) -> Ledger:
-        """Return the ledger of the peer at ``local``; ``identities`` are those of the nodes."""
+        """Return the ledger for all runs of the peer at ``local``; ``identities`` is by node."""
         context = RunContext(
             training=OF_THE_SITE,
             key=bytes(KEY_BYTES),
@@ -89,7 +90,7 @@ class Ledger:
             members=Membership(1, (peer.certificate,) if peer.certificate else ()),
             checkpoint=0,  # so that a store keeps it for good
         )
-        digests = (hashlib.sha256(one.encode()).digest() for one in identities)
+        digests = (hashlib.sha256(identity.encode()).digest() for identity in identities)
         names = [int.from_bytes(digest[:8]) for digest in digests]
         return Ledger(partial(connect, local, context), names, binds_conditions=True)
 
@@ -102,10 +103,10 @@ class Ledger:
         return frozenset(nodes.get(name, STRANGER) for name in group)
 
     def bound_to(self, key: bytes, conditions: bytes) -> frozenset[int] | None:
-        """Return ``Terms.bound_to`` for a sum with this digest of its conditions, if it has one."""
+        """Return ``SumParams.bound_to``; ``conditions`` is the sum's digest of them, or empty."""
         members = self.members(key)
-        earlier = self._conditions.get(key[:_DIGEST_BYTES], b"")
-        if members and conditions and not conditions.startswith(earlier):
+        stored_conditions = self._conditions.get(key[:_DIGEST_BYTES], b"")
+        if members and conditions and not conditions.startswith(stored_conditions):
             return members | {OTHER_CONDITIONS}
         return members
 
@@ -122,36 +123,40 @@ class Ledger:
         else:
             groups[key] = frozenset(self.names[node] for node in members)
         latest = list(groups.items())[-_MOST_MODELS:]
-        places = {group: place for place, group in enumerate({group for _, group in latest})}
-        models = [(digest, places[group]) for digest, group in latest]
-        kept = {one: self._conditions[one] for one, _ in latest if one in self._conditions}
-        stored = _Stored(list(places), models, kept)
+        indices = {group: index for index, group in enumerate({group for _, group in latest})}
+        models = [(digest, indices[group]) for digest, group in latest]
+        retained = {
+            digest: self._conditions[digest] for digest, _ in latest if digest in self._conditions
+        }
+        stored = _Stored(list(indices), models, retained)
         data = {"data": np.frombuffer(msgspec.msgpack.encode(stored), np.uint8)}
-        with self.open_peer_client() as link:
-            link.publish(_id(link), with_metadata(data, format=str(SUM_LEDGER.number)), ())
+        with self.open_peer_client() as peer_client:
+            peer_client.publish(
+                _id(peer_client), with_metadata(data, format=str(SUM_LEDGER.number)), ()
+            )
 
     def _load(self) -> dict[bytes, frozenset[int]]:
         if self._groups is None:
-            with self.open_peer_client() as link:
-                self._groups, self._conditions = _read(link)
+            with self.open_peer_client() as peer_client:
+                self._groups, self._conditions = _read(peer_client)
         return self._groups
 
 
-def _id(link: PeerClient) -> ModelId:
-    return ModelId(0, _SLOT, link.context.node, Kind.ACCOUNT)
+def _id(peer_client: PeerClient) -> ModelId:
+    return ModelId(0, _SLOT, peer_client.context.node, Kind.ACCOUNT)
 
 
-def _read(link: PeerClient) -> tuple[dict[bytes, frozenset[int]], dict[bytes, bytes]]:
+def _read(peer_client: PeerClient) -> tuple[dict[bytes, frozenset[int]], dict[bytes, bytes]]:
     """Return the members and the conditions, by the digest of the model."""
-    where = "this node's ledger of secure sums"
-    (found,) = link.fetch([_id(link)], FetchTimeouts())
-    if isinstance(found, Missing):
-        if found.kind == "dropped":  # the peer answers, and has none
+    subject = "this node's ledger of secure sums"
+    (answer,) = peer_client.fetch([_id(peer_client)], FetchTimeouts())
+    if isinstance(answer, Missing):
+        if answer.kind == "dropped":  # the peer answers, and has none
             return {}, {}
-        raise PeerError(f"{where} cannot be read: {found.reason}")
-    found = SUM_LEDGER.upgrade(found, raw_metadata_of(found).get("format"), where)
+        raise PeerError(f"{subject} cannot be read: {answer.reason}")
+    answer = SUM_LEDGER.upgrade(answer, raw_metadata_of(answer).get("format"), subject)
     try:
-        stored = msgspec.msgpack.decode(found["data"].tobytes(), type=_Stored)
-        return {digest: stored.groups[place] for digest, place in stored.models}, stored.conditions
+        stored = msgspec.msgpack.decode(answer["data"].tobytes(), type=_Stored)
+        return {digest: stored.groups[index] for digest, index in stored.models}, stored.conditions
     except (LookupError, msgspec.MsgspecError) as error:
-        raise PeerError(f"{where} is damaged: {error}. Move the peer's store away.") from None
+        raise PeerError(f"{subject} is damaged: {error}. Move the peer's store away.") from None

@@ -1,4 +1,4 @@
-"""The checks that a site makes by itself, since it need not trust the ServerApp's.
+"""The checks of secure aggregation that a site makes itself, as it need not trust the ServerApp.
 
 A site *insists* if its node-config has ``gossip-min-group``. It then takes part only in secure
 sums with at least that many members, and answers no other message that could show its model or its
@@ -61,17 +61,17 @@ def check_order(request: Request, node_config: Mapping[str, object]) -> None:
         raise ModError(f"{_insists(minimum)}, but {objection}")
 
 
-def check_peers(run: RunSetup, own: PeerInfo) -> None:
+def check_peers(run: RunSetup, local_peer: PeerInfo) -> None:
     """Raise ``ModError`` if somebody could act for several members, or swap their keys."""
     if run.local:
         return
-    if not (own.tls_files and own.tls_files.is_mutual):
+    if not (local_peer.tls_files and local_peer.tls_files.is_mutual):
         raise ModError(
             "a secure sum needs peers with mutual TLS, and this node's has none. Start it without "
             "--insecure, and with --ssl-ca-certfile if it has an issued certificate."
         )
     names = [
-        one for node, one in enumerate(identities(run)) if node not in run.nodes.members.removed
+        name for node, name in enumerate(identities(run)) if node not in run.nodes.members.removed
     ]
     if len(set(names)) < len(names):
         raise ModError(

@@ -1,7 +1,8 @@
 """Passes the messages of a secure sum through the peers, which see only masked numbers.
 
 Peers serve what a node has published, and readers wait for what it has yet to publish. So a member
-publishes a pass for each step that it leaves out: nobody waits for it in vain.
+publishes a *pass* (an empty message) for each step that it skips, and nobody waits for it in vain.
+A step's *position* counts the steps across all attempts.
 """
 
 from __future__ import annotations
@@ -44,78 +45,83 @@ class Transport:
     purpose: Purpose
 
     def run(self, member: Member, before_sending: Callable[[], None]) -> Opened | Skipped:
-        """Take a member through its sum; ``before_sending`` is called before each of its turns."""
+        """Take a member through its sum; ``before_sending`` is called before each of its steps."""
         planned = member.params.planned
-        following, done = member.begin(), 0
-        large: list[ModelId] = []
-        while isinstance(following, StepMessages):
+        upcoming, num_done = member.begin(), 0
+        evictable: list[ModelId] = []
+        while isinstance(upcoming, StepMessages):
             before_sending()
-            turn, place = following, following.attempt * _STEPS + following.step
-            publications = [*self._passes(range(done, place), planned), *self._sent(turn, planned)]
+            outgoing, position = upcoming, upcoming.attempt * _STEPS + upcoming.step
+            publications = [
+                *self._passes(range(num_done, position), planned),
+                *self._sent(outgoing, planned),
+            ]
             # All members have the sums of a released attempt, and none needs those of a failed one.
-            if turn.step in (Step.HELLO, Step.RELEASE):
-                publications[0] = publications[0]._replace(replaces=large)
-                large = []
-            large += [one.id for one in publications if len(one.message) > 1]
+            if outgoing.step in (Step.HELLO, Step.RELEASE):
+                publications[0] = publications[0]._replace(replaces=evictable)
+                evictable = []
+            evictable += [p.id for p in publications if len(p.message) > 1]
             self.peer_client.publish_all(publications)
-            senders, done = sorted(turn.senders), place + 1
-            del following, turn, publications  # the parts take as much memory as a model
-            following = member.hear(self._heard(place, senders))
-        self._leave(done, planned)
-        return following
+            senders, num_done = sorted(outgoing.senders), position + 1
+            del upcoming, outgoing, publications  # the parts take as much memory as a model
+            upcoming = member.hear(self._heard(position, senders))
+        self._leave(num_done, planned)
+        return upcoming
 
     def decline(self) -> None:
         """Tell the members that this node does not take part."""
         self._leave(0, frozenset())
 
-    def _leave(self, done: int, planned: frozenset[int]) -> None:
+    def _leave(self, num_done: int, planned: frozenset[int]) -> None:
         """Publish passes for the rest of this attempt, and for the hellos of later ones."""
-        end = -(-done // _STEPS) * _STEPS
-        places = [*range(done, end), *range(end, ATTEMPTS * _STEPS, _STEPS)]
-        if passes := list(self._passes(places, planned)):
+        end = -(-num_done // _STEPS) * _STEPS
+        positions = [*range(num_done, end), *range(end, ATTEMPTS * _STEPS, _STEPS)]
+        if passes := list(self._passes(positions, planned)):
             self.peer_client.publish_all(passes)
 
-    def _sent(self, turn: StepMessages, planned: frozenset[int]) -> Iterator[Publication]:
-        place, node = turn.attempt * _STEPS + turn.step, self.peer_client.context.node
-        if turn.to_each is None:
-            yield Publication(self._id(place, node, node), to_model(turn.to_all or PASS), ())
+    def _sent(self, outgoing: StepMessages, planned: frozenset[int]) -> Iterator[Publication]:
+        position, node = outgoing.attempt * _STEPS + outgoing.step, self.peer_client.context.node
+        if outgoing.to_each is None:
+            yield Publication(self._id(position, node, node), to_model(outgoing.to_all or PASS), ())
             return
         for reader in sorted(planned - {node}):  # also for those with another roster
-            message = turn.to_each.get(reader, PASS)
-            yield Publication(self._id(place, node, reader), to_model(message), ())
+            message = outgoing.to_each.get(reader, PASS)
+            yield Publication(self._id(position, node, reader), to_model(message), ())
 
-    def _passes(self, places: range | list[int], planned: frozenset[int]) -> Iterator[Publication]:
-        for place in places:
-            attempt, step = divmod(place, _STEPS)
+    def _passes(
+        self, positions: range | list[int], planned: frozenset[int]
+    ) -> Iterator[Publication]:
+        for position in positions:
+            attempt, step = divmod(position, _STEPS)
             to_each: dict[int, SumMessage] | None = {} if step == Step.PARTS else None
             yield from self._sent(
                 StepMessages(attempt, Step(step), frozenset(), None, to_each), planned
             )
 
-    def _heard(self, place: int, senders: list[int]) -> dict[int, SumMessage]:
+    def _heard(self, position: int, senders: list[int]) -> dict[int, SumMessage]:
         node = self.peer_client.context.node
-        # Each reader begins with another sender, so that all lines are used at once.
+        # Each reader begins with another sender, so that all links are used at once.
         senders = sorted(senders, key=lambda sender: (sender < node, sender))
-        wanted = [self._id(place, sender, node) for sender in senders]
-        heard, missing = {}, []
-        for id, answer in zip(wanted, self.peer_client.fetch(wanted, self.timeouts), strict=True):
+        ids = [self._id(position, sender, node) for sender in senders]
+        received, missing = {}, []
+        for id, answer in zip(ids, self.peer_client.fetch(ids, self.timeouts), strict=True):
             if not isinstance(answer, Missing):
                 try:
-                    heard[id.node] = from_model(answer)
+                    received[id.node] = from_model(answer)
                     continue
                 except WireError as error:
                     answer = Missing(id, "damaged", str(error))
             if answer.kind == "dropped":  # the sender has gone on
-                heard[id.node] = PASS
+                received[id.node] = PASS
                 continue
             missing.append((Source(0, id.node, 0.0), answer))
             text = "gossip: the secure sum of round %d lacks a message of node %d: %s: %s"
             log(DEBUG, text, self.round, id.node, answer.kind, sanitize(answer.reason, 300))
         report_dead_nodes(self.peer_client, missing)
-        return heard
+        return received
 
-    def _id(self, place: int, sender: int, reader: int) -> ModelId:
+    def _id(self, position: int, sender: int, reader: int) -> ModelId:
         """Return the id of the message for ``reader``; only parts differ from reader to reader."""
-        number = (self.order * len(Purpose) + self.purpose) * ATTEMPTS * _STEPS + place
-        addressee = reader if place % _STEPS == Step.PARTS else 0
+        number = (self.order * len(Purpose) + self.purpose) * ATTEMPTS * _STEPS + position
+        addressee = reader if position % _STEPS == Step.PARTS else 0
         return ModelId(self.round, number * _NODES + addressee, sender, Kind.MASKED)

@@ -1,4 +1,4 @@
-"""The mean of a secure run whose simulated clients run in turn: the same integers, without masks.
+"""Simulates secure aggregation for clients that run sequentially: the same integers, without masks.
 
 Each node publishes its trained model, and beside it the model that it began with. The first reader
 in a process adds up the vectors of all members, and the others share its result.
@@ -80,27 +80,27 @@ class UnmaskedMean:
     _spared_fetches: int = 0
 
     def publish(
-        self, slot: int, round: int, h: Model, private: Model, notes: ModelMetadata
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
         """Publish a trained model; ``private`` is the model with which its training began."""
         if self.secure.noise:  # drawn here, so that all who compute the mean get the same noise
-            notes = structs.replace(notes, noise_key=noise_key())
-        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+            metadata = structs.replace(metadata, noise_key=noise_key())
+        return self.publisher.publish(slot, round, h, private, metadata, self._encode)
 
-    def average(self, slot: int, round: int, company: MixingScope) -> Mixed:
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the mean, or the model that the round began with if its sum is skipped."""
         if self.arrived and self.arrived.round < round:
-            earlier = self.average(slot, self.arrived.round, company)
-            return Mixed(earlier.model, round + 1, is_average=False)
+            last_mixed = self.average(slot, self.arrived.round, scope)
+            return Mixed(last_mixed.model, round + 1, is_average=False)
         context = self.peer_client.context
         left_out = frozenset(self._left_out(round))
         key = context.key, context.training, round, self.plan.active(round), left_out
         summed = _latest.get(key)
         if summed is None:
-            before = self.peer_client.traffic
+            old_traffic = self.peer_client.traffic
             summed = self._sum(round)
-            self._spared_bytes -= self.peer_client.traffic.bytes_fetched - before.bytes_fetched
-            self._spared_fetches -= self.peer_client.traffic.fetches - before.fetches
+            self._spared_bytes -= self.peer_client.traffic.bytes_fetched - old_traffic.bytes_fetched
+            self._spared_fetches -= self.peer_client.traffic.fetches - old_traffic.fetches
             _latest.clear()
             _latest[key] = summed
         if summed.mean is None:
@@ -108,8 +108,8 @@ class UnmaskedMean:
         if context.node not in summed.holders:
             self._spared_bytes += summed.mean_bytes
             self._spared_fetches += 1
-        used = replaced_by(has_own=False, is_exact=True)
-        missing = missing_models(summed.lacking, context.node, slot, used)
+        replacement = replaced_by(has_own=False, is_exact=True)
+        missing = missing_models(summed.lacking, context.node, slot, replacement)
         model = dict(summed.mean)
         return Mixed(
             model, round + 1, missing=missing, received_metadata=summed.heard, is_common=True
@@ -124,10 +124,10 @@ class UnmaskedMean:
         )
 
     def _encode(
-        self, slot: int, round: int, h: Model, notes: ModelMetadata, bases: Mapping[int, Base]
+        self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
     ) -> Outgoing:
         id = ModelId(round, slot, self.peer_client.context.node)
-        return Outgoing([Publication(id, h, ())], notes, h, {})
+        return Outgoing([Publication(id, h, ())], metadata, h, {})
 
     def _left_out(self, round: int) -> Mapping[int, str]:
         return self.arrived.missing if self.arrived and self.arrived.round == round else {}
@@ -136,24 +136,27 @@ class UnmaskedMean:
         """Read the models of a round, and add them up unless there are too few."""
         row = self.plan.row(0, round)
         inputs: dict[int, Input] = {}
-        notes: dict[ModelId, ModelMetadata] = {}
-        lacking: NotArrived = []
-        for source, answer, own in self._read(row, round):
-            notes |= received_metadata_in(answer).by_model
-            if own is not None:
-                inputs[source.node] = own
+        metadata: dict[ModelId, ModelMetadata] = {}
+        not_arrived: NotArrived = []
+        for source, answer, member_input in self._read(row, round):
+            metadata |= received_metadata_in(answer).by_model
+            if member_input is not None:
+                inputs[source.node] = member_input
             if isinstance(answer, Missing):
-                lacking.append((source, answer))
+                not_arrived.append((source, answer))
         group = group_of(inputs, self.secure)
-        terms = SumParams.of_training(frozenset(one.node for one in row))
+        params = SumParams.of_training(frozenset(source.node for source in row))
         members = frozenset(inputs)
         heads = Heads(self.secure, group)
-        if reason := heads.shortage(terms):
+        if reason := heads.shortage(params):
             return _Sum(
-                None, _skipped(row, round, dict(lacking), reason), ReceivedMetadata(notes), members
+                None,
+                _skipped(row, round, dict(not_arrived), reason),
+                ReceivedMetadata(metadata),
+                members,
             )
 
-        total = added_up([Vector(heads.head(own)) for own in inputs.values()])
+        total = added_up([Vector(heads.head(member_input)) for member_input in inputs.values()])
         weight = heads.weight(total.head)
         trainers = [source for source in row if source.node in heads.with_model]
         base = self._base(round, trainers[0])
@@ -163,12 +166,14 @@ class UnmaskedMean:
         else:
             mean = self._mean(round, base, trainers, len(members), weight)
         examples = weight / len(trainers)
-        for id, one in notes.items():
-            if id.node in heads.with_model and one.examples is not None:
-                notes[id] = structs.replace(one, examples=examples)
+        for id, entry in metadata.items():
+            if id.node in heads.with_model and entry.examples is not None:
+                metadata[id] = structs.replace(entry, examples=examples)
         omitted = set(self.peer_client.omitted(mean))
-        mean_bytes = num_bytes({name: one for name, one in mean.items() if name not in omitted})
-        return _Sum(mean, lacking, ReceivedMetadata(notes), members, heads.with_model, mean_bytes)
+        mean_bytes = num_bytes({name: array for name, array in mean.items() if name not in omitted})
+        return _Sum(
+            mean, not_arrived, ReceivedMetadata(metadata), members, heads.with_model, mean_bytes
+        )
 
     def _base(self, round: int, trainer: Source) -> StartModel:
         start = self.fetcher.untrained(trainer.slot, round)
@@ -182,8 +187,8 @@ class UnmaskedMean:
         for source, answer, _ in self._read(trainers, round):
             if isinstance(answer, Missing) or not answer.metadata.noise_key:
                 raise PeerError(f"the model of node {source.node} from round {round} is gone.")
-            own = Vector((), bodies.body(answer.model, answer.metadata.noise_key))
-            total = own if total is None else added_up([total, own])
+            vector = Vector((), bodies.body(answer.model, answer.metadata.noise_key))
+            total = vector if total is None else added_up([total, vector])
         return bodies.mean(total.body if total else ())
 
     def _mean(
@@ -193,27 +198,27 @@ class UnmaskedMean:
         surveys = [Vector(base.survey(h, n)) for _, h, n in self._models(trainers, round)]
         bodies = Bodies.after_survey(base, added_up(surveys).head, size, self.options, round)
         total = None
-        for node, model, own_weight in self._models(trainers, round):
-            own = Vector((), bodies.body(node, model, own_weight))
-            total = own if total is None else added_up([total, own])
+        for node, model, node_weight in self._models(trainers, round):
+            vector = Vector((), bodies.body(node, model, node_weight))
+            total = vector if total is None else added_up([total, vector])
         return bodies.mean(total.body if total else (), weight)
 
     def _models(self, trainers: list[Source], round: int) -> Iterator[tuple[int, Model, float]]:
         """Yield each node with its model and its weight, one at a time, since they may be large."""
-        for source, answer, own in self._read(trainers, round):
-            if own is None or isinstance(answer, Missing):
+        for source, answer, member_input in self._read(trainers, round):
+            if member_input is None or isinstance(answer, Missing):
                 raise PeerError(f"the model of node {source.node} from round {round} is gone.")
-            yield source.node, answer.model, own.weight
+            yield source.node, answer.model, member_input.weight
 
     def _read(
         self, sources: Sequence[Source], round: int
     ) -> Iterator[tuple[Source, ValidModel | Missing, Input | None]]:
         """Yield each source with its answer, and with its input if it is a member."""
-        wanted = [ModelId(round, source.slot, source.node) for source in sources]
+        ids = [ModelId(round, source.slot, source.node) for source in sources]
         left_out = self._left_out(round)
         base = None
-        messages = self.peer_client.fetch_each(wanted, self.timeouts)
-        for source, id, message in zip(sources, wanted, messages, strict=True):
+        messages = self.peer_client.fetch_each(ids, self.timeouts)
+        for source, id, message in zip(sources, ids, messages, strict=True):
             answer = self.fetcher.accept(id, message)
             if left_out.get(source.slot) == LEFT_OUT:
                 yield source, Missing(id, "known", f"node {id.node} {LEFT_OUT}"), None
@@ -222,40 +227,45 @@ class UnmaskedMean:
             elif isinstance(answer, Missing):
                 yield source, answer, NO_MODEL if answer.kind == FAILED else None
             else:
-                # The node's own weight: in ``answer``, that of an order has replaced it.
-                notes = ModelMetadata.of(message, id.node, self.signature)
-                reply = Reply({}, {}) if notes.is_trained else None
+                # Read the node's own weight: in ``answer``, the order's weight has replaced it.
+                metadata = ModelMetadata.of(message, id.node, self.signature)
+                reply = Reply({}, {}) if metadata.is_trained else None
                 base = base or self._base(round, source)
                 is_unchanged = base.equals(answer.model)
-                examples, weighted_by = notes.examples or 0.0, self.options.weighted_by
-                own = Input.of_training(reply, examples, weighted_by, self.secure, is_unchanged)
-                yield source, answer, own
+                examples, weighted_by = metadata.examples or 0.0, self.options.weighted_by
+                member_input = Input.of_training(
+                    reply, examples, weighted_by, self.secure, is_unchanged
+                )
+                yield source, answer, member_input
 
     def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:
-        """Return the model with which a skipped round began, if possible that of a member."""
-        node, lacking, heard = self.peer_client.context.node, summed.lacking, summed.heard
+        """Return the model with which a skipped round began, preferably a member's copy."""
+        node, not_arrived, received = self.peer_client.context.node, summed.lacking, summed.heard
         row = in_fetch_order(self.plan.row(slot, round), slot)
-        for source in sorted(row, key=lambda one: one.node not in summed.members):
+        for source in sorted(row, key=lambda source: source.node not in summed.members):
             if untrained := self.fetcher.untrained(source.slot, round):
-                model, used = untrained.model, Replacement.untrained(source.slot)
-                lacking = [(one, why) for one, why in lacking if one != source] or lacking
-                heard |= received_metadata_in(untrained)
+                model, replacement = untrained.model, Replacement.untrained(source.slot)
+                not_arrived = [(s, why) for s, why in not_arrived if s != source] or not_arrived
+                received |= received_metadata_in(untrained)
                 break
         else:
-            model, used = initial_arrays(self.peer_client, self.timeouts), Replacement(FROM_SCRATCH)
-        missing = missing_models(lacking, node, slot, used)
+            model, replacement = (
+                initial_arrays(self.peer_client, self.timeouts),
+                Replacement(FROM_SCRATCH),
+            )
+        missing = missing_models(not_arrived, node, slot, replacement)
         return Mixed(
-            dict(model), round + 1, missing=missing, is_average=False, received_metadata=heard
+            dict(model), round + 1, missing=missing, is_average=False, received_metadata=received
         )
 
 
 def _skipped(
-    row: Sequence[Source], round: int, lacking: Mapping[Source, Missing], reason: str
+    row: Sequence[Source], round: int, not_arrived: Mapping[Source, Missing], reason: str
 ) -> NotArrived:
     """Return all models of a round as missing, as they are if its nodes have skipped their sum."""
-    found: NotArrived = []
+    missing: NotArrived = []
     for source in row:
         id = ModelId(round, source.slot, source.node)
         text = not_trained(id.node, f"{SUM_SKIPPED}: {reason}")
-        found.append((source, lacking.get(source) or Missing(id, FAILED, text)))
-    return found
+        missing.append((source, not_arrived.get(source) or Missing(id, FAILED, text)))
+    return missing

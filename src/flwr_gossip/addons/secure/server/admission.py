@@ -1,4 +1,7 @@
-"""The checks before round 1 of a secure run, and of each node that enters it later."""
+"""The ServerApp's checks for secure aggregation, before round 1 and when a node joins later.
+
+A site *insists* on secure sums if its node-config sets a minimum group size.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,8 @@ def check_sums(initial: InitialModel, schedule: Schedule, members: Members) -> N
 def check_members(settings: Settings, members: Members) -> None:
     """Raise ``RosterError`` if these nodes cannot be in one run with these options."""
     if settings.secure:
-        _check_peers({node: one for node, one in members.items() if one.join_reply.peer})
-    insisting = [node for node, one in members.items() if one.join_reply.min_group]
+        _check_peers({node: member for node, member in members.items() if member.join_reply.peer})
+    insisting = [node for node, member in members.items() if member.join_reply.min_group]
     weighted_by = settings.weighted_by_key if settings.weighting == EXAMPLES else ""
     objection = site_objection(settings.secure, settings.site_metrics, weighted_by)
     if insisting and objection:
@@ -46,7 +49,7 @@ def check_members(settings: Settings, members: Members) -> None:
 def check_rehearsal(settings: Settings, roster: Roster, schedule: Schedule) -> None:
     """Raise ``PlanError`` if sites would refuse a run with this schedule after its rehearsal."""
     members = dict(enumerate(roster.members))
-    insisting = [node for node, one in members.items() if one.join_reply.min_group]
+    insisting = [node for node, member in members.items() if member.join_reply.min_group]
     if settings.secure and insisting and schedule.num_slots < schedule.num_nodes:
         raise PlanError(
             f"{MIN_GROUP_KEY} is set at {_named(insisting, members)}. After a rehearsal with all "
@@ -56,7 +59,7 @@ def check_rehearsal(settings: Settings, roster: Roster, schedule: Schedule) -> N
 
 
 def log_start(spec: RunSpec) -> None:
-    """Say what the nodes report in a secure run. One with shared noise has said so already."""
+    """Log what the nodes report in a secure run. A run with shared noise has done so already."""
     settings = spec.settings
     if spec.noise:
         return
@@ -89,7 +92,10 @@ def _check_sizes(schedule: Schedule, members: Members) -> None:
     sizes = dict.fromkeys(members, min(schedule.num_slots, len(members)))
     if isinstance(schedule, Batches):
         sizes = {
-            n: min(len(one), sizes[n]) for one in schedule.batches(1) for n in one if n in sizes
+            n: min(len(batch), sizes[n])
+            for batch in schedule.batches(1)
+            for n in batch
+            if n in sizes
         }
     smallest = min(sizes.values(), default=len(members))
     remedy = "Start more nodes, and set min_available_nodes so that the run waits for them."
@@ -111,10 +117,10 @@ def _check_sizes(schedule: Schedule, members: Members) -> None:
 def _check_peers(members: Members) -> None:
     """Raise unless TLS tells each peer which node it is talking to, and so whose keys it gets."""
     replies = {node: member.join_reply for node, member in members.items()}
-    if plain := [node for node, reply in replies.items() if not reply.tls]:
+    if no_tls := [node for node, reply in replies.items() if not reply.tls]:
         raise RosterError(
             f"secure is True, which needs mutual TLS, but --insecure is set at "
-            f"{_named(plain, members)}. Start the peers without it; they then make their own keys."
+            f"{_named(no_tls, members)}. Start the peers without it; they then make their own keys."
         )
     if one_way := [n for n, reply in replies.items() if not (reply.certificate or reply.authority)]:
         raise RosterError(
@@ -123,14 +129,14 @@ def _check_peers(members: Members) -> None:
             "they make their own keys."
         )
     # The address of a peer without a public port means something on its own machine only.
-    if same := _sharing(replies, lambda reply: "" if reply.closed else reply.peer):
+    if twins := _sharing(replies, lambda reply: "" if reply.closed else reply.peer):
         raise RosterError(
-            f"secure is True, but {_named(same, members)} have the same peer, at "
-            f"{replies[same[0]].peer}. Give each SuperNode a peer of its own."
+            f"secure is True, but {_named(twins, members)} have the same peer, at "
+            f"{replies[twins[0]].peer}. Give each SuperNode a peer of its own."
         )
-    if same := _sharing(replies, lambda reply: reply.certificate or reply.fingerprint):
+    if twins := _sharing(replies, lambda reply: reply.certificate or reply.fingerprint):
         raise RosterError(
-            f"secure is True, but the peers of {_named(same, members)} have the same certificate, "
+            f"secure is True, but the peers of {_named(twins, members)} have the same certificate, "
             "so each could pass for the other. Give each peer a key of its own."
         )
 

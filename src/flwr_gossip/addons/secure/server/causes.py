@@ -1,4 +1,4 @@
-"""Adds the nodes' own reasons to the entries about models that a secure mean lacks.
+"""Adds the nodes' own reasons to the ServerApp's entries about models missing from a secure sum.
 
 The readers of a mean learn only that a node had no model, or took no part. The node itself tells
 the ServerApp why, in the same exchange of messages or in an earlier one.
@@ -52,13 +52,13 @@ class Causes:
         return missing
 
     def unread(self, plan: Plan, sums: Mapping[int, SecureSum]) -> Iterator[MissingModel]:
-        """Yield entries for the failed trainings in those of the ``sums`` that were skipped.
+        """Yield entries for the failed trainings in the rounds whose ``sums`` were skipped.
 
-        If a strategy orders the models, nobody reads those of such a round, or misses them.
+        In a server-directed run, nobody fetches the models of such a round, so nobody reports them.
         """
-        for round in (round for round, one in sums.items() if one.skipped):
+        for round in (round for round, summed in sums.items() if summed.skipped):
             for slot, node in enumerate(plan.active(round)):
                 if cause := self._failed.get((round, node)):
                     reason = f"node {node} {NOT_TRAINED}: {cause}"
-                    used = Replacement.untrained(slot)
-                    yield MissingModel(round, slot, node, node, slot, FAILED, reason, *used)
+                    replacement = Replacement.untrained(slot)
+                    yield MissingModel(round, slot, node, node, slot, FAILED, reason, *replacement)

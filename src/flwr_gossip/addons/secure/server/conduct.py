@@ -19,11 +19,11 @@ class Offence(NamedTuple):
     remedy: str
 
 
-def unequal(what: str, evaluating: bool) -> Offence:
+def unequal(subject: str, evaluating: bool) -> Offence:
     """Return the offence of sending different models or configs to the nodes of one sum."""
     other_way = "set site_metrics=True" if evaluating else "leave secure out"
     return Offence(
-        f"sends different {what} to the nodes{' that evaluate' if evaluating else ''}",
+        f"sends different {subject} to the nodes{' that evaluate' if evaluating else ''}",
         "With secure=True, all must get the same, since a difference could single one of them out. "
         f"Let the ClientApp derive its own values from its node-config, or {other_way}.",
     )
@@ -32,12 +32,12 @@ def unequal(what: str, evaluating: bool) -> Offence:
 def offence_in(
     messages: Sequence[tuple[int, object]], round: int, evaluating: bool
 ) -> Offence | None:
-    """Return what is wrong with the messages for one sum: each node's id, and what it is told."""
+    """Return what is wrong with the messages of one sum, given as (node id, instructions)."""
     nodes = {node_id for node_id, _ in messages}
     if len(nodes) < len(messages):
         remedy = "With secure=True a node is in a sum once: send it one message."
         return Offence("asks a node more than once", remedy)
-    if any(told != messages[0][1] for _, told in messages[1:]):
+    if any(instructions != messages[0][1] for _, instructions in messages[1:]):
         return unequal("configs", evaluating)
     # In later rounds, the cause may be absent nodes, which can come back.
     if round == 1 and not evaluating and 0 < len(nodes) < SMALLEST_GROUP:

@@ -1,4 +1,4 @@
-"""Finds the sites that stand out among the members of a run's secure sums.
+"""Warns at the ServerApp of sites that a comparison of several secure sums could single out.
 
 Nodes that were in exactly the same sums form a class. Any linear combination of the sums gives all
 nodes of a class the same weight, so these stay hidden among each other (So et al. 2023,
@@ -20,36 +20,36 @@ from flwr_gossip.strategies.values.outcome import Classes, Participation
 def standing_out(sums: Participation) -> set[int]:
     """Return the nodes of small classes. Classes never grow, so a node stays among them."""
     classes = sums.trainings + sums.evaluations
-    return {node for one in classes if len(one) < SMALLEST_GROUP for node in one}
+    return {node for class_ in classes if len(class_) < SMALLEST_GROUP for node in class_}
 
 
 def with_sum(sums: Participation, members: Iterable[int], is_training: bool) -> Participation:
     """Return the classes after one more sum."""
     if is_training:
-        return Participation(_divided(sums.trainings, set(members)), sums.evaluations)
-    return Participation(sums.trainings, _divided(sums.evaluations, set(members)))
+        return Participation(_split_classes(sums.trainings, set(members)), sums.evaluations)
+    return Participation(sums.trainings, _split_classes(sums.evaluations, set(members)))
 
 
 def add_sums(
-    before: Participation, reports: Iterable[Report], is_training: bool, num_nodes: int
+    initial: Participation, reports: Iterable[Report], is_training: bool, num_nodes: int
 ) -> Participation:
     """Return the classes after the sums in these reports, and warn of nodes that stand out now."""
-    sums = {(t, one.members) for report in reports for t, one in report.secure_sums.items()}
-    now, seen = before, set()
+    sums = {(t, s.members) for report in reports for t, s in report.secure_sums.items()}
+    current, seen = initial, set()
     for round, members in sorted(sums):
         if members in seen or any(node >= num_nodes for node in members):
             continue
         seen.add(members)
-        earlier, now = now, with_sum(now, members, is_training)
-        if nodes := standing_out(now) - standing_out(earlier):
+        previous, current = current, with_sum(current, members, is_training)
+        if nodes := standing_out(current) - standing_out(previous):
             _warn(nodes, round, is_training)
-    return now
+    return current
 
 
-def _divided(classes: Classes, members: set[int]) -> Classes:
+def _split_classes(classes: Classes, members: set[int]) -> Classes:
     parts = [members.difference(*classes)]
-    for one in classes:
-        parts += [members.intersection(one), set(one) - members]
+    for class_ in classes:
+        parts += [members.intersection(class_), set(class_) - members]
     return tuple(sorted(tuple(sorted(part)) for part in parts if part))
 
 

@@ -54,7 +54,7 @@ _OF_TOTAL = (
 
 
 class PooledMetrics:
-    """The replies of one sum; code of the project gets their ``contents`` instead of the ``given``.
+    """Instruments the ``replies`` of one sum; the project's code gets ``contents`` instead.
 
     ``key`` is the metric with the examples, and ``warned`` has the run's warnings so far. With
     ``totals``, integers are even shares of their totals.
@@ -62,7 +62,7 @@ class PooledMetrics:
 
     def __init__(
         self,
-        given: Mapping[int, RecordDict],
+        replies: Mapping[int, RecordDict],
         key: str,
         warned: set[str],
         by_examples: bool = True,
@@ -76,34 +76,36 @@ class PooledMetrics:
         # Several records may have a metric of one name, and a list has several numbers.
         self._means = defaultdict[str, set[tuple[float, ...]]](set)
         self._is_checked = False
-        self.counts = _told_apart({n: count_in(one, key) for n, one in sorted(given.items())})
+        self.counts = _perturb_counts(
+            {n: count_in(reply, key) for n, reply in sorted(replies.items())}
+        )
         # Every third one differs, so that the median is not the mean, however many there are.
         offsets = {n: 0.0 if rank % 3 else _SPREAD for rank, n in enumerate(self.counts)}
         weights = [count if by_examples and count > 0 else 1 for count in self.counts.values()]
-        centre = fmean(offsets.values(), weights) if given else 0.0
+        centre = fmean(offsets.values(), weights) if replies else 0.0
         self.contents = {
-            n: self._watched(one, self.counts[n], 1 + offsets[n] - centre)
-            for n, one in given.items()
+            n: self._watched(reply, self.counts[n], 1 + offsets[n] - centre)
+            for n, reply in replies.items()
         }
 
     def check(self, returned: object = None) -> None:
         """Warn of the metrics whose use the ``returned`` metrics do not explain."""
         self._is_checked = True
         numbers = list(_numbers(returned))
-        floats = [one for one in numbers if not isinstance(one, Integral)]
+        floats = [number for number in numbers if not isinstance(number, Integral)]
         totals = [sum(self.counts.values()), len(self.counts)]
-        known = np.array([*totals, *_numbers(self._means)], float)
-        has_others = not all(_count(one, known) for one in floats)
+        expected = np.array([*totals, *_numbers(self._means)], float)
+        has_others = not all(_num_close(number, expected) for number in floats)
         for name, readers in list(self._readers.items()):
             if self._is_total(name):  # Flower's own code takes a weighted mean of it
                 self._warn(name)
             elif readers == {None}:
                 continue
             elif name in self._means:
-                largest = [max(one, key=abs, default=0.0) for one in self._means[name]]
-                if has_others or sum(_count(one, floats) for one in largest) < len(readers):
+                largest = [max(mean, key=abs, default=0.0) for mean in self._means[name]]
+                if has_others or sum(_num_close(mean, floats) for mean in largest) < len(readers):
                     self._warn(name)
-            elif any(one in numbers and not _count(one, known) for one in self.counts.values()):
+            elif any(n in numbers and not _num_close(n, expected) for n in self.counts.values()):
                 self._warn(name)
 
     def _watched(self, content: RecordDict, count: float, factor: float) -> RecordDict:
@@ -151,7 +153,7 @@ def count_in(content: RecordDict, key: str) -> float:
     return count if isinstance(count, int | float) else 1
 
 
-def _told_apart(counts: dict[int, float]) -> dict[int, float]:
+def _perturb_counts(counts: dict[int, float]) -> dict[int, float]:
     """Return the counts with a higher first one and a lower second one, if that stays above 0."""
     if len(counts) < 2:
         return counts
@@ -166,7 +168,7 @@ def _told_apart(counts: dict[int, float]) -> dict[int, float]:
 
 def _scaled(value: Any, factor: float) -> Any:
     if isinstance(value, list):
-        return [_scaled(one, factor) for one in value]
+        return [_scaled(element, factor) for element in value]
     return value * factor if isinstance(value, float) else value
 
 
@@ -174,11 +176,11 @@ def _numbers(value: Any) -> Iterator[Any]:
     if isinstance(value, Mapping):
         value = list(value.values())
     if isinstance(value, list | tuple | set):
-        for one in value:
-            yield from _numbers(one)
+        for element in value:
+            yield from _numbers(element)
     elif isinstance(value, Real):
         yield value
 
 
-def _count(number: float, among: Any) -> int:
+def _num_close(number: float, among: Any) -> int:
     return int(np.isclose(number, among, rtol=_TOLERANCE, atol=0, equal_nan=True).sum())

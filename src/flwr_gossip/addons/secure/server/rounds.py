@@ -1,7 +1,7 @@
-"""Makes sure that a project's strategy asks for the mean that the nodes have computed securely.
+"""Checks at the ServerApp that a project's strategy aggregates as the nodes' secure sum did.
 
-They have added up their updates before the strategy gets their replies. So it must ask for that
-very mean, and go on from it or from a model that it has made of it.
+The nodes have added up their updates before the strategy gets their replies. So it must ask for
+that very mean, and continue from the mean or from a model derived from it.
 
 Unless ``site_metrics`` is set, all replies have about the same count of examples. A strategy that
 averages equally would then look like one that averages by examples. So code of the project gets
@@ -48,7 +48,7 @@ _TOLERANCE = 1e-5
 
 @dataclass
 class SecureRounds(Rounds):
-    """See :class:`.Rounds`; the ``inner`` ones do the work."""
+    """Adds the checks to the ``inner`` :class:`.Rounds`, which deliver a strategy's messages."""
 
     inner: Rounds
     run: TrainingRun
@@ -56,7 +56,7 @@ class SecureRounds(Rounds):
     refusals: Refusals
     _trained: TrainedModels | None = None  # as the strategy has got them
     _is_averaged: bool = False
-    _pooled: dict[bool, PooledMetrics] = field(default_factory=dict)  # by whether of an evaluation
+    _pooled: dict[bool, PooledMetrics] = field(default_factory=dict)  # keyed by `evaluating`
 
     @property
     def fetched(self) -> set[int]:
@@ -78,16 +78,16 @@ class SecureRounds(Rounds):
             return self.inner.evaluate(sent, timeout_s)
         self._check(sent, run.state.last, evaluating=True)
         replies = self.inner.evaluate(sent, timeout_s)
-        reports = {node: one.report for node, one in run.answers.reports.items()}
-        for place, one in enumerate(sent):
-            report = reports.get(run.roster.node_of(one.node_id))
-            own = report.secure_sums.get(run.state.last) if report else None
-            if own and own.skipped:
-                replies[place] = Reply(failure=f"{SUM_SKIPPED}: {own.skipped}")
-        valid = {place: one.records for place, one in enumerate(replies) if one and one.records}
+        reports = {node: reported.report for node, reported in run.answers.reports.items()}
+        for index, message in enumerate(sent):
+            report = reports.get(run.roster.node_of(message.node_id))
+            sum_report = report.secure_sums.get(run.state.last) if report else None
+            if sum_report and sum_report.skipped:
+                replies[index] = Reply(failure=f"{SUM_SKIPPED}: {sum_report.skipped}")
+        valid = {i: reply.records for i, reply in enumerate(replies) if reply and reply.records}
         records, _ = self._shown(valid, evaluating=True)
-        for place, content in records.items():
-            replies[place] = Reply(content)
+        for index, content in records.items():
+            replies[index] = Reply(content)
         return replies
 
     def check_metrics(self, returned: object = None, *, evaluating: bool) -> None:
@@ -136,8 +136,8 @@ class SecureRounds(Rounds):
         self.inner.rescue()
 
     def _check(self, sent: Sequence[Sent], round: int, evaluating: bool) -> None:
-        told = [(one.node_id, (one.records, one.keys, one.header.message_type)) for one in sent]
-        if offence := offence_in(told, round, evaluating):
+        instructions = [(m.node_id, (m.records, m.keys, m.header.message_type)) for m in sent]
+        if offence := offence_in(instructions, round, evaluating):
             self.refusals.refuse(offence.deed, round, offence.remedy)
 
     def _close_models(self) -> None:
@@ -153,8 +153,8 @@ class SecureRounds(Rounds):
         if summed is None:
             return replies
         roster, explained = self.run.roster, list(replies)
-        for place, (one, reply) in enumerate(zip(sent, replies, strict=True)):
-            node = roster.node_of(one.node_id)
+        for index, (message, reply) in enumerate(zip(sent, replies, strict=True)):
+            node = roster.node_of(message.node_id)
             if reply is None or reply.records is not None or node not in roster.live:
                 continue
             if summed.skipped:
@@ -165,40 +165,40 @@ class SecureRounds(Rounds):
                 failure = f"{SUM_SKIPPED}: {reason}"
             else:
                 continue
-            explained[place] = replace(reply, failure=failure)
+            explained[index] = replace(reply, failure=failure)
         return explained
 
     def _with_own_models(self, replies: list[Reply | None]) -> list[Reply | None]:
         """Return the replies with models whose means are checked, and perhaps other counts."""
         valid = {
-            place: (reply.records, reply.trained)
-            for place, reply in enumerate(replies)
+            index: (reply.records, reply.trained)
+            for index, reply in enumerate(replies)
             if reply and reply.records is not None and reply.trained
         }
         if not valid:
             return replies
-        slots = {place: trained.tensors[0].place for place, (_, trained) in valid.items()}
-        records = {slots[place]: one for place, (one, _) in valid.items()}
+        slots = {index: trained.tensors[0].place for index, (_, trained) in valid.items()}
+        records = {slots[index]: content for index, (content, _) in valid.items()}
         counts = self._counts(records)
-        records, shown = self._shown(records, evaluating=False)
+        records, shown_counts = self._shown(records, evaluating=False)
 
         inner = next(iter(valid.values()))[1].tensors[0].models
-        mean = partial(self._checked_mean, inner, counts, shown)
+        mean = partial(self._checked_mean, inner, counts, shown_counts)
         models = self._trained = TrainedModels(inner.round, inner.forms, mean, self.refusals)
         return [
-            Reply.of(records[slots[place]], models, slots[place]) if place in valid else reply
-            for place, reply in enumerate(replies)
+            Reply.of(records[slots[index]], models, slots[index]) if index in valid else reply
+            for index, reply in enumerate(replies)
         ]
 
     def _checked_mean(
-        self, models: TrainedModels, counts: Weights, shown: Weights, weights: Weights
+        self, models: TrainedModels, counts: Weights, shown_counts: Weights, weights: Weights
     ) -> Any:
-        """Return the nodes' mean if the strategy's ``weights`` are those that they have used."""
-        wanted = {slot: count for slot, count in shown.items() if count}
-        is_alike = not self._is_by_examples and _fits(weights, dict.fromkeys(shown, 1.0))
-        if not (is_alike or _fits(weights, wanted)):
-            if wanted.keys() - weights.keys():
-                deed = f"averages only {len(weights)} of {len(shown)} replies"
+        """Return the nodes' mean; stop the run if the strategy's ``weights`` do not match it."""
+        expected = {slot: count for slot, count in shown_counts.items() if count}
+        is_alike = not self._is_by_examples and _fits(weights, dict.fromkeys(shown_counts, 1.0))
+        if not (is_alike or _fits(weights, expected)):
+            if expected.keys() - weights.keys():
+                deed = f"averages only {len(weights)} of {len(shown_counts)} replies"
                 self.refusals.refuse(deed, models.round, _KEEP_ALL)
             remedy = _BY_EXAMPLES if self._is_by_examples else _ALIKE
             self.refusals.refuse("repeats replies or changes their weights", models.round, remedy)
@@ -211,14 +211,14 @@ class SecureRounds(Rounds):
 
     def _counts(self, records: dict[int, RecordDict]) -> Weights:
         key = self.run.spec.settings.weighted_by_key
-        return {place: count_in(one, key) for place, one in records.items()}
+        return {index: count_in(content, key) for index, content in records.items()}
 
     def _shown(
         self, records: dict[int, RecordDict], evaluating: bool
     ) -> tuple[dict[int, RecordDict], Weights]:
         """Return the records as the strategy gets them, and their numbers of examples."""
-        settings, traits = self.run.spec.settings, self.strategy_info
-        if not (settings.pools_metrics and (traits.steers_training or traits.steers_evaluation)):
+        settings, info = self.run.spec.settings, self.strategy_info
+        if not (settings.pools_metrics and (info.steers_training or info.steers_evaluation)):
             return records, self._counts(records)
         # A loop of the project has returned nothing to us.
         self.check_metrics(evaluating=evaluating)
@@ -229,9 +229,11 @@ class SecureRounds(Rounds):
         return pooled.contents, pooled.counts
 
 
-def _fits(weights: Weights, wanted: Weights) -> bool:
+def _fits(weights: Weights, expected: Weights) -> bool:
     """Return whether two sets of weights give the same mean."""
-    if weights.keys() != wanted.keys():
+    if weights.keys() != expected.keys():
         return False
-    scale = sum(wanted.values()) / sum(weights.values())
-    return all(isclose(scale * weights[slot], wanted[slot], rel_tol=_TOLERANCE) for slot in wanted)
+    scale = sum(expected.values()) / sum(weights.values())
+    return all(
+        isclose(scale * weights[slot], expected[slot], rel_tol=_TOLERANCE) for slot in expected
+    )

@@ -1,4 +1,8 @@
-"""Replaces Flower's samples by fixed batches in a secure run, and refuses other selections."""
+"""Replaces Flower's random node samples by fixed batches of nodes, and refuses other selections.
+
+The ServerApp does so for a project's strategy under secure aggregation, because sums over changing
+sets of nodes can reveal single nodes.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +26,13 @@ class SecureSampling:
     def __init__(
         self,
         run: TrainingRun,
-        traits: StrategyInfo,
+        strategy_info: StrategyInfo,
         is_imposed: bool,
         refusals: Refusals,
         evaluating: bool,
     ) -> None:
         self._run = run
-        self._traits = traits
+        self._traits = strategy_info
         self._is_imposed = is_imposed and not evaluating
         self._refusals = refusals
         self._evaluating = evaluating
@@ -39,21 +43,23 @@ class SecureSampling:
 
     def drawn(self, round: int, offered: Sequence[int]) -> list[int]:
         """Return the node ids that replace Flower's sample of the ``offered`` ones."""
-        run, traits = self._run, self._traits
+        run, info = self._run, self._traits
         if self._is_imposed:
             return self._as_batch(run.state.plan.active(round))
-        # Even then Flower samples, if nodes have come after it has counted them.
-        if not (traits.samples_evaluators if self._evaluating else traits.samples):
+        # Even with a fraction of 1, Flower samples if nodes have joined after it counted them.
+        if not (info.samples_evaluators if self._evaluating else info.samples):
             return list(offered)
         batches, plan, roster = self._batches(round), run.state.plan, run.roster
-        there = set(map(roster.node_of, offered))
+        available = set(map(roster.node_of, offered))
         if self._is_planned:
             active = plan.active(round)
         elif self._evaluating:
-            active = batches.active(max(1, round), sorted(there & roster.live & roster.evaluating))
+            active = batches.active(
+                max(1, round), sorted(available & roster.live & roster.evaluating)
+            )
         else:
             live = plan.live_in(round) or range(plan.num_nodes)
-            active = batches.active(round, sorted(there.intersection(live)))
+            active = batches.active(round, sorted(available.intersection(live)))
             waiting = batches.waiting(round, live)
             warn_of_waiting(batches, round, waiting - self._waiting)
             self._waiting = waiting
@@ -65,18 +71,22 @@ class SecureSampling:
         return node_ids
 
     def check(self, round: int, sent: Sequence[Sent], offered: Sequence[int] | None) -> None:
-        """Stop unless the messages are for all nodes that are there, or for the latest batch.
+        """Stop the run unless the messages go to all available nodes, or to the latest batch.
 
         ``offered`` is None if the strategy has never asked for the nodes.
         """
-        roster, written = self._run.roster, {one.node_id for one in sent}
-        there = {roster.members[node].node_id for node in roster.live}
+        roster, addressed = self._run.roster, {message.node_id for message in sent}
+        available = {roster.members[node].node_id for node in roster.live}
         if offered is not None:
-            there.intersection_update(offered)
-        if not written or there <= written or there & self._batch <= written <= self._batch:
+            available.intersection_update(offered)
+        if (
+            not addressed
+            or available <= addressed
+            or available & self._batch <= addressed <= self._batch
+        ):
             return
         task = "evaluate" if self._evaluating else "train"
-        deed = f"selects {len(written & there)} of {len(there)} nodes to {task}"
+        deed = f"selects {len(addressed & available)} of {len(available)} nodes to {task}"
         remedy = (
             f"{_WHY} With secure=True, select all nodes, or leave the choice to FedAvg's "
             f"{self._fraction}, which then takes fixed batches."
@@ -93,10 +103,10 @@ class SecureSampling:
 
     def _batches(self, round: int) -> Batches:
         """Return the batches, and announce the first ones. Stop if the strategy wants others."""
-        traits, plan = self._traits, self._run.state.plan
+        info, plan = self._traits, self._run.state.plan
         count = num_first_nodes(plan)
-        wanted = traits.num_evaluating(count) if self._evaluating else traits.num_trained(count)
-        size = batch_size(wanted, count)
+        sample_size = info.num_evaluating(count) if self._evaluating else info.num_trained(count)
+        size = batch_size(sample_size, count)
         batches = batches_of(plan, size, self._run.spec.settings.seed)
         if self._size not in (0, size) or (self._is_planned and batches != plan.schedule):
             remedy = f"{_WHY} With secure=True, keep {self._fraction} as it was at the start."

@@ -1,4 +1,4 @@
-"""Fills the ServerApp's seam in a run with secure sums."""
+"""The add-on through which the ServerApp's loop monitors a run with secure aggregation."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ class SecureRun(AddOn):
         self._sums = SumWatch(warned)
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return the sums of an order, and who has been in which."""
+        """Return the changes that record an order's sums and their members."""
         trains = isinstance(order, SegmentOrder) and order.has_rounds
-        reports = {node: one.report for node, one in answers.reports.items()}
+        reports = {node: reported.report for node, reported in answers.reports.items()}
         classes = add_sums(state.participation, reports.values(), trains, state.plan.num_nodes)
         if trains:
             self.causes.add(reports)
@@ -62,11 +62,13 @@ class SecureRun(AddOn):
         self, state: RunState, missing: Sequence[MissingModel], outcome: Outcome
     ) -> Sequence[MissingModel]:
         """Return the entries with the nodes' own reasons."""
-        explained = [self.causes.explained(one) for one in missing]
+        explained = [self.causes.explained(entry) for entry in missing]
         if self._spec.orders_models:
             explained += self.causes.unread(state.plan, merged(SecureChange, outcome).trainings)
         # A skipped sum is no fault of the model's holder.
-        return [one for one in explained if one.kind != FAILED or SUM_SKIPPED not in one.reason]
+        return [
+            entry for entry in explained if entry.kind != FAILED or SUM_SKIPPED not in entry.reason
+        ]
 
     def check_messages(self, messages: Sequence[Message], round: int, evaluating: bool) -> str:
         """Return why the nodes could not add up their results in a secure sum, or ""."""
@@ -74,14 +76,14 @@ class SecureRun(AddOn):
         if evaluating and not settings.pools_metrics:
             return ""
         if evaluating:  # the others only save the model
-            messages = [one for one in messages if one.metadata.message_type != MessageType.TRAIN]
+            messages = [m for m in messages if m.metadata.message_type != MessageType.TRAIN]
         key = settings.arrayrecord_key
-        told = [
-            (one.metadata.dst_node_id, {k: v for k, v in one.content.items() if k != key})
-            for one in messages
+        instructions = [
+            (m.metadata.dst_node_id, {k: v for k, v in m.content.items() if k != key})
+            for m in messages
         ]
-        offence = offence_in(told, round, evaluating)
-        models = [one.content.get(key) for one in messages]
+        offence = offence_in(instructions, round, evaluating)
+        models = [message.content.get(key) for message in messages]
         if any(model is not models[0] and model != models[0] for model in models):
             offence = unequal("models", evaluating)
         return f"{offence.deed} in round {round}. {offence.remedy}" if offence else ""

@@ -1,7 +1,7 @@
-"""Makes one record of the nodes' reports on each secure sum, and tells when to give up.
+"""Merges the nodes' reports on each secure sum at the ServerApp, and decides when to give up.
 
-A sum counts as opened if any node has opened it: the others fetch the mean from that one. It is
-skipped otherwise, and the model stays as it was.
+A sum counts as *opened* if any node has unmasked it: the others fetch the mean from that node. It
+is skipped otherwise, and the model stays as it was.
 
 A run gives up after ten skipped trainings in a row, or after two that the sites have refused
 because of an earlier sum from the same model. It first waits for absent nodes whose SuperNodes are
@@ -53,11 +53,11 @@ Reported = Mapping[int, Mapping[int, SumReport]]
 
 def sums_in(reports: Mapping[int, Report]) -> Reported:
     """Return the sums in the nodes' reports."""
-    found: dict[int, dict[int, SumReport]] = {}
+    sums: dict[int, dict[int, SumReport]] = {}
     for node, report in sorted(reports.items()):
-        for round, one in report.secure_sums.items():
-            found.setdefault(round, {})[node] = one
-    return found
+        for round, sum_report in report.secure_sums.items():
+            sums.setdefault(round, {})[node] = sum_report
+    return sums
 
 
 @dataclass(slots=True)
@@ -69,12 +69,12 @@ class SumWatch:
     _refused: set[int] = field(default_factory=set)  # the rounds whose training a site has refused
 
     def trainings(self, result: GossipResult, reported: Reported) -> Outcome:
-        """Return the sums that the ``result`` lacks; it has those of interim reports already."""
+        """Log and return the sums not yet in ``result``, which has the interim reports' sums."""
         new = [round for round in sorted(reported) if round not in result.secure_sums]
         sums = {round: _combined(reported[round]) for round in new}
         events = []
-        for round, one in sums.items():
-            self._log(f"round {round}", "training", one, reported[round])
+        for round, summed in sums.items():
+            self._log(f"round {round}", "training", summed, reported[round])
             for report in reported[round].values():
                 for name in (sanitize(name, 200) for name in report.swallowed):
                     warn_once(self.warned, f"swallowed {name}", _SWALLOWED, round, name, name)
@@ -82,27 +82,27 @@ class SumWatch:
                     warn_once(self.warned, "uneven", _UNEVEN)
             if any(report.is_refusal for report in reported[round].values()):
                 self._refused.add(round)
-            if one.skipped:
-                events.append(Event.now("skip", round, reported[round], one.skipped))
-            elif one.members != self._members:
-                self._members = one.members
-                events.append(Event.now("group", round, one.members))
-            if one.retries and not one.skipped:
-                events.append(Event.now("retry", round, one.members, _times(one.retries)))
+            if summed.skipped:
+                events.append(Event.now("skip", round, reported[round], summed.skipped))
+            elif summed.members != self._members:
+                self._members = summed.members
+                events.append(Event.now("group", round, summed.members))
+            if summed.retries and not summed.skipped:
+                events.append(Event.now("retry", round, summed.members, _times(summed.retries)))
         return [SecureChange(trainings=sums), NewEvents(tuple(events))]
 
     def evaluations(self, reported: Reported) -> Outcome:
         """Return the sums of the metrics of an evaluation."""
         sums = {round: _combined(by_node) for round, by_node in reported.items()}
         events = []
-        for round, one in sums.items():
-            self._log(f"the evaluation after round {round}", "evaluation", one, reported[round])
-            if one.skipped:
-                events.append(Event.now("evaluation skip", round, reported[round], one.skipped))
+        for round, summed in sums.items():
+            self._log(f"the evaluation after round {round}", "evaluation", summed, reported[round])
+            if summed.skipped:
+                events.append(Event.now("evaluation skip", round, reported[round], summed.skipped))
         return [SecureChange(evaluations=sums), NewEvents(tuple(events))]
 
     def why_stuck(self, result: GossipResult, resumed: int) -> str:
-        """Return why further rounds are useless, or ""; only those after ``resumed`` count."""
+        """Return why further rounds are useless, or ""; only rounds after ``resumed`` count."""
         sums = result.secure_sums
         latest = islice(reversed(sums), MOST_SKIPPED)
         streak = list(takewhile(lambda round: round > resumed and sums[round].skipped, latest))
@@ -118,7 +118,7 @@ class SumWatch:
     def why_untrained(self, result: GossipResult) -> str:
         """Return the error of a run that has had only skipped sums; else ""."""
         sums = result.secure_sums
-        if not sums or not all(one.skipped for one in sums.values()):
+        if not sums or not all(summed.skipped for summed in sums.values()):
             return ""
         first = min(sums)
         hint = ""
@@ -130,28 +130,34 @@ class SumWatch:
         )
 
     def _log(
-        self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
+        self, subject: str, kind: str, summed: SecureSum, reports: Mapping[int, SumReport]
     ) -> None:
         outsiders: dict[str, list[int]] = {}
         for node, report in reports.items():
-            if report.skipped and node not in one.members:
+            if report.skipped and node not in summed.members:
                 outsiders.setdefault(report.skipped, []).append(node)
         # As warnings, these go through the log's filter of repeats, which thins out a streak.
-        if one.skipped:
+        if summed.skipped:
             effect = "The model stays as it was" if kind == "training" else "There are no metrics"
-            log(WARNING, "The secure sum of %s was skipped: %s. %s.", subject, one.skipped, effect)
+            log(
+                WARNING,
+                "The secure sum of %s was skipped: %s. %s.",
+                subject,
+                summed.skipped,
+                effect,
+            )
         elif outsiders:  # a node that leaves also makes the others repeat the sum
             for reason, nodes in outsiders.items():
                 text = "The secure sum of %s was opened without %s: %s."
                 log(WARNING, text, subject, node_list(nodes), _about(min(nodes), reason))
-        elif one.retries:
+        elif summed.retries:
             text = "The secure sum of %s was repeated %s, since a member's messages were missing."
-            log(WARNING, text, subject, _times(one.retries))
+            log(WARNING, text, subject, _times(summed.retries))
         self._warn_of_withheld(subject, kind, reports)
 
     def _warn_of_withheld(self, subject: str, kind: str, reports: Mapping[int, SumReport]) -> None:
         """Name each value that is left out of a sum of this ``kind`` for the first time."""
-        topics = {f"withheld {kind} {n}": n for one in reports.values() for n in one.withheld}
+        topics = {f"withheld {kind} {n}": n for r in reports.values() for n in r.withheld}
         if new := sorted(repr(topics[topic]) for topic in topics.keys() - self.warned):
             self.warned.update(topics)
             text = (
@@ -163,14 +169,14 @@ class SumWatch:
 
 
 def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
-    retries = max(one.retries for one in reports.values())
-    if groups := Counter(one.members for one in reports.values() if not one.skipped):
+    retries = max(report.retries for report in reports.values())
+    if groups := Counter(r.members for r in reports.values() if not r.skipped):
         return SecureSum(groups.most_common(1)[0][0], retries)
     # If a node has refused, that is the cause: the others only notice that it is missing.
-    refusals = {one.skipped for one in reports.values() if one.is_refusal}
-    reasons = Counter(one.skipped for one in reports.values())
-    reason = max(reasons, key=lambda one: (one in refusals, reasons[one]))
-    node = min(node for node, one in reports.items() if one.skipped == reason)
+    refusals = {report.skipped for report in reports.values() if report.is_refusal}
+    reasons = Counter(report.skipped for report in reports.values())
+    reason = max(reasons, key=lambda text: (text in refusals, reasons[text]))
+    node = min(node for node, report in reports.items() if report.skipped == reason)
     return SecureSum((), retries, _about(node, reason))
 
 

@@ -1,8 +1,9 @@
-"""The secure sums of a simulation whose clients run in turn, as far as the ServerApp sees them.
+"""The ServerApp's side of simulated secure aggregation, for clients that run sequentially.
 
-Such clients report their own metrics. Here their answers become those of a deployment, before
-anything else reads them. The members of each sum are decided here too, and the next requests tell
-:class:`.UnmaskedMean` who was left out. A resumed run has forgotten the members of earlier sums.
+Such clients use no masks, and report their own metrics. This module rewrites their answers to match
+a deployment's, before anything else reads them. It also decides the members of each sum, and the
+next requests tell :class:`.UnmaskedMean` who was left out. A resumed run has forgotten the members
+of earlier sums.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ Result = tuple[Reply | None, SumReport]
 """A node's reply after its sum, and its report on that sum."""
 
 _Key = tuple[bool, str]
-"""Whether a sum is that of a training, and the digest of its model."""
+"""Whether a sum belongs to a training, and the digest of its model."""
 
 _REFUSED = SumReport(
     skipped="this node or another has been in a sum from the same model with other members",
@@ -65,19 +66,19 @@ class UnmaskedSums:
     """The slots that are not in the sum of the latest round that any node has trained."""
     _ledgers: defaultdict[_Key, dict[int, frozenset[int]]] = field(
         default_factory=lambda: defaultdict(dict)
-    )  # node -> ``Terms.bound_to``
+    )  # node -> ``SumParams.bound_to``
 
     def pooled(self, answers: Answers, absent: Collection[int] = ()) -> Answers:
         """Return the answers after their sum, which the ``absent`` nodes have missed."""
         statements = {
-            node: found.unsummed
-            for node, one in sorted(answers.reports.items())
-            if (found := one.report.secure_sums.get(answers.last)) and found.unsummed
+            node: sum_report.unsummed
+            for node, reported in sorted(answers.reports.items())
+            if (sum_report := reported.report.secure_sums.get(answers.last)) and sum_report.unsummed
         }
         request = next((answers.reports[node].request for node in statements), None)
         if request is None or request.run.options.secure is None:
             return answers
-        secure, terms = request.run.options.secure, _terms_of(request)
+        secure, params = request.run.options.secure, _params_of(request)
         inputs = {
             node: _input_of(answers.reports[node], answers.replies[node], statements[node], secure)
             for node in statements
@@ -91,29 +92,29 @@ class UnmaskedSums:
         largest: frozenset[int] = frozenset()
         for (model, _), nodes in sorted(alike.items()):
             ledger = self._ledgers[trains, model]
-            members = _roster({node: inputs[node] for node in nodes}, terms, ledger)
+            members = _roster({node: inputs[node] for node in nodes}, params, ledger)
             largest = max(largest, members, key=len)
             results |= dict.fromkeys(set(nodes) - members, (None, _REFUSED))
-            results |= _summed({node: inputs[node] for node in members}, statements, terms, secure)
+            results |= _summed({node: inputs[node] for node in members}, statements, params, secure)
             if any(statements[node].binds for node in members):
                 hiding = frozenset(results[min(members)][1].members)
                 ledger |= dict.fromkeys(hiding, hiding)
         if trains:
             active = enumerate(request.run.plan.active(answers.last))
-            left_out = {slot: LEFT_OUT for slot, n in active if n in terms.planned - largest}
+            left_out = {slot: LEFT_OUT for slot, n in active if n in params.planned - largest}
             self.arrived = Arrived(answers.last, left_out, {}, None)
         return _with_results(answers, results, self._fetched_bytes(answers, largest, trains))
 
-    def delivered(self, own: Arrived | None) -> Arrived | None:
-        """Return ``arrived`` for a reader, given what a simulated network delivers to it.
+    def delivered(self, over_network: Arrived | None) -> Arrived | None:
+        """Return ``arrived`` for a reader, combined with what a simulated network delivers to it.
 
-        One that gets nothing at all continues from the model with which the round began.
+        A reader that gets nothing at all continues from the model with which the round began.
         """
         summed = self.arrived
-        if summed is None or own is None:
-            return summed or own
-        missing = own.missing if own.round == summed.round else {}
-        return Arrived(summed.round, summed.missing | missing, {}, own.fallback)
+        if summed is None or over_network is None:
+            return summed or over_network
+        missing = over_network.missing if over_network.round == summed.round else {}
+        return Arrived(summed.round, summed.missing | missing, {}, over_network.fallback)
 
     def _fetched_bytes(
         self, answers: Answers, members: frozenset[int], trains: bool
@@ -124,15 +125,13 @@ class UnmaskedSums:
             return {}
         sums = self.sizes.of_evaluation(len(members))
         if trains:
-            omitted = [set(one.model.omitted) for one in reports if one.model.published[0]] or [
-                set()
-            ]
+            omitted = [set(r.model.omitted) for r in reports if r.model.published[0]] or [set()]
             body_bytes = self.sizes.body_bytes(len(members), set.intersection(*omitted))
             sums = self.sizes.of_training(len(members), body_bytes)
         return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
 
 
-def _terms_of(request: WorkRequest) -> SumParams:
+def _params_of(request: WorkRequest) -> SumParams:
     if not isinstance(request, SegmentRequest):
         return SumParams.of_evaluation(frozenset(request.run.evaluators))
     return SumParams.of_training(frozenset(request.run.plan.active(request.last)) - {VACANT})
@@ -145,22 +144,26 @@ def _input_of(reported: Reported, reply: Message, statement: Unsummed, secure: S
         return NO_MODEL
     metrics: dict[str, Any] = dict(reply.content.metric_records.get("metrics", {}))
     if not isinstance(reported.request, SegmentRequest):
-        own = Reply(metrics, report.evaluations.evaluate_records.get(round, {}))
-        return Input(statement.weight, own, is_evaluation=True)
+        node_reply = Reply(metrics, report.evaluations.evaluate_records.get(round, {}))
+        return Input(statement.weight, node_reply, is_evaluation=True)
     if round not in report.rounds:
         return Input(statement.weight, None)
     metrics = {name: column[0] for name, column in metrics.items()}
     metrics |= {name: by_round[round] for name, by_round in report.trainings.odd_metrics.items()}
-    own = Reply(metrics, report.trainings.train_records.get(round, {}))
+    node_reply = Reply(metrics, report.trainings.train_records.get(round, {}))
     weighted_by = reported.request.run.options.weighted_by
-    return Input.of_training(own, statement.weight, weighted_by, secure, statement.is_unchanged)
+    return Input.of_training(
+        node_reply, statement.weight, weighted_by, secure, statement.is_unchanged
+    )
 
 
 def _roster(
-    inputs: Mapping[int, Input], terms: SumParams, ledger: Mapping[int, frozenset[int]]
+    inputs: Mapping[int, Input], params: SumParams, ledger: Mapping[int, frozenset[int]]
 ) -> frozenset[int]:
     """Return the members of a sum. A node in the ``ledger`` joins only its earlier group."""
-    members = frozenset(node for node in inputs if ledger.get(node, terms.planned) <= terms.planned)
+    members = frozenset(
+        node for node in inputs if ledger.get(node, params.planned) <= params.planned
+    )
     bound = {node: ledger[node] for node in members if node in ledger}
     members = members.intersection(*set(bound.values()))
     hiding = frozenset(node for node in members if inputs[node].hides)
@@ -170,20 +173,20 @@ def _roster(
 def _summed(
     inputs: Mapping[int, Input],
     statements: Mapping[int, Unsummed],
-    terms: SumParams,
+    params: SumParams,
     secure: Secure,
 ) -> dict[int, Result]:
     heads = Heads(secure, group_of(inputs, secure))
-    if reason := heads.shortage(terms):
+    if reason := heads.shortage(params):
         return dict.fromkeys(inputs, _skipped(reason))
-    total = added_up([Vector(heads.head(own)) for own in inputs.values()])
+    total = added_up([Vector(heads.head(member_input)) for member_input in inputs.values()])
     bounds = Counter[str]()
     for node in inputs:
         bounds.update(statements[node].bounds)
     results = {}
-    for node, own in inputs.items():
-        reply, report = heads.result(node, own, total.head)
-        limits = statements[node].limits if own.hides else {}
+    for node, member_input in inputs.items():
+        reply, report = heads.result(node, member_input, total.head)
+        limits = statements[node].limits if member_input.hides else {}
         names = swallowed(limits, bounds, heads.weight(total.head))
         results[node] = reply, structs.replace(report, swallowed=names)
     return results
@@ -199,23 +202,23 @@ def _with_results(
     replies, reports = dict(answers.replies), dict(answers.reports)
     # In a deployment, all nodes report the same checksums: those of the mean.
     checksums = next(filter(None, (reports[node].report.model.checksums for node in results)), {})
-    for node, (pooled, account) in results.items():
+    for node, (pooled, sum_report) in results.items():
         request, round = reports[node].request, answers.last
-        report = structs.replace(reports[node].report, secure_sums={round: account})
-        total = report.traffic.bytes_fetched + (0 if account.skipped else fetched.get(node, 0))
+        report = structs.replace(reports[node].report, secure_sums={round: sum_report})
+        total = report.traffic.bytes_fetched + (0 if sum_report.skipped else fetched.get(node, 0))
         report.traffic = structs.replace(report.traffic, bytes_fetched=total)
         means = pooled or Reply({}, {})
         records = {round: means.records} if means.records else {}
         metrics = means.metrics
         if isinstance(request, SegmentRequest):
-            lists = {name: {round: one} for name, one in metrics.items() if isinstance(one, list)}
-            metrics = {name: [one] for name, one in metrics.items() if name not in lists}
+            lists = {name: {round: v} for name, v in metrics.items() if isinstance(v, list)}
+            metrics = {name: [v] for name, v in metrics.items() if name not in lists}
             report.trainings = structs.replace(
                 report.trainings, odd_metrics=lists, train_records=records
             )
             if report.model.checksums:
                 report.model = structs.replace(report.model, checksums=checksums)
-            report = _without_training(report) if account.skipped else report
+            report = _without_training(report) if sum_report.skipped else report
         else:
             report.evaluations = structs.replace(report.evaluations, evaluate_records=records)
         content = RecordDict(dict(replies[node].content.items()))
