@@ -1,4 +1,4 @@
-"""Names and arguments of earlier releases, which keep working.
+"""Backward compatibility: shims that keep the names and arguments of earlier releases working.
 
 Each is listed with its replacement, for docs/reference/imports.md. † marks a DeprecationWarning.
 

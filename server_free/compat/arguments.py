@@ -1,4 +1,8 @@
-"""Old values of options, and decorators for the callables that once had other arguments."""
+"""Backward compatibility for calls: old option values, signatures and constructor orders.
+
+The decorators let ``theory`` functions, results and ``Run`` accept the arguments of earlier
+releases, without the old cases in their own code.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +22,20 @@ _OLD_FORMS: dict[str, Callable[..., Any]] = {}
 
 
 def current_value(option: str, value: object) -> object:
-    """Return the value of a strategy's option under the name that it has now."""
+    """Translate an old value of a strategy's option to its current name."""
     if option == "unreachable" and value == "relay":
         return "forward"
     return value
 
 
 def old_form(function: F) -> F:
-    """Register the function that takes the old arguments of its namesake."""
+    """Register ``function`` to handle old-style calls of the current function of that name."""
     _OLD_FORMS[function.__name__] = function
     return function
 
 
 def old_arguments(**defaults: object) -> Callable[[F], F]:
-    """Append parameters to a function. Calls that use them go to its :func:`old_form`."""
+    """Append old parameters to a signature. Calls that pass any go to the :func:`old_form`."""
 
     def decorate(function: F) -> F:
         current = signature(function)
@@ -45,44 +49,44 @@ def old_arguments(**defaults: object) -> Callable[[F], F]:
             return _OLD_FORMS[function.__name__](**bound.arguments)
 
         kind = Parameter.POSITIONAL_OR_KEYWORD
-        old = [Parameter(name, kind, default=value) for name, value in defaults.items()]
-        whole = current.replace(parameters=[*current.parameters.values(), *old])
-        vars(call)["__signature__"] = whole
+        old_parameters = [Parameter(name, kind, default=value) for name, value in defaults.items()]
+        extended = current.replace(parameters=[*current.parameters.values(), *old_parameters])
+        vars(call)["__signature__"] = extended
         return cast(F, call)
 
     return decorate
 
 
 def old_variance(cls: C) -> C:
-    """``Variance`` was a protocol: a subclass may have its own ``num_nodes`` and ``__call__``."""
-    current = cls.__init__
+    """Let subclasses of ``Variance``, once a protocol, define ``num_nodes`` and ``__call__``."""
+    current_init = cls.__init__
 
     def init(self: object, num_nodes: int | None = None, compute: object = None) -> None:
         if num_nodes is not None and compute is not None:
-            current(self, num_nodes, compute)
+            current_init(self, num_nodes, compute)
         elif type(self) is cls or num_nodes is not None or compute is not None:
             raise TypeError("Variance needs both num_nodes and compute.")
 
     cls.__init__ = init
-    del cls.__setattr__  # that of a frozen class, which would keep subclasses from setting anything
+    del cls.__setattr__  # a frozen class's version would keep subclasses from setting anything
     return cls
 
 
 @dataclass(frozen=True, slots=True)
 class OldFields:
-    """A class decorator after which a dataclass also takes its arguments as it once did.
+    """A class decorator that lets a dataclass also accept its old field order and names.
 
     No single signature describes both orders, so the constructor takes ``*args`` and ``**kwargs``.
-    Its attribute ``forms`` has today's constructor and this object.
+    Its attribute ``forms`` holds the current constructor and this object.
 
     Attributes
     ----------
     order : str
         The old fields, separated by spaces.
     renamed : mapping
-        Old name -> today's name.
+        Old name -> current name.
     is_old : callable
-        Tells from the types of the positional arguments if they are in the old order.
+        Detects from their types whether the positional arguments are in the old order.
     """
 
     order: str
@@ -91,19 +95,19 @@ class OldFields:
 
     def __call__(self, cls: C) -> C:
         """Replace the constructor of ``cls``."""
-        current = cls.__init__
+        current_init = cls.__init__
         names = self.order.split()
 
         def init(instance: object, /, *args: Any, **kwargs: Any) -> None:
-            placed = {}
+            by_name = {}
             if self.is_old(args):
                 if len(args) > len(names):
                     raise TypeError(f"{cls.__name__} takes {len(names)} arguments in this order.")
-                placed = self._rename(dict(zip(names, args, strict=False)))
+                by_name = self._rename(dict(zip(names, args, strict=False)))
                 args = ()
-            current(instance, *args, **placed, **self._rename(kwargs))
+            current_init(instance, *args, **by_name, **self._rename(kwargs))
 
-        vars(init)["forms"] = current, self
+        vars(init)["forms"] = current_init, self
         cls.__init__ = init
         return cls
 
@@ -116,9 +120,10 @@ class OldFields:
 
 
 def _has_losses(args: tuple[Any, ...]) -> bool:
+    """Return whether positional arguments of ``Run`` are in the old order, with ``losses``."""
     if len(args) > 7:
         return isinstance(args[7], Integral)
-    return len(args) == 7 and any(isinstance(one, MissingModel) for one in args[6])
+    return len(args) == 7 and any(isinstance(entry, MissingModel) for entry in args[6])
 
 
 old_run_fields = OldFields(

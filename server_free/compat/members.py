@@ -1,4 +1,7 @@
-"""Old members of the objects that the package returns."""
+"""Backward compatibility for attributes and methods that the package's classes used to have.
+
+Each ``Old...`` class is a mixin from which the current class inherits its deprecated members.
+"""
 
 from __future__ import annotations
 
@@ -17,21 +20,21 @@ from flwr_gossip.server_free.files import to_json
 T = TypeVar("T")
 
 
-def with_later_fields(kind: type[T]) -> type[T]:
-    """Let a frozen dataclass with slots open the pickles that lack its last fields."""
+def with_later_fields(data_cls: type[T]) -> type[T]:
+    """Let a frozen dataclass with slots load old pickles, with defaults for its newest fields."""
 
     def restore(self: Any, state: list[Any]) -> None:
-        later = [_default(one) for one in fields(self)[len(state) :]]
-        for one, value in zip(fields(self), [*state, *later], strict=True):
+        defaults = [_default(field) for field in fields(self)[len(state) :]]
+        for field, value in zip(fields(self), [*state, *defaults], strict=True):
             if value is not MISSING:
-                object.__setattr__(self, one.name, value)
+                object.__setattr__(self, field.name, value)
 
-    kind.__setstate__ = restore  # type: ignore[attr-defined]
-    return kind
+    data_cls.__setstate__ = restore  # type: ignore[attr-defined]
+    return data_cls
 
 
-def _default(one: Field[Any]) -> Any:
-    return one.default if one.default_factory is MISSING else one.default_factory()
+def _default(field: Field[Any]) -> Any:
+    return field.default if field.default_factory is MISSING else field.default_factory()
 
 
 def _old_name_of(name: str) -> Any:
@@ -84,17 +87,17 @@ class OldLayout:
 
     def row_of(self: Any, model: Any) -> Any:
         """Return the trained parameters of a torch module as one row, (width,)."""
-        trained = [one.detach() for one in model.parameters() if one.requires_grad]
+        trained = [p.detach() for p in model.parameters() if p.requires_grad]
         row = trained[0].new_zeros(self.width, dtype=self.dtype)
-        for offset, one in zip(self.offsets, trained, strict=True):
-            row[offset : offset + one.numel()] = one.flatten()
+        for offset, parameter in zip(self.offsets, trained, strict=True):
+            row[offset : offset + parameter.numel()] = parameter.flatten()
         return row
 
     def unpacked(self: Any, row: Any) -> dict[str, Any]:
         """Return name -> parameter, as views of a row without gaps, (d,)."""
         parts = row.split([shape.numel() for shape in self.shapes])
-        found = zip(self.names, self.shapes, parts, strict=True)
-        return {name: part.view(shape) for name, shape, part in found}
+        entries = zip(self.names, self.shapes, parts, strict=True)
+        return {name: part.view(shape) for name, shape, part in entries}
 
 
 class OldResult:
@@ -125,15 +128,17 @@ def _as_dataclass(names: tuple[str, ...]) -> Any:
 
 
 class _DataclassFields:
-    def __get__(self, row: object, kind: Any) -> Any:
-        names = tuple(name for name in kind.__struct_fields__ if name != "active")  # in no release
+    """A descriptor that presents a msgspec row's fields as the dataclass fields of old releases."""
+
+    def __get__(self, row: object, owner: Any) -> Any:
+        names = tuple(name for name in owner.__struct_fields__ if name != "active")  # in no release
         if getattr(row, "simulated_seconds", 0) is None:  # the row then is as in the releases
             names = tuple(name for name in names if name != "simulated_seconds")
         return _as_dataclass(names).__dataclass_fields__
 
 
 class OldRow:
-    """Rows were dataclasses: ``asdict``, ``replace`` and pandas still take them for such."""
+    """Lets ``asdict``, ``replace`` and pandas treat rows as the dataclasses they once were."""
 
     __slots__ = ()
     __dataclass_fields__ = _DataclassFields()
@@ -164,14 +169,14 @@ class OldStaleModel:
 
     @staticmethod
     def dump(stale: list[Any]) -> str:
-        """Return the models that one node has used as JSON."""
-        return to_json([astuple(one)[1:] for one in stale]).decode()
+        """Serialize the stale models that a node has used as JSON, without their ``reader``."""
+        return to_json([astuple(model)[1:] for model in stale]).decode()
 
     @classmethod
     def load(cls: Any, text: str, reader: int, rounds: range, num_slots: int) -> list[Any]:
-        """Return what :meth:`dump` wrote at ``reader``; raises ``ValueError`` for anything else."""
+        """Parse what :meth:`dump` wrote at ``reader``; raises ``ValueError`` for anything else."""
         rows = msgspec.json.decode(text, type=list[tuple[int, int, int, int]])
-        found = [cls(reader, *row) for row in rows]
-        if not all(one.fits(reader, rounds, num_slots) for one in found):
+        stale = [cls(reader, *row) for row in rows]
+        if not all(model.fits(reader, rounds, num_slots) for model in stale):
             raise ValueError(f"a model is impossible in rounds {rounds.start}..{rounds.stop - 1}")
-        return found
+        return stale

@@ -1,19 +1,19 @@
-"""All that leans on Flower's internals, with one file for each feature.
+"""Isolates the code that depends on Flower's private APIs, with one file for each feature.
 
 Flower keeps ``flwr.app``, ``flwr.clientapp``, ``flwr.serverapp`` and their public subpackages
 stable. Any release may move or remove the rest, so importing this package imports none of it. A
-feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if that is gone.
+feature looks up what it needs when it runs (:mod:`.lookup`), so a removal breaks only that feature.
 ``make test-flower VERSION=...`` runs the tests with another release.
 
-- ``gossip_mod`` leans on how a ``ClientApp`` keeps and wraps its mods, in whichever module. Without
-  that it fails, since their order and noise could not be checked.
-- ``serverless`` leans on the mapping inside an ``ArrayRecord``, and on the order in which Flower's
-  loops call a strategy. After a resume, it also knows their log's headers.
-- ``serverless`` and simulated servers give Flower's loop stand-ins for its grid and its strategy.
-- All records are filled faster through that mapping, and through Flower's checks without it.
+- ``gossip_mod`` depends on how a ``ClientApp`` stores and wraps its mods, in whichever module. If
+  that changes, it fails, since the mods' order and privacy noise could not be checked.
+- ``serverless`` depends on the mapping inside an ``ArrayRecord``, and on the order in which
+  Flower's loops call a strategy. After a resume, it also matches their log's headers.
+- ``serverless`` and simulated servers give Flower's loop proxies for its grid and its strategy.
+- Records are filled faster through that mapping, with Flower's checked setters as a fallback.
 - Strategies of the old API and scripts need ``flwr.server``, ``flwr.common`` and ``flwr.client``,
   or their successors in ``flwr.compat``.
-- ``flwr-gossip simulate`` knows the routine lines of Flower's log, and shows any that it does not.
+- ``flwr-gossip simulate`` hides the routine lines of Flower's log, and shows unknown lines.
 - ``InProcessGrid`` needs ``TaskIdentity`` and the id of a message.
 - ``flwr-gossip join`` uses a SuperNode's client to notice a revoked invitation at once. Without
   it, that takes a minute.

@@ -1,8 +1,9 @@
-"""Lets a SuperNode run one bundle of its own, and no other.
+"""Restricts a SuperNode to the app that its site has approved, for ``flwr-gossip join --app``.
 
-With ``--trusted-entities``, Flower refuses every bundle that lacks a signature by a listed key.
-Only the site's own bundle has one, and the hook in this module hands it over in place of the one
-that arrives. So if the hook is never called, nothing runs.
+A *bundle* (FAB) is a packaged Flower app. With ``--trusted-entities``, Flower refuses every bundle
+that lacks a signature by a listed key. Only the site's approved bundle is signed, and this module's
+hook substitutes it for the bundle that arrives with an admitted run. The guard thus fails closed:
+if the hook is never called, nothing runs.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class SignedBundle(msgspec.Struct, frozen=True):
 
 
 class ArrivingRun(NamedTuple):
-    """A run as the SuperLink describes it, with the changes to its run config."""
+    """A run as the SuperLink describes it, with the overrides of its run config."""
 
     id: int
     is_of_server_app: bool
@@ -56,21 +57,21 @@ class ArrivingRun(NamedTuple):
 
 
 Decide = Callable[[ArrivingRun], UserConfig | None]
-"""Returns the changes to the run config of the site's bundle, or None to refuse a run."""
+"""Returns the run config overrides for the site's bundle, or None to refuse the run."""
 
 
 def sign(content: bytes, app_id: str, version: str) -> SignedBundle:
-    """Sign a bundle with a new key, which is forgotten at once."""
+    """Sign a bundle with a throwaway key."""
     key, signed_at = Ed25519PrivateKey.generate(), 0
-    signed = key.sign(signed_at.to_bytes(8, "big") + hashlib.sha256(content).digest())
-    proof = {"signed_at": signed_at, "signature": base64.urlsafe_b64encode(signed).decode()}
+    raw_signature = key.sign(signed_at.to_bytes(8, "big") + hashlib.sha256(content).digest())
+    proof = {"signed_at": signed_at, "signature": base64.urlsafe_b64encode(raw_signature).decode()}
     public = key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
     verifications = {**_UNSIGNED, _SIGNER: json.dumps(proof)}
     return SignedBundle(content, app_id, version, verifications, json.dumps({_SIGNER: public}))
 
 
 def check_flower(allows_untested: bool = False) -> None:
-    """Raise ``FlowerVersionError`` unless Flower has the hook's place, and is a tested release."""
+    """Raise ``FlowerVersionError`` unless Flower has the function to patch, and was tested."""
     pull = getattr(supernode_module(), FUNCTION, None)
     if not pull or _PARAMETERS - signature(pull).parameters.keys():
         raise FlowerVersionError(
@@ -86,29 +87,35 @@ def check_flower(allows_untested: bool = False) -> None:
         )
 
 
-def admit_runs(own: SignedBundle, decide: Decide) -> None:
-    """Have the SuperNode of this process run ``own`` in the runs that ``decide`` admits."""
+def admit_runs(approved: SignedBundle, decide: Decide) -> None:
+    """Patch this process's SuperNode to run ``approved`` in the runs that ``decide`` admits."""
     pull = getattr(supernode_module(), FUNCTION)
 
-    def pull_own(*, get_run: Any, get_fab: Any, **others: Any) -> Any:
+    def pull_approved(*, get_run: Any, get_fab: Any, **kwargs: Any) -> Any:
         bundles = {}
 
-        def own_run(run_id: int) -> Any:
+        def get_approved_run(run_id: int) -> Any:
             run = get_run(run_id)
             fab = get_fab(run.fab_hash, run_id)
-            is_plain = run.primary_task_type == SERVER_APP
-            config = decide(ArrivingRun(run_id, is_plain, fab.content, run.override_config))
+            is_server_app = run.primary_task_type == SERVER_APP
+            config = decide(ArrivingRun(run_id, is_server_app, fab.content, run.override_config))
             if config is None:
                 bundles[run_id] = replace(fab, content=b"", verifications=_UNSIGNED)
                 return run
-            bundles[run_id] = type(fab)(own.hash, own.content, own.verifications)
-            # These three name the folder from which the app is loaded.
-            names = {"fab_id": own.app_id, "fab_version": own.version, "fab_hash": own.hash}
+            bundles[run_id] = type(fab)(approved.hash, approved.content, approved.verifications)
+            # These three fields determine the folder from which Flower loads the app.
+            names = {
+                "fab_id": approved.app_id,
+                "fab_version": approved.version,
+                "fab_hash": approved.hash,
+            }
             return replace(run, **names, override_config=config)
 
-        return pull(get_run=own_run, get_fab=lambda _hash, run_id: bundles[run_id], **others)
+        return pull(
+            get_run=get_approved_run, get_fab=lambda _hash, run_id: bundles[run_id], **kwargs
+        )
 
-    setattr(supernode_module(), FUNCTION, pull_own)
+    setattr(supernode_module(), FUNCTION, pull_approved)
 
 
 def supernode_module() -> Any:

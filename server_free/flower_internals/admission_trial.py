@@ -1,7 +1,8 @@
-"""Tests the hook of :mod:`.admission` with Flower's own code for taking a message.
+"""Self-test of the guard with which ``join --app`` restricts a SuperNode to the approved app.
 
-Functions stand in for the SuperLink, and no app is started. Most names come from the SuperNode's
-module, so it does not matter where a release defines them.
+It passes a foreign and the approved app bundle through :mod:`.admission` and Flower's real code for
+receiving a message. Stubs replace the SuperLink, and no app is started. Most of Flower's names come
+from the SuperNode's module, so it does not matter where a release defines them.
 """
 
 from __future__ import annotations
@@ -26,16 +27,16 @@ from .mods import message_with
 _RUN, _NODE = 1, 2
 
 
-def check_guard(own: admission.SignedBundle, foreign: bytes, decide: admission.Decide) -> None:
-    """Raise ``FlowerVersionError`` unless ``own`` would run, and the ``foreign`` bundle not."""
+def check_guard(approved: admission.SignedBundle, foreign: bytes, decide: admission.Decide) -> None:
+    """Raise ``FlowerVersionError`` unless ``approved`` would run, and ``foreign`` would not."""
     module, logger = admission.supernode_module(), logging.getLogger(LOGGER)
     pull, was_disabled = getattr(module, admission.FUNCTION), logger.disabled
     logger.disabled = True
     try:
-        admission.admit_runs(own, decide)
-        if _bundle_to_run(module, own, foreign) is not None:
+        admission.admit_runs(approved, decide)
+        if _bundle_to_run(module, approved, foreign) is not None:
             fault = "a foreign bundle was accepted"
-        elif _bundle_to_run(module, own, own.content) != own.content:
+        elif _bundle_to_run(module, approved, approved.content) != approved.content:
             fault = "the site's own app was refused"
         else:
             return
@@ -50,27 +51,29 @@ def check_guard(own: admission.SignedBundle, foreign: bytes, decide: admission.D
     )
 
 
-def _bundle_to_run(flower: Any, own: admission.SignedBundle, offered: bytes) -> bytes | None:
+def _bundle_to_run(
+    supernode: Any, approved: admission.SignedBundle, offered: bytes
+) -> bytes | None:
     """Offer a run to a SuperNode, and return the bundle that it would start, if any."""
     metadata = Metadata(_RUN, "", 1, _NODE, "", "", time.time(), 3600, "train")
     message = message_with(RecordDict(), metadata)
     vars(metadata)["_message_id"] = message.object_id
-    objects = flower.get_all_nested_objects(message)
-    fab = flower.Fab(hashlib.sha256(offered).hexdigest(), offered, {})
-    names = {"fab_id": own.app_id, "fab_version": own.version, "fab_hash": fab.hash_str}
-    run = replace(flower.Run.create_empty(_RUN), primary_task_type=admission.SERVER_APP, **names)
+    objects = supernode.get_all_nested_objects(message)
+    fab = supernode.Fab(hashlib.sha256(offered).hexdigest(), offered, {})
+    names = {"fab_id": approved.app_id, "fab_version": approved.version, "fab_hash": fab.hash_str}
+    run = replace(supernode.Run.create_empty(_RUN), primary_task_type=admission.SERVER_APP, **names)
     stores = require("ObjectStoreFactory", "--app")()
     state = require("NodeStateFactory", "--app")(stores).state()
     state.set_node_id(_NODE)
-    getattr(flower, admission.FUNCTION)(
+    getattr(supernode, admission.FUNCTION)(
         state=state,
         object_store=stores.store(),
         node_config={},
-        receive=lambda: (message, flower.get_object_tree(message)),
+        receive=lambda: (message, supernode.get_object_tree(message)),
         get_run=lambda *_: run,
         get_fab=lambda *_: fab,
         pull_object=lambda _run, name: objects[name].deflate(),
         confirm_message_received=lambda *_: None,
-        trusted_entities=json.loads(own.trusted),
+        trusted_entities=json.loads(approved.trusted),
     )
     return next((state.get_fab(task.fab_hash).content for task in state.get_tasks()), None)

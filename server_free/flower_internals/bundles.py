@@ -1,4 +1,7 @@
-"""Builds and reads the bundle (FAB) that ``flwr run`` sends to the sites."""
+"""Builds, reads and installs bundles (FABs), the zipped apps that ``flwr run`` sends to sites.
+
+The command-line tools call Flower's own packaging code through this module.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _READER = "get_fused_config_from_fab"
 
 
 def app_files(folder: Path) -> dict[str, Path]:
-    """Return the files from which Flower chooses, by their names in a bundle."""
+    """Return the candidate files for a bundle of ``folder``, by their names in the bundle."""
     return dict(require("collect_files", _FEATURE)(folder.resolve()))
 
 
@@ -30,14 +33,15 @@ def build_bundle(files: Mapping[str, Path | bytes]) -> bytes:
     return content
 
 
-def files_in(bundle: bytes, most_bytes: float = math.inf) -> dict[str, bytes]:
+def files_in(bundle: bytes, max_bytes: float = math.inf) -> dict[str, bytes]:
     """Return the app's files in a bundle, by their names; raise ``ValueError`` if too large."""
     with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
         entries = archive.infolist()
-        # With later methods, zipfile unpacks more than the stated size before it notices.
-        is_bounded = all(one.compress_type <= zipfile.ZIP_DEFLATED for one in entries)
-        if not is_bounded or sum(one.file_size for one in entries) > most_bytes:
-            raise ValueError(f"its files may have more than {most_bytes:,} bytes")
+        # With newer compression methods, zipfile unpacks more than the stated size before it
+        # notices.
+        is_bounded = all(entry.compress_type <= zipfile.ZIP_DEFLATED for entry in entries)
+        if not is_bounded or sum(entry.file_size for entry in entries) > max_bytes:
+            raise ValueError(f"its files may have more than {max_bytes:,} bytes")
         names = [name for name in archive.namelist() if not name.startswith(".info/")]
         return {name: archive.read(name) for name in names}
 
@@ -48,20 +52,20 @@ def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
 
 
 def install(bundle: bytes) -> Path:
-    """Return the folder from which Flower loads a bundle; it is unpacked there if it is missing."""
+    """Unpack a bundle unless it is installed, and return the folder from which Flower loads it."""
     return Path(require("install_from_fab", "--app")(bundle, skip_prompt=True))
 
 
 def watch_arriving_bundles(watch: Callable[[bytes], None]) -> None:
-    """Have the SuperNode of this process call ``watch`` once in each run, before its ClientApp."""
+    """Patch this process's SuperNode to call ``watch`` once in each run, before its ClientApp."""
     module = module_at("flwr.supernode.start_client_internal")
     read = getattr(module, _READER, None)
     if read is None:
         warn_missing(_READER, "Removing a half-installed app")
         return
 
-    def watched(bundle: bytes, *others: Any, **options: Any) -> Any:
+    def watch_and_read(bundle: bytes, *args: Any, **kwargs: Any) -> Any:
         watch(bundle)
-        return read(bundle, *others, **options)
+        return read(bundle, *args, **kwargs)
 
-    setattr(module, _READER, watched)
+    setattr(module, _READER, watch_and_read)

@@ -1,4 +1,7 @@
-"""Tells whether a SuperLink's database was migrated by a later Flower than the installed one."""
+"""Detects whether a SuperLink's database was migrated by a later Flower than the installed one.
+
+``flwr run`` would then fail, so the command line warns about it.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""The ways in which Flower ends the process of a ServerApp.
+"""Recognizes the errors and signal handlers with which Flower ends a ServerApp's process.
 
-``flwr stop`` revokes the process's token. The next call of the SuperLink is refused, and Flower
-then sends SIGINT to its own process. It does the same when the parent process has died. Its
-handler exits within five seconds, by ``SystemExit`` or by force.
+``flwr stop`` revokes the process's token. The SuperLink refuses the next call, and Flower then
+sends SIGINT to its own process, as it also does when the parent process has died. Flower's handler
+exits within five seconds, by ``SystemExit`` or by force. The ServerApp uses these checks to
+distinguish such an ending from an error in the app.
 """
 
 from __future__ import annotations
@@ -15,31 +16,31 @@ _CLIENTS = ("flwr.supercore.", "flwr.superlink.")
 
 
 def is_flowers_handler(handler: object) -> bool:
-    """Return whether a signal handler is the one with which Flower ends a process."""
+    """Return whether ``handler`` is the signal handler with which Flower ends a process."""
     return str(getattr(handler, "__module__", "")).startswith("flwr.")
 
 
 def is_exit_of_flower(error: BaseException) -> bool:
-    """Return whether Flower has raised this to end the process, and not code of the app."""
+    """Return whether Flower, and not the app's code, has raised ``error`` to end the process."""
     modules = _modules_of(error)
     is_exit = isinstance(error, SystemExit) or _is_not_running(error)
     return is_exit and bool(modules) and modules[-1].startswith("flwr.")
 
 
 def is_from_superlink(error: BaseException) -> bool:
-    """Return whether a call of the SuperLink has failed with this error."""
+    """Return whether ``error`` comes from a failed call to the SuperLink."""
     if _is_not_running(error):
         return True
     if type(error).__module__.partition(".")[0] not in _TRANSPORTS:
         return False
-    # The app may use these libraries too. Its frames then come after the last one of Flower's.
-    own = [name for name in _modules_of(error) if name.partition(".")[0] not in _TRANSPORTS]
-    own = [name for name in own if name != "contextlib"]
-    return bool(own) and own[-1].startswith(_CLIENTS)
+    # The app may use these libraries too. Its frames then come after Flower's last frame.
+    callers = [name for name in _modules_of(error) if name.partition(".")[0] not in _TRANSPORTS]
+    callers = [name for name in callers if name != "contextlib"]
+    return bool(callers) and callers[-1].startswith(_CLIENTS)
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Return whether a call of the SuperLink has failed because the run is over for it."""
+    """Return whether the SuperLink has refused a call because it considers the run over."""
     status = getattr(getattr(error, "response", None), "status_code", None)
     return status == HTTPStatus.UNAUTHORIZED or _is_not_running(error)
 

@@ -1,4 +1,4 @@
-"""Flower's error replies."""
+"""Recognizes and creates the error replies that Flower sends in place of a ClientApp's reply."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ REFUSES = (
     "refuses this run, whose code or run config it has not approved. With join --app, its log "
     "names the files or keys that differ"
 )
-"""Follows the name of a site that has replied with ``INVALID_FAB``."""
+"""The text that follows a site's name in a message, if the site replied with ``INVALID_FAB``."""
 
 
 class ErrorCode:
@@ -26,7 +26,7 @@ class ErrorCode:
 
 
 def refuses_app(reply: Message) -> bool:
-    """Return whether a SuperNode has refused the app, so that asking it again is in vain."""
+    """Return whether a SuperNode has refused the app, so that retrying is pointless."""
     return reply.has_error() and reply.error.code == ErrorCode.INVALID_FAB
 
 

@@ -1,4 +1,8 @@
-"""Flower's grids, and the parts of them that a grid of our own has to imitate."""
+"""Access to the internals of Flower's ``Grid``, through which a ServerApp sends its messages.
+
+This package's grids use it to set ids and run data as Flower's grids do. The ServerApp uses it to
+notice replies whose upload broke, without waiting for a timeout.
+"""
 
 from __future__ import annotations
 
@@ -33,29 +37,29 @@ def set_task_identity(identity: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
     A ``Message`` cannot be created without them, and only Flower's own runtimes set them.
     """
     task = find("TaskIdentity") or SimpleNamespace()  # a later Message may need none
-    before = _swap_identity(task, identity)
+    previous = _swap_identity(task, identity)
     if None not in identity:
         try:
             Message(RecordDict(), dst_node_id=1, message_type=MessageType.QUERY)
         except Exception as error:
-            _swap_identity(task, before)
+            _swap_identity(task, previous)
             raise missing(full_name("TaskIdentity"), _OWN_GRIDS) from error
-    return before
+    return previous
 
 
 def _swap_identity(task: Any, identity: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
-    before = []
+    previous = []
     for name, value in zip(_IDENTITY, identity, strict=True):
         try:
-            before.append(getattr(task, name, None))
+            previous.append(getattr(task, name, None))
         except RuntimeError:  # it is not set
-            before.append(None)
+            previous.append(None)
         setattr(task, name, value)
-    return before[0], before[1], before[2]
+    return previous[0], previous[1], previous[2]
 
 
 def empty_run(run_id: int, config: UserConfig) -> Any:
-    """Return a value for ``Grid.run``; without Flower's class, one with the fields that we fill."""
+    """Return a value for ``Grid.run``: Flower's ``Run``, or else a namespace with the same data."""
     try:
         run = find("Run").create_empty(run_id)
     except (AttributeError, TypeError):
@@ -73,9 +77,9 @@ def is_simulation(grid: Grid) -> bool:
 def announced_replies(grid: Grid) -> Iterator[set[str]]:
     """Collect the ids of the messages whose replies the SuperLink announces during the block.
 
-    Flower's grid first gets a list of replies, and then their contents. If the upload of one broke,
-    Flower 1.43 drops it and logs only its own id, so nothing but that list tells which message it
-    answers. The set stays empty for a grid without a SuperLink.
+    Flower's grid first gets a list of replies, and then their contents. If a reply's upload broke,
+    Flower 1.43 drops the reply and logs only the reply's id, so only that list shows which message
+    it answers. The set stays empty for a grid without a SuperLink.
     """
     announced: set[str] = set()
     client: Any = getattr(grid, "_runtime_client", None)
@@ -103,7 +107,7 @@ _observing = Lock()
 
 @dataclass(slots=True)
 class _ObservedPull:
-    """Stands in for the client's ``PullMessages``, which several threads may call at once."""
+    """Wraps ``PullMessages`` to record the announced replies separately for each calling thread."""
 
     pull: Callable[..., Any]
     by_thread: dict[int, set[str]] = field(default_factory=dict)
@@ -112,7 +116,7 @@ class _ObservedPull:
         response = self.pull(*args, **kwargs)
         announced = self.by_thread.get(get_ident(), set())
         try:
-            announced.update(one.metadata.reply_to_message_id for one in response.messages_list)
+            announced.update(reply.metadata.reply_to_message_id for reply in response.messages_list)
         except AttributeError:
             warn_missing("PullMessages(...).messages_list", _BROKEN_UPLOADS)
         return response

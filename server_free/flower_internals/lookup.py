@@ -1,4 +1,7 @@
-"""The places of Flower's internal names, and the error for one that is gone."""
+"""Imports Flower's internal names lazily, trying each module in which a release may have them.
+
+If a name is gone, only the feature that needs it raises ``FlowerVersionError``, or warns.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _OLD_SERVER = ("flwr.server.server", "flwr.compat.server.server")
 _OLD_CLIENT_APP = ("flwr.client", "flwr.compat.client.app")
 
 PLACES: dict[str, tuple[str, ...]] = {
-    # The module of the public class that uses one of these has it, wherever it is defined.
+    # Fallback for these two: the module of the public class that uses the name also imports it.
     "TaskIdentity": ("flwr.supercore.task_identity", Message.__module__),
     "Run": ("flwr.supercore.run", Grid.__module__),
     "Code": _OLD_TYPES,
@@ -75,26 +78,26 @@ PLACES: dict[str, tuple[str, ...]] = {
 
 
 def find(name: str) -> Any:
-    """Return an internal of Flower from the first of its places that has it, else None."""
-    for place in PLACES[name]:
-        found = getattr(module_at(place), name, None)
-        if found is not None:
-            return found
+    """Return an internal name of Flower from the first module that has it, else None."""
+    for module_name in PLACES[name]:
+        internal = getattr(module_at(module_name), name, None)
+        if internal is not None:
+            return internal
     return None
 
 
 def find_function(name: str, parameters: list[str]) -> FunctionType | None:
-    """Return a function of Flower, unless it is gone or has other parameters now."""
-    found = find(name)
-    return found if isfunction(found) and list(signature(found).parameters) == parameters else None
+    """Return a function of Flower, or None if it is gone or does not have these parameters."""
+    func = find(name)
+    return func if isfunction(func) and list(signature(func).parameters) == parameters else None
 
 
 def require(name: str, feature: str) -> Any:
     """Return an internal of Flower; raise ``FlowerVersionError`` for ``feature`` if it is gone."""
-    found = find(name)
-    if found is None:
+    internal = find(name)
+    if internal is None:
         raise missing(full_name(name), feature)
-    return found
+    return internal
 
 
 def full_name(name: str) -> str:
@@ -103,37 +106,39 @@ def full_name(name: str) -> str:
 
 
 @cache  # Python searches the disk again for each import that fails
-def module_at(place: str) -> ModuleType | None:
+def module_at(name: str) -> ModuleType | None:
     """Return a module of Flower, or None if this release does not have it."""
     try:
-        return import_module(place)
+        return import_module(name)
     except ModuleNotFoundError as error:
-        if not f"{place}.".startswith(f"{error.name}."):
+        if not f"{name}.".startswith(f"{error.name}."):
             raise  # the module is there, but the installation is broken
         return None
 
 
-def missing(what: str, feature: str) -> FlowerVersionError:
+def missing(name: str, feature: str) -> FlowerVersionError:
     """Return the error for a feature that needs something that Flower has removed or changed."""
     # A coordinator cannot go back, since a newer Flower has migrated its database.
     return FlowerVersionError(
-        f"{feature} needs {what}, which Flower {flower_version()} has removed or changed. Upgrade "
+        f"{feature} needs {name}, which Flower {flower_version()} has removed or changed. Upgrade "
         f"flwr-gossip (this is {plugin_version()}). Simulations can also run in a separate "
         f"environment with a tested release, flwr{TESTED_FLOWER}."
     )
 
 
 @cache
-def warn_missing(what: str, feature: str) -> None:
+def warn_missing(name: str, feature: str) -> None:
     """Log the text of :func:`missing` once, for a feature without which a run can go on."""
-    log(WARNING, "%s", missing(what, feature))
+    log(WARNING, "%s", missing(name, feature))
 
 
-def is_flowers(thing: object, name: str) -> bool:
+def is_flowers(instance: object, name: str) -> bool:
     """Return True for an instance of a class of Flower with this name, in whichever module."""
-    return extends(type(thing), name)
+    return extends(type(instance), name)
 
 
-def extends(kind: type, name: str) -> bool:
+def extends(subclass: type, name: str) -> bool:
     """Return True for a class of Flower with this name, and for its subclasses."""
-    return any(one.__name__ == name and one.__module__.startswith("flwr.") for one in kind.__mro__)
+    return any(
+        base.__name__ == name and base.__module__.startswith("flwr.") for base in subclass.__mro__
+    )

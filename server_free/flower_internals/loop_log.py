@@ -1,4 +1,8 @@
-"""Filters for the log of Flower's loops: routine lines, node ids, and rounds before a resume."""
+"""Logging filters for Flower's server loops, such as ``Strategy.start``.
+
+They hide routine lines in simulations, replace node ids with site names, and silence the rounds
+that a resumed run skips.
+"""
 
 from __future__ import annotations
 
@@ -49,24 +53,24 @@ _ROUTINE = re.compile(
 
 
 def without_routine_lines() -> AbstractContextManager[None]:
-    """Leave out what Flower logs in every healthy run: settings, steps, metrics and the summary.
+    """Hide what Flower logs in every healthy run: settings, steps, metrics and the summary.
 
-    Warnings, errors, failures, which Flower logs as information, and the app's own lines all stay.
+    Warnings, errors, the app's own lines, and the failures that Flower logs at INFO level all stay.
     """
 
-    def is_shown(record: logging.LogRecord) -> bool:  # a new one for each block, as they may nest
+    def is_shown(record: logging.LogRecord) -> bool:  # a new filter per block: blocks may nest
         return not _is_routine(record)
 
     return _filtered(is_shown)
 
 
 def with_site_names(name_of: Callable[[int], str]) -> AbstractContextManager[None]:
-    """Name the site where Flower logs an error reply; ``name_of`` a node id is "" if unknown."""
+    """Name the site when Flower logs an error reply; ``name_of(node_id)`` is "" if unknown."""
 
     def rename(record: logging.LogRecord) -> bool:
         if _ERROR_REPLY in str(record.msg):
             text = record.getMessage()
-            record.msg = _NODE_ID.sub(lambda found: name_of(int(found[1])) or found[0], text, 1)
+            record.msg = _NODE_ID.sub(lambda match: name_of(int(match[1])) or match[0], text, 1)
             record.args = ()
         return True
 
@@ -92,7 +96,7 @@ def _is_routine(record: logging.LogRecord) -> bool:
         return True
     try:
         return bool(_ROUTINE.fullmatch(record.getMessage()))
-    except (TypeError, ValueError):  # the handler reports it; here it would reach the caller
+    except (TypeError, ValueError):  # a bad format: let the handler report it, not the caller
         return False
 
 
@@ -101,9 +105,10 @@ def _is_flowers(record: logging.LogRecord) -> bool:
 
 
 class QuietRounds:
-    """Leaves out Flower's information about the rounds up to ``last``, in the calling thread.
+    """Hides Flower's INFO lines about the rounds up to ``last``, in the calling thread.
 
-    A loop logs a round's header before it calls the strategy, so that header ends the silence.
+    A loop logs a round's header before it calls the strategy, so the next round's header ends the
+    silence.
     """
 
     def __init__(self, last: int) -> None:
@@ -122,9 +127,9 @@ class QuietRounds:
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether a line is logged."""
-        is_loops = record.thread == self._thread and _is_flowers(record)
-        if not is_loops or record.levelno != logging.INFO:
+        is_from_loop = record.thread == self._thread and _is_flowers(record)
+        if not is_from_loop or record.levelno != logging.INFO:
             return True
         if record.getMessage().startswith((f"[ROUND {self._last + 1}", "[SUMMARY]")):
-            self._thread = None  # the logger is going through its filters, so this one stays
+            self._thread = None  # removing a filter is unsafe while the logger iterates over them
         return self._thread is None

@@ -1,8 +1,9 @@
-"""The mods of a ClientApp: their order, and which of them are Flower's.
+"""Inspects and rewraps the mods (Flower's middleware) of a ClientApp.
 
-Flower tells a mod neither its app nor the other mods. The checks of their order and of their noise
-need both, so they are read from the functions in which Flower wraps them. If that fails, the run is
-refused: without these checks, a mod could be skipped or miscounted in silence.
+Flower gives a mod access to neither its app nor the other mods. ``gossip_mod`` needs both to check
+the mods' order and privacy noise, so they are read from the call stack and from the closures of
+Flower's wrappers. If that fails, the run is refused: without these checks, a mod could be silently
+skipped or miscounted.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class _Wrapper:
 
 @cache
 def _wrapper() -> _Wrapper:
-    """Observe how this release keeps and wraps mods, in an app that is made for that."""
+    """Find out how this Flower release stores and wraps mods, by building a probe app."""
 
     def mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
         return call_next(msg, ctxt)
@@ -63,7 +64,7 @@ def _wrapper() -> _Wrapper:
 
 
 def _wrapped(function: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
-    """Return the function inside the mods, as a ClientApp calls it."""
+    """Wrap ``function`` in ``mods``, as a ClientApp does."""
     app = ClientApp(mods=mods)
     app.train()(function)
     try:
@@ -91,7 +92,7 @@ class Placement(Struct, frozen=True):
 
     @property
     def mods(self) -> list[Mod] | None:
-        """The app's ``mods``, without those of single functions; None if unknown."""
+        """The app's ``mods``, excluding mods registered for a single function; None if unknown."""
         return getattr(self.app, "_mods", None)
 
     def has_function(self, category: str) -> bool:
@@ -105,8 +106,8 @@ class Placement(Struct, frozen=True):
         It includes the app's mods. A ``client_fn`` handles all messages in one function.
         """
         functions = getattr(self.app, "_registered_funcs", {})
-        found: ClientAppCallable = functions.get("evaluate.default", call_next)
-        return found
+        evaluate: ClientAppCallable = functions.get("evaluate.default", call_next)
+        return evaluate
 
 
 def find_placement() -> Placement:
@@ -116,66 +117,67 @@ def find_placement() -> Placement:
     A mod that is called outside an app, for instance in a test, is treated as the first mod of an
     app without ``client_fn``.
     """
-    wrapper = _wrapper().code
-    wrappers = 0
+    wrapper_code = _wrapper().code
+    num_wrappers = 0
     for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
-        if frame.f_code == wrapper:
-            wrappers += 1
+        if frame.f_code == wrapper_code:
+            num_wrappers += 1
         elif frame.f_code.co_name == "__call__":
             app = frame.f_locals.get("self")
             if isinstance(app, ClientApp):
-                legacy = not app._registered_funcs  # Flower allows them or a client_fn
-                return Placement(max(0, wrappers - 1), legacy, app)
+                legacy = not app._registered_funcs  # an app has these or a client_fn
+                return Placement(max(0, num_wrappers - 1), legacy, app)
     return Placement(num_mods_before=0, legacy=False)
 
 
 def message_with(content: RecordDict, metadata: Metadata) -> Message:
-    """Return a message for a call of the app's function, with the metadata of one that arrived."""
+    """Return a message for calling the app's function, with a received message's ``metadata``."""
     message: Message = Message(content=content, metadata=metadata)  # type: ignore[call-overload]
     return message
 
 
 def without_lifespan(app: ClientApp) -> ClientApp:
-    """Return a copy of an app for calls from within its own lifespan."""
+    """Return a copy of an app with a no-op lifespan, for calls from within the real lifespan."""
 
-    def nothing(ctxt: Context) -> Iterator[None]:
+    def no_op(ctxt: Context) -> Iterator[None]:
         yield
 
     copied = copy(app)
-    copied.lifespan()(nothing)
+    copied.lifespan()(no_op)
     return copied
 
 
 def mods_in(call_next: ClientAppCallable) -> list[Mod]:
     """Return the mods that run in ``call_next``, the outermost one first.
 
-    Unlike :attr:`Placement.mods`, they include those of a single function.
+    Unlike :attr:`Placement.mods`, the list includes mods registered for a single function.
     """
     return _unwrapped(call_next)[1]
 
 
 def with_mods(call_next: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
-    """Return ``call_next`` with ``mods`` in place of those that :func:`mods_in` finds."""
+    """Return ``call_next`` with its mods (see :func:`mods_in`) replaced by ``mods``."""
     return _wrapped(_unwrapped(call_next)[0], mods)
 
 
 def with_first_mods(app: ClientApp, mods: list[Mod], without: Mod | None = None) -> ClientApp:
-    """Return a copy of an app with ``mods`` in front of its own, and ``without`` one of these."""
+    """Return a copy of an app with ``mods`` prepended, and its mod ``without`` removed."""
 
-    def rewrapped(function: ClientAppCallable) -> ClientAppCallable:
+    def rewrap(function: ClientAppCallable) -> ClientAppCallable:
         return with_mods(function, [*mods, *(m for m in mods_in(function) if m is not without)])
 
     copied = copy(app)
     try:
         copied._mods = [*mods, *(mod for mod in app._mods if mod is not without)]
-        copied._call = app._call and rewrapped(app._call)
+        copied._call = app._call and rewrap(app._call)
     except AttributeError:
         raise missing("ClientApp._call", "flwr-gossip compare") from None
-    copied._registered_funcs = {k: rewrapped(one) for k, one in app._registered_funcs.items()}
+    copied._registered_funcs = {k: rewrap(f) for k, f in app._registered_funcs.items()}
     return copied
 
 
 def _unwrapped(function: ClientAppCallable) -> tuple[ClientAppCallable, list[Mod]]:
+    """Return the function inside Flower's wrappers, and its mods, the outermost first."""
     wrapper = _wrapper()
     mods = []
     while getattr(function, "__code__", None) == wrapper.code:

@@ -1,6 +1,8 @@
-"""The two loops that call a strategy of Flower's old API: a ``Server``, and ``DefaultWorkflow``.
+"""Adapters for the loops that call a strategy of Flower's old API: ``Server``, ``DefaultWorkflow``.
 
-Flower tells a strategy nothing about its loop, so that comes from the call stack.
+``strategies/bridge/old_api.py`` needs the calling loop's grid, config and history, and a callback
+when the loop ends. Flower passes none of these to a strategy, so the loop is found on the call
+stack. An adapter's ``owner`` is the object that identifies the run.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ _STEPS = ("fit_workflow", "evaluate_workflow")
 
 
 class ServerCaller:
-    """A ``Server`` that ``ServerApp(server_fn=...)`` runs. It is the ``owner`` of its run."""
+    """The adapter for a ``Server`` (the ``owner``) that ``ServerApp(server_fn=...)`` runs."""
 
     def __init__(self, server: Any, config: Any, grid: Grid) -> None:
         self.owner = self.server = server
@@ -34,7 +36,7 @@ class ServerCaller:
         self.grid = grid
 
     def history(self) -> Any | None:
-        """Return the ``History`` in the ``fit`` that has called the strategy, if that has one."""
+        """Return the ``History`` among the locals of the calling ``fit``, if there is one."""
         for frame, _ in islice(walk_stack(sys._getframe(1)), MAX_DEPTH):
             if frame.f_code.co_name == "fit":
                 for value in frame.f_locals.values():
@@ -42,32 +44,32 @@ class ServerCaller:
                         return value
         return None
 
-    def model(self, given: Any) -> Any:
-        """Return the ``Parameters`` that a call of the strategy's ``evaluate`` is about."""
-        return given
+    def model(self, parameters: Any) -> Any:
+        """Return the model to evaluate when the strategy's ``evaluate`` gets ``parameters``."""
+        return parameters
 
     @contextmanager
     def running(self, initial: Any, close: Callable[[], None]) -> Iterator[None]:
-        """Call ``close`` once when ``fit`` has returned; it may stop before the last round."""
+        """Call ``close`` once when ``fit`` has returned, which may be before the last round."""
         server = self.server
         if not hasattr(server, "disconnect_all_clients"):
             raise missing("Server.disconnect_all_clients", FEATURE)
 
-        def disconnect(*args: Any, **kwargs: Any) -> None:  # Flower's next call
+        def disconnect(*args: Any, **kwargs: Any) -> None:  # Flower calls this after fit
             del server.disconnect_all_clients
             close()
             server.disconnect_all_clients(*args, **kwargs)
 
-        # It outlasts the block: if a Server has caught the run's error, close raises it again.
+        # The patch outlasts the block: if a Server has caught the run's error, close re-raises it.
         server.disconnect_all_clients = disconnect
         yield
 
 
 class WorkflowCaller:
-    """A ``DefaultWorkflow``. Its ``LegacyContext`` is the ``owner`` of its run.
+    """The adapter for a ``DefaultWorkflow``, whose ``LegacyContext`` is the ``owner``.
 
-    The workflow's own steps copy each model into messages. So a ``Server`` takes these steps
-    instead: it makes the same calls of the strategy, and passes on whatever that returns.
+    The workflow's default steps copy each model into messages. So a ``Server`` runs these steps
+    instead: it calls the strategy in the same way, and passes on whatever the strategy returns.
     """
 
     def __init__(self, workflow: Any, grid: Grid, context: Any) -> None:
@@ -79,22 +81,22 @@ class WorkflowCaller:
         self._round = 0
 
     def own_steps(self) -> dict[str, Any]:
-        """Return the arguments of the workflow that are not Flower's default steps."""
-        plain = old.DefaultWorkflow()
+        """Return the workflow's custom steps, by argument name."""
+        default = old.DefaultWorkflow()
         steps = {name: getattr(self._workflow, name) for name in _STEPS}
-        return {name: step for name, step in steps.items() if step is not getattr(plain, name)}
+        return {name: step for name, step in steps.items() if step is not getattr(default, name)}
 
     def history(self) -> Any:
         """Return the ``History`` of the context."""
         return self.owner.history
 
-    def model(self, given: Any) -> Any:
-        """Return the ``Parameters`` that a call of the strategy's ``evaluate`` is about."""
-        return given if given.tensors else self.server.parameters
+    def model(self, parameters: Any) -> Any:
+        """Return the model to evaluate: ``parameters``, or the server's model if they are empty."""
+        return parameters if parameters.tensors else self.server.parameters
 
     @contextmanager
     def running(self, initial: Any, close: Callable[[], None]) -> Iterator[None]:
-        """Take the workflow's steps in the block, and call ``close`` after the last one.
+        """Replace the workflow's steps during the block, and call ``close`` after the last step.
 
         Until then the context has an empty model, so that nobody reads an outdated one.
         """
@@ -113,19 +115,19 @@ class WorkflowCaller:
 
     def _fit(self, grid: Grid, context: Any) -> None:
         self._round += 1
-        found = self.server.fit_round(server_round=self._round, timeout=None)
-        if found is None:
+        outcome = self.server.fit_round(server_round=self._round, timeout=None)
+        if outcome is None:
             return
-        parameters, metrics, _ = found
+        parameters, metrics, _ = outcome
         if parameters:
             self.server.parameters = parameters
         self.history().add_metrics_distributed_fit(server_round=self._round, metrics=metrics)
 
     def _evaluate(self) -> None:
-        found = self.server.evaluate_round(server_round=self._round, timeout=None)
-        if found is None or found[0] is None:
+        outcome = self.server.evaluate_round(server_round=self._round, timeout=None)
+        if outcome is None or outcome[0] is None:
             return
-        loss, metrics, _ = found
+        loss, metrics, _ = outcome
         self.history().add_loss_distributed(server_round=self._round, loss=loss)
         self.history().add_metrics_distributed(server_round=self._round, metrics=metrics)
 
@@ -135,22 +137,22 @@ OldCaller = ServerCaller | WorkflowCaller
 
 def old_caller() -> OldCaller | None:
     """Return the loop that has called a strategy of the old API; None for any other code."""
-    if found := running_server():
-        return ServerCaller(*found)
+    if running := running_server():
+        return ServerCaller(*running)
     for frame, _ in islice(walk_stack(sys._getframe(1)), MAX_DEPTH):
         if _is_workflow(frame):
             variables = frame.f_locals
             try:
                 return WorkflowCaller(variables["self"], variables["grid"], variables["context"])
             except KeyError as name:
-                what = f"the variable {name} of {full_name('DefaultWorkflow')}"
-                raise missing(what, FEATURE) from None
+                requirement = f"the variable {name} of {full_name('DefaultWorkflow')}"
+                raise missing(requirement, FEATURE) from None
     return None
 
 
 def is_serving(thread_id: int) -> bool:
-    """Return whether one of the loops is still at work in a thread."""
-    # A collection inside this call can deadlock CPython 3.11 (python/cpython#106883).
+    """Return whether a ``Server`` or a ``DefaultWorkflow`` is still running in that thread."""
+    # A garbage collection inside this call can deadlock CPython 3.11 (python/cpython#106883).
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -161,17 +163,17 @@ def is_serving(thread_id: int) -> bool:
     if frame is None:
         return False
     start = unwrap(old.start_grid).__code__
-    return any(one.f_code is start or _is_workflow(one) for one, _ in walk_stack(frame))
+    return any(f.f_code is start or _is_workflow(f) for f, _ in walk_stack(frame))
 
 
 def _is_workflow(frame: FrameType) -> bool:
     if frame.f_code.co_name != "__call__":
         return False
-    kind = find("DefaultWorkflow")
-    return kind is not None and frame.f_code is unwrap(kind.__call__).__code__
+    workflow_cls = find("DefaultWorkflow")
+    return workflow_cls is not None and frame.f_code is unwrap(workflow_cls.__call__).__code__
 
 
 def _record_of(parameters: Any) -> ArrayRecord:
     """Return a model in the form in which a workflow keeps it."""
     arrays = (Array("", (), parameters.tensor_type, tensor) for tensor in parameters.tensors)
-    return ArrayRecord({str(place): array for place, array in enumerate(arrays)})
+    return ArrayRecord({str(index): array for index, array in enumerate(arrays)})

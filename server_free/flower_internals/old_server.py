@@ -1,4 +1,8 @@
-"""Flower's old server API, which ``ServerApp(server_fn=...)`` still runs."""
+"""Access to Flower's old server API, which ``ServerApp(server_fn=...)`` still runs.
+
+``old.NAME`` imports its classes and functions lazily. The strategy bridge, the simulations and
+``compare`` also use this module to find its running server, and to read its messages and metrics.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +38,10 @@ class _OldNames:
     def __getattr__(self, name: str) -> Any:
         if name not in PLACES:
             raise AttributeError(name)
-        found = require(name, FEATURE)
+        internal = require(name, FEATURE)
         if name == "GridClientProxy":  # the only one of these that was never public
             _check_call(name, node_id=0, grid=None, run_id=0)
-        return found
+        return internal
 
 
 old = _OldNames()
@@ -57,11 +61,11 @@ def _check_call(name: str, /, **arguments: Any) -> None:
 
 
 def old_loops() -> dict[str, FunctionType]:
-    """Return the functions of the old API that a simulation wraps, unless they have changed."""
+    """Return the old API's functions that a simulation wraps, omitting any that have changed."""
     loops = {}
     for name, parameters in _LOOPS.items():
-        found = find(name)
-        function = found.__call__ if isinstance(found, type) else found
+        internal = find(name)
+        function = internal.__call__ if isinstance(internal, type) else internal
         if isfunction(function) and list(signature(function).parameters) == parameters:
             loops[name] = function
     return loops
@@ -69,8 +73,8 @@ def old_loops() -> dict[str, FunctionType]:
 
 def lost_old_loop() -> str:
     """Return the name of a function of the old API that a simulation cannot wrap, else ""."""
-    found = old_loops()
-    lost = (f"{full_name(name)}({', '.join(_LOOPS[name])})" for name in _LOOPS if name not in found)
+    loops = old_loops()
+    lost = (f"{full_name(name)}({', '.join(_LOOPS[name])})" for name in _LOOPS if name not in loops)
     return next(lost, "")
 
 
@@ -83,7 +87,7 @@ def is_protocol_step(message: Message, in_old_run: bool) -> bool:
     """Return True for a message of the type "train" that asks for no training.
 
     Workflows use that type for each step of a round, as SecAgg+ does to exchange keys. In the old
-    API, a training is always asked for with a model. A strategy of the message API needs none.
+    API, a request to train always includes a model. In the Message API, it need not.
     """
     if not message.has_content() or message.metadata.message_type != MessageType.TRAIN:
         return False
@@ -94,17 +98,17 @@ def is_protocol_step(message: Message, in_old_run: bool) -> bool:
 def running_server() -> tuple[Any, Any, Grid] | None:
     """Return the ``Server`` that has called an old strategy, its ``ServerConfig``, and the grid.
 
-    Flower tells a strategy none of them, so they come from the call stack.
+    Flower passes none of them to a strategy, so they are read from the call stack.
     """
     start = unwrap(old.start_grid).__code__
     for frame, _ in islice(walk_stack(sys._getframe(1)), MAX_DEPTH):
         if frame.f_code is start:
-            found = frame.f_locals
+            scope = frame.f_locals
             try:
-                return found["initialized_server"], found["initialized_config"], found["grid"]
+                return scope["initialized_server"], scope["initialized_config"], scope["grid"]
             except KeyError as name:
-                what = f"the variable {name} of {full_name('start_grid')}"
-                raise missing(what, FEATURE) from None
+                requirement = f"the variable {name} of {full_name('start_grid')}"
+                raise missing(requirement, FEATURE) from None
     return None
 
 
@@ -114,15 +118,15 @@ def workflow_tensors(context: Any) -> list[bytes]:
 
 
 def old_metrics_of(content: RecordDict) -> dict[str, Any] | str:
-    """Return the numbers in the reply of a ``client_fn``, or its complaint if it has failed."""
-    found = metrics_of(content)
-    found["num-examples"] = found.pop("num_examples", 0)
+    """Return the numeric metrics in a ``client_fn``'s reply, or its error text if it failed."""
+    metrics = metrics_of(content)
+    metrics["num-examples"] = metrics.pop("num_examples", 0)
     for name, record in content.config_records.items():
         if name.endswith(".status") and record["code"]:
             return str(record["message"])
         if name.endswith(".metrics"):
-            found |= {k: float(v) for k, v in record.items() if isinstance(v, int | float)}
-    return found
+            metrics |= {k: float(v) for k, v in record.items() if isinstance(v, int | float)}
+    return metrics
 
 
 def old_evaluation(loss: Any, metrics: Mapping[Any, Any] | None) -> dict[str, Any]:
@@ -131,5 +135,5 @@ def old_evaluation(loss: Any, metrics: Mapping[Any, Any] | None) -> dict[str, An
         str(name): float(value)
         for name, value in {"loss": loss, **(metrics or {})}.items()
         if hasattr(value, "__float__") and getattr(value, "ndim", 0) == 0
-        if not isinstance(value, str)  # numpy's strings have both
+        if not isinstance(value, str)  # numpy's strings pass both tests above
     }

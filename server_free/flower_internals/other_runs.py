@@ -1,7 +1,8 @@
-"""Finds out whether other runs may be waiting for the SuperNodes.
+"""Detects whether other runs may be waiting for the SuperNodes, by inspecting the process tree.
 
-Flower tells a ServerApp nothing about them, and those of plain Flower or of earlier releases do not
-announce themselves. But a SuperLink starts one SuperExec, whose children are all its ServerApps.
+The ServerApp extends its leases only if it is the only run. Flower gives it no information about
+other runs, and runs of plain Flower or of earlier releases do not announce themselves. But a
+SuperLink starts one SuperExec, whose child processes are all its ServerApps.
 """
 
 import os

@@ -1,7 +1,7 @@
-"""Flower's messages as bytes, for the way through a peer.
+"""Serializes Flower's messages, which during a lease go through a peer and not the SuperLink.
 
-Flower's own functions for this are internal, copy each array three times, and fail above 2 GB.
-A packed message has the form of :mod:`.packed_records`, with its metadata in the head.
+Flower's own serialization is internal, copies each array three times, and fails above 2 GB. A
+packed message has the format of :mod:`.packed_records`, with its metadata in the header.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from flwr_gossip.server_free.support.logs import sanitize
 from .packed_records import RecordHeads, read_header, read_records, split_records, with_header
 
 _FIELDS = tuple(signature(Metadata).parameters)
-"""Those of this release. The ServerApp and a client may have different ones."""
+"""The metadata fields of the installed Flower, which may differ between ServerApp and client."""
 
 
 class _Head(msgspec.Struct, array_like=True):
@@ -33,7 +33,7 @@ class _Head(msgspec.Struct, array_like=True):
 
 
 def pack(message: Message) -> list[bytes]:
-    """Return the pieces of a packed message, which later changes to the message do not affect.
+    """Serialize a message into chunks, which later changes to the message do not affect.
 
     The data of the arrays are not copied.
     """
@@ -44,34 +44,34 @@ def pack(message: Message) -> list[bytes]:
 
 
 def unpack(data: bytes) -> Message:
-    """Return the message of the ServerApp in ``data``; raises ``WireError``."""
-    head, body = _read(data)
-    known: dict[str, Any] = {name: head.metadata.get(name) for name in _FIELDS}
+    """Deserialize a message from the ServerApp; raises ``WireError``."""
+    header, body = _read(data)
+    fields: dict[str, Any] = {name: header.metadata.get(name) for name in _FIELDS}
     try:
-        parts = {"error" if isinstance(body, Error) else "content": body}
-        message: Message = Message(metadata=Metadata(**known), **parts)  # type: ignore[call-overload]
+        kwargs = {"error" if isinstance(body, Error) else "content": body}
+        message: Message = Message(metadata=Metadata(**fields), **kwargs)  # type: ignore[call-overload]
     except (TypeError, ValueError) as error:
         raise _invalid(error) from None
     return message
 
 
-def unpack_reply(data: bytes, asked: Message) -> Message:
-    """Return a node's reply to ``asked``; raises ``WireError``.
+def unpack_reply(data: bytes, request: Message) -> Message:
+    """Deserialize a node's reply to ``request``; raises ``WireError``.
 
     As at the SuperLink, a node cannot choose in whose name it replies, or to what.
     """
-    head, body = _read(data)
-    reply = Message(body, reply_to=asked)
+    header, body = _read(data)
+    reply = Message(body, reply_to=request)
     metadata = reply.metadata
     try:
-        own = msgspec.convert(head.metadata, _ReplyFields)
-        metadata.group_id = own.group_id
-        metadata.message_type = own.message_type
+        fields = msgspec.convert(header.metadata, _ReplyFields)
+        metadata.group_id = fields.group_id
+        metadata.message_type = fields.message_type
     except (msgspec.MsgspecError, ValueError) as error:
         raise _invalid(error) from None
-    if math.isfinite(own.created_at + own.ttl):
-        metadata.created_at = own.created_at
-        metadata.ttl = own.ttl
+    if math.isfinite(fields.created_at + fields.ttl):
+        metadata.created_at = fields.created_at
+        metadata.ttl = fields.ttl
     return reply
 
 
@@ -85,13 +85,13 @@ class _ReplyFields(msgspec.Struct):
 
 
 def _read(data: bytes) -> tuple[_Head, Any]:
-    """Return the head, and the ``RecordDict`` or the ``Error`` of a packed message."""
+    """Return the header, and the ``RecordDict`` or the ``Error`` of a packed message."""
     try:
-        head, arrays = read_header(memoryview(data), _Head)
-        content = read_records(head.records, arrays)
+        header, arrays = read_header(memoryview(data), _Head)
+        content = read_records(header.records, arrays)
     except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
         raise _invalid(error) from None
-    return head, Error(*head.error) if head.error else content
+    return header, Error(*header.error) if header.error else content
 
 
 def _invalid(error: Exception) -> WireError:

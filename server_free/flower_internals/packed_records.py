@@ -1,6 +1,6 @@
-"""Flower's records as bytes: the length of a head, the head in MessagePack, and the arrays' data.
+"""Serializes Flower's records as a length prefix, a MessagePack header, and the raw array data.
 
-Messages travel in this form, and a node's ``Context.state`` is stored in it.
+Messages travel in this format, and a node's ``Context.state`` is stored in it.
 """
 
 from __future__ import annotations
@@ -34,23 +34,23 @@ RecordHeads = dict[str, _Arrays | _Metrics | _Config]
 
 
 def split_records(records: Mapping[str, Any]) -> tuple[RecordHeads, list[bytes]]:
-    """Return the heads of the records, and the data of their arrays, which are not copied."""
-    heads: RecordHeads = {}
+    """Return the records' headers, and the data of their arrays, which are not copied."""
+    headers: RecordHeads = {}
     data = []
     for key, record in records.items():
         if isinstance(record, ArrayRecord):
             arrays = record.items()
-            heads[key] = _Arrays({n: (a.dtype, a.shape, a.stype, len(a.data)) for n, a in arrays})
+            headers[key] = _Arrays({n: (a.dtype, a.shape, a.stype, len(a.data)) for n, a in arrays})
             data += [array.data for array in record.values()]
         else:
             kind = _Metrics if isinstance(record, MetricRecord) else _Config
-            heads[key] = kind(dict(record.items()))
-    return heads, data
+            headers[key] = kind(dict(record.items()))
+    return headers, data
 
 
-def with_header(head: object, data: list[bytes]) -> list[bytes]:
-    """Return all pieces in their order."""
-    encoded = msgspec.msgpack.encode(head, enc_hook=as_builtin)
+def with_header(header: object, data: list[bytes]) -> list[bytes]:
+    """Return the chunks to write, in order: the length prefix, the encoded header, and ``data``."""
+    encoded = msgspec.msgpack.encode(header, enc_hook=as_builtin)
     return [len(encoded).to_bytes(_LENGTH_BYTES, "little"), encoded, *data]
 
 
@@ -64,25 +64,25 @@ def as_builtin(value: Any) -> Any:
 
 
 def read_header(packed: memoryview, kind: type[Head]) -> tuple[Head, memoryview]:
-    """Return the head, and the data behind it; raises ``MsgspecError``."""
+    """Return the header, decoded as ``kind``, and the data after it; raises ``MsgspecError``."""
     start = _LENGTH_BYTES + int.from_bytes(packed[:_LENGTH_BYTES], "little")
     if start > len(packed):
         raise msgspec.DecodeError(f"it has {len(packed)} bytes, but its head announces {start}")
     return msgspec.msgpack.decode(packed[_LENGTH_BYTES:start], type=kind), packed[start:]
 
 
-def read_records(heads: RecordHeads, data: memoryview) -> RecordDict:
+def read_records(headers: RecordHeads, data: memoryview) -> RecordDict:
     """Undo :func:`split_records`; raises ``ValueError`` or ``TypeError``."""
     records, start = RecordDict(), 0
-    for key, head in heads.items():
-        if isinstance(head, _Arrays):
+    for key, header in headers.items():
+        if isinstance(header, _Arrays):
             arrays = records[key] = ArrayRecord()
-            for name, (dtype, shape, stype, size) in head.arrays.items():
+            for name, (dtype, shape, stype, size) in header.arrays.items():
                 arrays[name] = Array(dtype, shape, stype, bytes(data[start : start + size]))
                 start += size
         else:
-            kind = MetricRecord if isinstance(head, _Metrics) else ConfigRecord
-            records[key] = kind(head.values)
+            kind = MetricRecord if isinstance(header, _Metrics) else ConfigRecord
+            records[key] = kind(header.values)
     if start != len(data):
         raise ValueError(f"its arrays have {len(data)} bytes, but its head announces {start}")
     return records

@@ -1,9 +1,9 @@
-"""Runs Flower's ``Strategy.start`` on a grid that keeps the time itself.
+"""Runs Flower's ``Strategy.start`` on a grid that enforces timeouts itself, as in a simulation.
 
-Up to 1.42, that loop calls the grid's ``send_and_receive``. From 1.43 on, it pushes its messages
-and polls for the replies in real time, so the grid never learns the timeout. Here a push of the
-loop becomes a ``send_and_receive`` again. The strategy still gets the real grid, so its own pushes
-and polls stay as they are.
+Up to Flower 1.42, that loop calls the grid's ``send_and_receive``. From 1.43 on, it pushes its
+messages and polls for the replies in real time, so the grid never learns the timeout. Proxies for
+the grid and the strategy turn the loop's push back into a ``send_and_receive``. The strategy still
+gets the real grid, so its own pushes and polls are unaffected.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ OWN_POLLING = (
     "a timeout, it has no effect here, and late nodes count too. To leave them out, call "
     "grid.send_and_receive(messages, timeout=timeout) instead."
 )
-"""The warning for a project's own loop, whose deadline on the real clock never comes."""
+"""The warning for a project's own polling loop, whose wall-clock deadline never comes."""
 
 
 def start_without_polling(
     start: Callable[..., Any], strategy: Any, /, grid: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    """Call Flower's ``start`` with these arguments."""
-    given = dict(zip([*_START][2:], args, strict=False)) | kwargs
-    grid = _LoopGrid(grid, given.get("timeout", _START["timeout"].default))
-    named = type(type(strategy).__name__, (_LoopStrategy,), {})  # Flower logs that name
-    return start(named(strategy, grid), grid, *args, **kwargs)
+    """Call Flower's ``start`` with proxies in place of ``strategy`` and ``grid``."""
+    arguments = dict(zip([*_START][2:], args, strict=False)) | kwargs
+    grid = _LoopGrid(grid, arguments.get("timeout", _START["timeout"].default))
+    proxy_cls = type(type(strategy).__name__, (_LoopStrategy,), {})  # Flower logs that name
+    return start(proxy_cls(strategy, grid), grid, *args, **kwargs)
 
 
 class _LoopGrid:
-    """Has a reply to each message at the first poll, so that the loop never waits."""
+    """A grid proxy that answers every message at the first poll, so that the loop never waits."""
 
     records_itself = True
 
@@ -64,16 +64,16 @@ class _LoopGrid:
         return [message.metadata.message_id for message in messages]
 
     def pull_messages(self, *_: Any, **__: Any) -> list[Message]:
-        new = self._pushed[self._num_pulled :]
-        self._num_pulled += len(new)
+        unpulled = self._pushed[self._num_pulled :]
+        self._num_pulled += len(unpulled)
         by_id = {reply.metadata.reply_to_message_id: reply for reply in self._arrived}
-        return [by_id.get(sent.metadata.message_id) or unavailable(sent) for sent in new]
+        return [by_id.get(sent.metadata.message_id) or unavailable(sent) for sent in unpulled]
 
     def take_replies(self, collected: Iterable[Message]) -> Iterable[Message]:
-        """Return the replies that came in time, given those that the loop has ``collected``.
+        """Return the replies that arrived in time, and reset this grid for the next step.
 
-        A loop that has polled also has errors for the late ones. It has none at all if its
-        deadline passed during the push.
+        After a push, the loop's ``collected`` replies are ignored: they include errors for late
+        replies, or are empty if the loop's deadline passed during the push.
         """
         replies = self._arrived if self._pushed else collected
         self._pushed = []

@@ -1,4 +1,7 @@
-"""Run configs as ``flwr run`` reads them. A test compares these functions with Flower's."""
+"""Parses run configs as ``flwr run`` does, for the simulations and the command-line tools.
+
+These functions reimplement Flower's internal ones, and a test compares the two.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Flower's functions for scripts, such as ``start_server``, and a script's own ClientApp."""
+"""Flower internals for running a project's standalone scripts as an app (``tools/scripts/``).
+
+It locates Flower's entry points, such as ``start_server``, so that their calls can be intercepted,
+and adds mods to a script's own ClientApp.
+"""
 
 from __future__ import annotations
 
@@ -19,23 +23,24 @@ _STARTS = (
 
 
 def start_functions() -> list[tuple[Any, str]]:
-    """Return each module from which a script can import such a function, and its name.
+    """Return (module, function name) for each way in which a script can import an entry point.
 
-    A script cannot call one that Flower has removed, so only the loss of all is an error here.
+    A script cannot call a function that Flower has removed, so it is an error only if all are gone.
     """
-    places = [(module_at(place), name) for name in _STARTS for place in PLACES[name]]
-    found = [(module, name) for module, name in places if hasattr(module, name)]
-    if not found:
+    candidates = [(module_at(path), name) for name in _STARTS for path in PLACES[name]]
+    available = [(module, name) for module, name in candidates if hasattr(module, name)]
+    if not available:
         raise missing(full_name("start_client"), "Running a project's scripts as an app")
-    return found
+    return available
 
 
 def with_mods_of(outer: ClientApp, app: ClientApp, without: Mod) -> ClientApp:
     """Return a copy of a script's app behind the mods of ``outer``, without its lifespan."""
-    joined = without_lifespan(with_first_mods(app, outer._mods, without))
-    # gossip_mod has the last mod of this list call a mixer. The list does not decide what runs.
-    joined._mods.append(outer._mods[-1])
-    return joined
+    combined = without_lifespan(with_first_mods(app, outer._mods, without))
+    # gossip_mod calls a mixer through the last mod of this list. Appending to the list does not
+    # change which mods run.
+    combined._mods.append(outer._mods[-1])
+    return combined
 
 
 def lifespan_of(app: ClientApp) -> Any:

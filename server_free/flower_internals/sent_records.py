@@ -1,4 +1,7 @@
-"""A reply's records in which code of earlier releases still finds ``["metrics"]``."""
+"""A ``RecordDict`` for clients' replies that also offers all metrics under the key "metrics".
+
+The ServerApp builds replies with it, since code written for earlier releases reads that key.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +13,16 @@ from .record_contents import metrics_of
 
 
 class SentRecords(RecordDict):
-    """The records of a client. Whatever it named them, ``["metrics"]`` has all its metrics.
+    """A client's records. Whatever their keys, ``["metrics"]`` returns all their metrics.
 
     Iterating gives the records as they were sent, so that nothing counts twice.
     """
 
     def __getitem__(self, key: str) -> Any:
         if key == "metrics":
-            own, merged = self._sent.get(key), metrics_of(self)
-            if own is None or (isinstance(own, MetricRecord) and len(own) < len(merged)):
-                return MetricRecord(merged | dict(own or {}))
+            record, merged = self._sent.get(key), metrics_of(self)
+            if record is None or (isinstance(record, MetricRecord) and len(record) < len(merged)):
+                return MetricRecord(merged | dict(record or {}))
         return super().__getitem__(key)
 
     def items(self) -> Any:
@@ -30,9 +33,9 @@ class SentRecords(RecordDict):
 
     @property
     def metric_records(self) -> Any:
-        found = _MetricRecords(super().metric_records)
-        found.merged = self["metrics"]
-        return found
+        records = _MetricRecords(super().metric_records)
+        records.merged = self["metrics"]
+        return records
 
     @property
     def _sent(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""The sizes of records in Flower's messages."""
+"""Computes the serialized size of Flower's records, to count the traffic of the ServerApp."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .lookup import warn_missing
 
 _INT64_MAX = (1 << 63) - 1
 _ID = "0" * 64
-"""Stands in for an array's id. Flower's header lists equal arrays once, so we may count more."""
+"""A placeholder for an array's id. Flower's header lists equal arrays once, so we may overcount."""
 
 
 def content_bytes(content: RecordDict) -> int:
@@ -28,8 +28,8 @@ def _record_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
     if isinstance(record, ArrayRecord):
         # Flower's own deflate() would hash all arrays, only to list their ids.
         body = len(json.dumps(dict.fromkeys(record, _ID)))
-        head = _head_bytes(ArrayRecord) + len(",".join([_ID] * len(record))) + len(str(body))
-        return head + body + sum(len(array.data) for array in record.values())
+        header = _head_bytes(ArrayRecord) + len(",".join([_ID] * len(record))) + len(str(body))
+        return header + body + sum(len(array.data) for array in record.values())
     body = sum(
         _delimited(_key_bytes(key) + _delimited(_value_bytes(value)))
         for key, value in record.items()

@@ -1,1 +1,5 @@
-"""Upgrades of the data that earlier releases stored; start with :mod:`.formats`."""
+"""Schema migrations for the data that earlier releases stored.
+
+:mod:`.formats` lists each format's number and upgrade steps, and the other modules implement the
+steps.
+"""

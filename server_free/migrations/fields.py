@@ -1,4 +1,7 @@
-"""Upgrades of fields that several formats contain."""
+"""Migration steps for plans, saved strategy state, and the entries that describe missing models.
+
+Checkpoints, run folders and stored models contain such fields. ``x_1_to_2`` converts format 1 to 2.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _UNTRAINED = re.compile(r"the untrained model of slot ([0-9]{1,9})")
 
 
 def own_state_1_to_2(state: Json) -> Json:
-    """Let a value of a strategy's state have several files. Its start values stay unknown."""
+    """Let each value in a strategy's state have several files. The start values stay unknown."""
     for value in (*state["values"].values(), *state.get("before_stop", {}).values()):
         if "file" in value:
             value["files"] = {value.pop("file"): value.pop("sizes")}
@@ -25,7 +28,7 @@ def own_state_1_to_2(state: Json) -> Json:
 
 
 def plan_number(plan: Json) -> int:
-    """Return the format of a plan that states none."""
+    """Infer the format of a plan that has no format number."""
     return 0 if "schedule" in plan else 1
 
 
@@ -36,18 +39,18 @@ def plan_0_to_1(plan: Json) -> Json:
 
 
 def missing_models(text: str) -> list[Json]:
-    """Convert a table of "losses", whose last two columns refer to a list of texts."""
+    """Convert an old table of "losses" (missing models), whose last two columns index its texts."""
     table = json.loads(text)
-    rows = ([*row[:-2], *(table["texts"][place] for place in row[-2:])] for row in table["rows"])
+    rows = ([*row[:-2], *(table["texts"][i] for i in row[-2:])] for row in table["rows"])
     return [dict(zip(MISSING_FIELDS, row, strict=True)) for row in rows]
 
 
 def replacement_in(used: str, reader: int) -> dict[str, int]:
-    """Return the fields of a missing model that releases up to 0.8.0 had only in its text."""
-    if found := _TRAINED.fullmatch(used):
-        return {"used_round": int(found[1]), "used_node": int(found[2])}
-    if found := _OWN.fullmatch(used):
-        return {"used_round": int(found[1]), "used_node": reader}
-    if found := _UNTRAINED.fullmatch(used):
-        return {"untrained_slot": int(found[1])}
+    """Parse a missing model's replacement from ``used``; releases up to 0.8.0 had only the text."""
+    if match := _TRAINED.fullmatch(used):
+        return {"used_round": int(match[1]), "used_node": int(match[2])}
+    if match := _OWN.fullmatch(used):
+        return {"used_round": int(match[1]), "used_node": reader}
+    if match := _UNTRAINED.fullmatch(used):
+        return {"untrained_slot": int(match[1])}
     return {}

@@ -1,10 +1,10 @@
-"""The formats of all stored data, and their upgrades from earlier releases.
+"""The registry of stored formats, with their version numbers and migration steps.
 
-Old formats are known only here and, for checkpoints, in ``addons/resume/migrations.py``. A reader
-passes what it has found to :meth:`Format.upgrade`, and gets it back in the current format. That
-happens in memory, so old data can also be read on a full disk, and a crash cannot harm them. Each
-file has its own number. A run that goes on with old data can therefore replace one file after
-another, each of them atomically.
+Old formats are known only here and, for checkpoints, in ``addons/resume/migrations.py``. Code that
+reads a file passes the content to :meth:`Format.upgrade`, and gets it back in the current format.
+The upgrade happens in memory, so old data can also be read on a full disk, and a crash cannot harm
+them. Each file has its own number. A run that goes on with old data can therefore replace one file
+after another, each of them atomically.
 
 To change a format, raise its number here and add a step from the former number. CONTRIBUTING.md has
 the rest.
@@ -44,10 +44,10 @@ class Format:
     error : type
         The exception for data that cannot be upgraded.
     steps : mapping of int to callable
-        Old number -> the function that converts it to the next number here, or to the current one.
-        Numbers that no release wrote are left out.
+        Old number -> the function that upgrades it to the next listed number, or to the current
+        one. ``dict`` means no change. Numbers that no release wrote are left out.
     unnumbered : callable, optional
-        Returns the number of content that states none. By default, such content is refused.
+        Infers the number of content that has none. By default, such content is refused.
     """
 
     name: str
@@ -84,10 +84,10 @@ class Format:
         """
         if stated is None and self.unnumbered:
             stated = self.unnumbered(content)
-        found = self.check(stated, where, version)
+        stored_number = self.check(stated, where, version)
         try:
             for number in sorted(self.steps):
-                if number >= found:
+                if number >= stored_number:
                     content = self.steps[number](content)
         except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
             reason = f"it has no {error}" if isinstance(error, KeyError) else str(error)
@@ -95,12 +95,14 @@ class Format:
         return content
 
 
-def _first(content: object) -> int:
+def _format_1(content: object) -> int:
     return 1
 
 
 RUN_CONFIG = Format("run folder", 2, RunError, {1: run_folders.config_1_to_2})
-RUN_ROWS = Format("run folder", RUN_CONFIG.number, RunError, {1: run_folders.rows_1_to_2}, _first)
+RUN_ROWS = Format(
+    "run folder", RUN_CONFIG.number, RunError, {1: run_folders.rows_1_to_2}, _format_1
+)
 SAVED_MODEL = Format(
     "saved model", 1, RunError, {0: run_folders.model_0_to_1}, run_folders.model_number
 )
@@ -118,18 +120,18 @@ MODEL_FILE = Format(
 STORE = Format(
     "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number
 )
-AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _first)
+AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _format_1)
 SUPERVISION = Format("supervised training", 1, RunError)
 OWN_STATE = Format("strategy state", 2, CheckpointError, {1: fields.own_state_1_to_2})
 SITE_CLAIM = Format("site claim", 1, PeerError)
-PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
+PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_format_1)
 SUM_LEDGER = Format("ledger of secure sums", 2, PeerError, {1: dict})  # 1 has no conditions
 SAVED_STATE = Format("saved state", 1, PeerError)
 COORDINATOR = Format("coordinator", 1, RunError)
 INVITATION = Format("invitation", 1, RunError)
-# These three state their number only from format 2 on. In a history it would be a new column for
-# users' own programs, and checkpoints identify a topology by the digest of its bytes.
-HISTORY = Format("history", 1, PlanError, unnumbered=_first)
+# The next three store their number only from format 2 on. In a history, the number would be a new
+# column for users' programs, and checkpoints identify a topology by the digest of its bytes.
+HISTORY = Format("history", 1, PlanError, unnumbered=_format_1)
 PLAN = Format(
     "plan",
     5,
@@ -137,4 +139,4 @@ PLAN = Format(
     {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict, 4: dict},
     fields.plan_number,
 )
-TOPOLOGY = Format("topology", 2, PlanError, {1: dict}, _first)  # only contact traces have format 2
+TOPOLOGY = Format("topology", 2, PlanError, {1: dict}, _format_1)  # only contact traces use 2

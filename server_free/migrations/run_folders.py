@@ -1,4 +1,7 @@
-"""Upgrades of the files in a run folder."""
+"""Migration steps for a run folder: its config, its log of JSON rows, and its saved models.
+
+:mod:`.formats` applies them in memory when a folder of an earlier release is read.
+"""
 
 from __future__ import annotations
 
@@ -16,31 +19,31 @@ SavedModel = tuple[Path, dict[str, str]]
 
 
 def config_1_to_2(config: Json) -> Json:
-    """Rename the plan, which has a format of its own."""
+    """Copy the plan to its new key. The plan has a format number of its own."""
     return config | {"plan_json": config["plan"]}
 
 
 def rows_1_to_2(lines: list[bytes]) -> list[bytes]:
-    """Convert each row, and move the count of unlisted missing models into the end after it.
+    """Convert each row, and move the count of unlisted missing models into the next "end" row.
 
     Rows of format 2 stay as they are, since a file outside its folder may have either format. So do
     damaged lines, which the reader reports with their numbers.
     """
     upgraded = []
-    left_out = 0
+    num_unlisted = 0
     for line in lines:
         with suppress(LookupError, TypeError, ValueError, RecursionError):
             row = json.loads(line)  # unlike msgspec, it reads the NaN that users' programs write
             if row["kind"] == "losses-left-out":
-                left_out += row["count"]
+                num_unlisted += row["count"]
             elif row["kind"] == "end":
-                row.setdefault("missing_left_out", left_out)
-            line = _nested(row)
+                row.setdefault("missing_left_out", num_unlisted)
+            line = _upgrade_row(row)
         upgraded.append(line)
     return upgraded
 
 
-def _nested(row: Json) -> bytes:
+def _upgrade_row(row: Json) -> bytes:
     """Nest missing models and simulated rounds, and give the consensus distance its round."""
     kind = row.pop("kind")
     if kind == "loss":
@@ -55,7 +58,7 @@ def _nested(row: Json) -> bytes:
 
 
 def model_number(saved: SavedModel) -> int:
-    """Return the format of a saved model that states none; 0 is that of run folder 1."""
+    """Infer the format of a saved model without a number: 0 in a run folder of format 1."""
     _, metadata = saved
     return 0 if metadata.keys() == {"round", "slots"} else 1
 

@@ -1,7 +1,9 @@
-"""The :class:`Topology` class, and functions that create one from neighbours or shifts.
+"""The :class:`Topology` class, a communication graph with mixing weights, and its builders.
 
-A topology computes one row of its mixing matrix at a time, in O(degree) for any number of nodes.
-The (n, n) matrix is built on request only.
+In gossip averaging, row s of the mixing matrix W says whose models node s averages, and with which
+weights. A topology computes one row at a time, in O(degree) for any number of nodes, and builds the
+(n, n) matrix only on request. The built-in topologies use the builders here to derive W from
+neighbour lists or from shifts on a torus.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ if TYPE_CHECKING:
 Weights = dict[int, float]
 Shift = tuple[int, ...]
 Sums = Literal["both", "rows", "columns"]
-"""The lines of W that sum to 1."""
+"""Whether the rows of W sum to 1, its columns, or both."""
 
 _Arguments = ParamSpec("_Arguments")
 
@@ -202,17 +204,17 @@ def _with_state(topology: Topology, state: object) -> Topology:
 
 
 _ORIGINS: WeakKeyDictionary[object, tuple[str, int, bytes]] = WeakKeyDictionary()
-"""Built-in ``row_of`` -> the spec, number of nodes and payload that stand for these rows."""
+"""Built-in ``row_of`` -> the spec, number of nodes and payload that reproduce its rows."""
 
 
 def register_rows(topology: Topology) -> Topology:
-    """Record that the topology's spec or payload gives its rows, and return the topology."""
+    """Record that the topology's spec or payload reproduces its rows, and return the topology."""
     _ORIGINS[topology.row_of] = topology.spec, topology.num_nodes, topology.payload
     return topology
 
 
 def has_original_rows(topology: Topology) -> bool:
-    """Return whether the topology's spec or payload is known to give its rows.
+    """Return whether the topology's spec or payload is known to reproduce its rows.
 
     ``dataclasses.replace`` can combine any spec with any rows, and comparing the rows would take
     quadratic time for a dense graph.
@@ -242,15 +244,15 @@ def undirected(
     to avoid counting them.
     """
 
-    def others(node: int) -> frozenset[int]:
+    def neighbor_set(node: int) -> frozenset[int]:
         return frozenset(neighbors(node)) - {node}
 
     # Cached, because a node of low degree may have a neighbour of high degree: a star's centre.
-    degree = degree_of or cache(lambda node: len(others(node)))
+    degree = degree_of or cache(lambda node: len(neighbor_set(node)))
 
     def row(node: int, _phase: int) -> Weights:
-        mine = others(node)
-        weights = {j: 1.0 / (1 + max(len(mine), degree(j))) for j in mine}
+        adjacent = neighbor_set(node)
+        weights = {j: 1.0 / (1 + max(len(adjacent), degree(j))) for j in adjacent}
         weights[node] = 1.0 - sum(weights.values())
         return weights
 
@@ -275,27 +277,27 @@ def cayley(spec: str, sides: Sequence[int], phases: Sequence[Mapping[Shift, floa
     """
     num_nodes = prod(sides)
     check_num_nodes(spec, num_nodes)
-    for phase, given in enumerate(phases):
-        if min(given.values()) < 0 or abs(sum(given.values()) - 1.0) > TOLERANCE:
+    for phase, shifts in enumerate(phases):
+        if min(shifts.values()) < 0 or abs(sum(shifts.values()) - 1.0) > TOLERANCE:
             raise PlanError(f"{spec}: the weights of phase {phase} are not non-negative with sum 1")
     strides = [prod(sides[axis + 1 :]) for axis in range(len(sides))]
-    wrapped = [_wrapped(given, sides) for given in phases]
+    wrapped = [_wrap_shifts(shifts, sides) for shifts in phases]
     inverse = [
-        _wrapped({tuple(-s for s in shift): w for shift, w in given.items()}, sides)
-        for given in phases
+        _wrap_shifts({tuple(-s for s in shift): w for shift, w in shifts.items()}, sides)
+        for shifts in phases
     ]
 
-    def moved(node: int, shift: Shift) -> int:
+    def shifted(node: int, shift: Shift) -> int:
         return sum(
             (node // stride + step) % side * stride
             for side, stride, step in zip(sides, strides, shift, strict=True)
         )
 
     def row(node: int, phase: int) -> Weights:
-        return {moved(node, shift): weight for shift, weight in wrapped[phase].items()}
+        return {shifted(node, shift): weight for shift, weight in wrapped[phase].items()}
 
     def readers(node: int, phase: int) -> set[int]:
-        return {moved(node, shift) for shift in inverse[phase]} - {node}
+        return {shifted(node, shift) for shift in inverse[phase]} - {node}
 
     def modes(phase: int) -> Modes:
         weights = np.zeros(sides)
@@ -324,12 +326,12 @@ def circulant(spec: str, num_nodes: int, phases: Sequence[Mapping[int, float]]) 
     return cayley(spec, (num_nodes,), [{(s,): w for s, w in shifts.items()} for shifts in phases])
 
 
-def _wrapped(shifts: Mapping[Shift, float], sides: Sequence[int]) -> dict[Shift, float]:
+def _wrap_shifts(shifts: Mapping[Shift, float], sides: Sequence[int]) -> dict[Shift, float]:
     """Return the shifts modulo the sides; the weights of equal shifts are added."""
     wrapped: dict[Shift, float] = {}
     for shift, weight in shifts.items():
-        inside = tuple(step % side for step, side in zip(shift, sides, strict=True))
-        wrapped[inside] = wrapped.get(inside, 0.0) + weight
+        reduced = tuple(step % side for step, side in zip(shift, sides, strict=True))
+        wrapped[reduced] = wrapped.get(reduced, 0.0) + weight
     return wrapped
 
 
@@ -351,9 +353,9 @@ def check_doubly_stochastic(matrix: NDArray[np.float64], name: str) -> None:
     rows, columns = matrix.sum(axis=1, dtype=float), matrix.sum(axis=0, dtype=float)
     tolerance = tolerance_of(matrix)
     check_entries(matrix, name)
-    for sums, what in ((rows, "row"), (columns, "column")):
-        if wrong := wrong_sum(sums, what, name, tolerance):
-            raise PlanError(f"{wrong}: a mixing matrix must be doubly stochastic.")
+    for sums, axis_name in ((rows, "row"), (columns, "column")):
+        if problem := wrong_sum(sums, axis_name, name, tolerance):
+            raise PlanError(f"{problem}: a mixing matrix must be doubly stochastic.")
 
 
 def tolerance_of(matrix: NDArray[np.float64]) -> float:
@@ -370,9 +372,9 @@ def check_entries(weights: NDArray[np.float64], name: str) -> None:
         raise PlanError(f"{name} must have finite entries of at least 0, got {bad[0]}.")
 
 
-def wrong_sum(sums: NDArray[np.float64], what: str, name: str, tolerance: float) -> str:
+def wrong_sum(sums: NDArray[np.float64], axis_name: str, name: str, tolerance: float) -> str:
     """Describe the row or column whose sum is farthest from 1; return "" if all sum to 1."""
     worst = int(np.abs(sums - 1.0).argmax())
     if abs(sums[worst] - 1.0) <= tolerance:
         return ""
-    return f"{what} {worst} of {name} sums to {sums[worst]:.12g} instead of 1"
+    return f"{axis_name} {worst} of {name} sums to {sums[worst]:.12g} instead of 1"

@@ -1,4 +1,7 @@
-"""Base-(k+1) graphs, which have degree k and compute the exact average of any n in one period.
+"""Base-(k+1) graphs: time-varying topologies of degree k with finite-time consensus.
+
+For any number of nodes n, one period (a cycle of mixing matrices, or *phases*) computes the exact
+average.
 
 Y. Takezawa, R. Sato, H. Bao, K. Niwa, M. Yamada, "Beyond Exponential Graph:
 Communication-Efficient Topologies for Decentralized Learning via Finite-time Convergence",
@@ -50,23 +53,23 @@ def _graph(form: str, num_nodes: int, max_degree: int, in_groups: bool) -> Topol
     spec = f"{form}:{max_degree}"
     max_degree = check_int(f"{spec}: max_degree", max_degree)
     num_nodes = check_num_nodes(spec, num_nodes)
-    common = _smooth_part(num_nodes, max_degree + 1)
-    if common == num_nodes:
+    num_groups = _smooth_part(num_nodes, max_degree + 1)
+    if num_groups == num_nodes:
         return hyper_hypercube(spec, num_nodes, max_degree)
-    period, row = _simple(num_nodes, max_degree)
-    across, rest = _fewest_factors(common, max_degree + 1), num_nodes // common
-    inside, row_inside = _simple(rest, max_degree)
+    period, row = _simple_graph(num_nodes, max_degree)
+    outer_factors, group_size = _fewest_factors(num_groups, max_degree + 1), num_nodes // num_groups
+    inner_period, inner_row = _simple_graph(group_size, max_degree)
 
     def row_in_groups(node: int, phase: int) -> Weights:
-        group, place = divmod(node, rest)
-        if phase < inside:
-            found = row_inside(place, phase)
-            return {group * rest + other: weight for other, weight in found.items()}
-        groups = _averaging(group, across, phase - inside)
-        return _equal([other * rest + place for other in groups])
+        group, index = divmod(node, group_size)
+        if phase < inner_period:
+            weights = inner_row(index, phase)
+            return {group * group_size + other: weight for other, weight in weights.items()}
+        groups = _digit_group(group, outer_factors, phase - inner_period)
+        return _equal_weights([other * group_size + index for other in groups])
 
-    if in_groups and inside + len(across) <= period:
-        period, row = inside + len(across), row_in_groups
+    if in_groups and inner_period + len(outer_factors) <= period:
+        period, row = inner_period + len(outer_factors), row_in_groups
     return Topology(spec, num_nodes, period, row, None, max_degree, symmetric=True)
 
 
@@ -84,8 +87,8 @@ def hyper_hypercube(spec: str, num_nodes: int, max_degree: int) -> Topology:
     return cayley(spec, sides, [dict.fromkeys(phase, 1.0 / len(phase)) for phase in shifts])
 
 
-def _simple(num_nodes: int, max_degree: int) -> tuple[int, Callable[[int, int], Weights]]:
-    """Return the period and the rows of the simple graph.
+def _simple_graph(num_nodes: int, max_degree: int) -> tuple[int, Callable[[int, int], Weights]]:
+    """Return the period and the row function of the Simple Base-(k+1) graph.
 
     Let n = a_1 (k+1)^p_1 + a_2 (k+1)^p_2 + ..., p_1 > p_2 > .... Block l has a_l parts of
     (k+1)^p_l consecutive nodes. First, every block averages internally. Then, for l = 1, 2, ...,
@@ -99,75 +102,82 @@ def _simple(num_nodes: int, max_degree: int) -> tuple[int, Callable[[int, int], 
     sizes = [size for size in reversed(powers) if num_nodes // size % clique]  # of a block's parts
     lengths = [num_nodes // size % clique * size for size in sizes]
     starts = list(accumulate(lengths, initial=0))
-    of_block = [_fewest_factors(length, clique) for length in lengths]
-    of_part = [_fewest_factors(size, clique) for size in sizes]
+    block_factors = [_fewest_factors(length, clique) for length in lengths]
+    part_factors = [_fewest_factors(size, clique) for size in sizes]
 
     def row(node: int, phase: int) -> Weights:
-        own = bisect_right(starts, node) - 1
-        meeting = phase - len(of_block[0])  # the block that meets the later ones
-        block = meeting if 0 <= meeting < own else own
+        node_block = bisect_right(starts, node) - 1
+        meeting = phase - len(block_factors[0])  # the block that meets the later ones
+        block = meeting if 0 <= meeting < node_block else node_block
         start, end, size = starts[block], starts[block + 1], sizes[block]
-        total, later = num_nodes - start, num_nodes - end
-        if block < own:  # a partner in every part of the block
+        total, num_later = num_nodes - start, num_nodes - end
+        if block < node_block:  # a partner in every part of the block
             partners = range(start + node - end, end, size)
-            return {**dict.fromkeys(partners, size / total), node: later / total}
-        if meeting == block and later:
-            part, place = divmod(node - start, size)
-            if place < later:
-                return {end + place: size / total, node: (total - size) / total}
+            return {**dict.fromkeys(partners, size / total), node: num_later / total}
+        if meeting == block and num_later:
+            part, offset = divmod(node - start, size)
+            if offset < num_later:
+                return {end + offset: size / total, node: (total - size) / total}
             # The nodes without a partner average with each other.
-            spare = size - later
-            index = part * spare + place - later
+            unpaired = size - num_later
+            index = part * unpaired + offset - num_later
             first = index - index % clique
-            group = range(first, min(first + clique, lengths[block] // size * spare))
-            return _equal([start + i // spare * size + later + i % spare for i in group])
-        factors, step = of_block[block], phase
+            group = range(first, min(first + clique, lengths[block] // size * unpaired))
+            return _equal_weights(
+                [start + i // unpaired * size + num_later + i % unpaired for i in group]
+            )
+        factors, step = block_factors[block], phase
         if meeting >= 0:
-            factors, step = of_part[block] or factors, meeting - block - 1
-        place = (node - start) % prod(factors)
-        return _equal([node - place + other for other in _averaging(place, factors, step)])
+            factors, step = part_factors[block] or factors, meeting - block - 1
+        offset = (node - start) % prod(factors)
+        return _equal_weights(
+            [node - offset + other for other in _digit_group(offset, factors, step)]
+        )
 
-    return len(of_block[0]) + 1 + len(of_part[0]), row
+    return len(block_factors[0]) + 1 + len(part_factors[0]), row
 
 
-def _averaging(place: int, factors: Factors, phase: int) -> range:
-    """Return the places whose mixed-radix digits differ from those of ``place`` in one digit."""
+def _digit_group(index: int, factors: Factors, phase: int) -> range:
+    """Return ``index`` and the indices that differ from it only in the phase's digit.
+
+    Indices are mixed-radix numbers, with ``factors`` as their radices.
+    """
     if not factors:
-        return range(place, place + 1)
+        return range(index, index + 1)
     digit = phase % len(factors)
     side, stride = factors[digit], prod(factors[:digit])
-    first = place - place // stride % side * stride
+    first = index - index // stride % side * stride
     return range(first, first + side * stride, stride)
 
 
-def _equal(nodes: list[int]) -> Weights:
+def _equal_weights(nodes: list[int]) -> Weights:
     return dict.fromkeys(nodes, 1.0 / len(nodes))
 
 
 def _smooth_part(number: int, limit: int) -> int:
     """Return the largest divisor of ``number`` without a prime factor above ``limit``."""
-    rest = number
+    cofactor = number
     for factor in range(2, min(limit, number) + 1):
-        while rest % factor == 0:
-            rest //= factor
-    return number // rest
+        while cofactor % factor == 0:
+            cofactor //= factor
+    return number // cofactor
 
 
 def _fewest_factors(number: int, limit: int) -> Factors:
     """Return the shortest factorization of ``number`` with factors up to ``limit``, sorted.
 
-    Of several, it is the one with the smallest sum, since a factor is the number of models that are
-    averaged in a phase. ``number`` must not have a prime factor above ``limit``.
+    Ties go to the smallest sum, since a factor is the number of models that are averaged in a
+    phase. ``number`` must not have a prime factor above ``limit``.
     """
     low = [d for d in range(1, isqrt(number) + 1) if number % d == 0]
     divisors = sorted({*low, *(number // d for d in low)})
-    found: dict[int, Factors] = {1: ()}
+    best: dict[int, Factors] = {1: ()}
     for divisor in divisors[1:]:
         splits = [
-            (*found[divisor // last], last)
+            (*best[divisor // last], last)
             for last in divisors
-            if 1 < last <= limit and divisor % last == 0 and divisor // last in found
+            if 1 < last <= limit and divisor % last == 0 and divisor // last in best
         ]
         if splits:
-            found[divisor] = min(splits, key=lambda split: (len(split), sum(split), split))
-    return tuple(sorted(found[number]))
+            best[divisor] = min(splits, key=lambda split: (len(split), sum(split), split))
+    return tuple(sorted(best[number]))

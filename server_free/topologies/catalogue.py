@@ -1,6 +1,8 @@
-"""Topologies given by a formula, from alone to one-peer exponential.
+"""The standard gossip topologies that a formula defines: ring, torus, exponential graph and so on.
 
-Most of them state only the neighbours of a node, or the shifts from which all nodes receive.
+Each function returns the graph with its mixing matrix W, and :mod:`.specs` maps names to these
+functions. Most specify only a node's neighbours, or the shifts (offsets) from which all nodes
+receive. A time-varying graph cycles through ``period`` *phases*, one per round.
 """
 
 from __future__ import annotations
@@ -66,7 +68,7 @@ def chain(num_nodes: int) -> Topology:
 
 @built_in
 def star(num_nodes: int) -> Topology:
-    """Return the star with centre 0, whose degree is n-1; that of the others is 1."""
+    """Return the star with centre 0; the centre has degree n-1, and the leaves have degree 1."""
     num_nodes = check_num_nodes("star", num_nodes)
 
     def modes(_phase: int) -> Modes:
@@ -92,11 +94,11 @@ def binary_tree(num_nodes: int) -> Topology:
     num_nodes = check_num_nodes("binary-tree", num_nodes)
 
     def neighbors(node: int) -> list[int]:
-        around = (2 * node + 1, 2 * node + 2, (node - 1) // 2)
-        return [other for other in around if 0 <= other < num_nodes]
+        candidates = (2 * node + 1, 2 * node + 2, (node - 1) // 2)
+        return [other for other in candidates if 0 <= other < num_nodes]
 
-    most = 3 if num_nodes > 4 else min(2, num_nodes - 1)
-    return undirected("binary-tree", num_nodes, neighbors, most)
+    max_degree = 3 if num_nodes > 4 else min(2, num_nodes - 1)
+    return undirected("binary-tree", num_nodes, neighbors, max_degree)
 
 
 @built_in
@@ -110,14 +112,14 @@ def two_cliques(num_nodes: int) -> Topology:
     bridge = {half - 1: [half], half: [half - 1]} if half else {}
 
     def neighbors(node: int) -> list[int]:
-        own = range(half) if node < half else range(half, num_nodes)
-        return [other for other in [*own, *bridge.get(node, [])] if other != node]
+        clique = range(half) if node < half else range(half, num_nodes)
+        return [other for other in [*clique, *bridge.get(node, [])] if other != node]
 
     def degree(node: int) -> int:
         return (half if node < half else num_nodes - half) - 1 + (node in bridge)
 
-    most = num_nodes - half if half else 0
-    return undirected("two-cliques", num_nodes, neighbors, most, degree_of=degree)
+    max_degree = num_nodes - half if half else 0
+    return undirected("two-cliques", num_nodes, neighbors, max_degree, degree_of=degree)
 
 
 @built_in
@@ -151,26 +153,27 @@ def groups(num_nodes: int, size: int) -> Topology:
     num_groups, period = -(-num_nodes // size), 1
     while size**period < num_nodes:
         period += 1
-    smaller, num_larger = divmod(num_nodes, num_groups)
+    min_size, num_larger = divmod(num_nodes, num_groups)
 
-    def dealt(place: int) -> int:
-        place, group = divmod(place, num_groups)
-        return group * smaller + min(group, num_larger) + place
+    def deal(position: int) -> int:
+        """Return a card's position in the deck after dealing it out and stacking the groups."""
+        position, group = divmod(position, num_groups)
+        return group * min_size + min(group, num_larger) + position
 
-    def before(place: int) -> int:
-        group = max(place // (smaller + 1), (place - num_larger) // smaller)
-        return (place - group * smaller - min(group, num_larger)) * num_groups + group
+    def undo_deal(position: int) -> int:
+        group = max(position // (min_size + 1), (position - num_larger) // min_size)
+        return (position - group * min_size - min(group, num_larger)) * num_groups + group
 
     def row(node: int, phase: int) -> Weights:
-        place = node
+        position = node
         for _ in range(phase):
-            place = dealt(place)
-        members = list(range(place % num_groups, num_nodes, num_groups))
+            position = deal(position)
+        members = list(range(position % num_groups, num_nodes, num_groups))
         for _ in range(phase):
-            members = [before(member) for member in members]
+            members = [undo_deal(member) for member in members]
         return dict.fromkeys(members, 1.0 / len(members))
 
-    largest = smaller + (num_larger > 0)
+    largest = min_size + (num_larger > 0)
     return Topology(spec, num_nodes, period, row, None, largest - 1, symmetric=True)
 
 
@@ -275,9 +278,9 @@ def _on_torus(spec: str, sides: Sequence[int], shifts: Iterable[Shift]) -> Topol
     The shifts must include their inverses. All Metropolis-Hastings weights are 1 / (1 + degree).
     """
     check_num_nodes(spec, min(sides))
-    here = (0,) * len(sides)
-    around = {
+    origin = (0,) * len(sides)
+    wrapped = {
         tuple(step % side for step, side in zip(shift, sides, strict=True)) for shift in shifts
     }
-    others = sorted(around - {here})
-    return cayley(spec, sides, [dict.fromkeys([here, *others], 1.0 / (1 + len(others)))])
+    neighbors = sorted(wrapped - {origin})
+    return cayley(spec, sides, [dict.fromkeys([origin, *neighbors], 1.0 / (1 + len(neighbors)))])

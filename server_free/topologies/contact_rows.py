@@ -1,7 +1,8 @@
-"""Reads the rows of a contact trace, each with a time and two device ids, and numbers the devices.
+"""Parses a contact trace for :mod:`.contacts`, and maps its device ids to node numbers.
 
-A file without a header has the columns ``t i j``, as SocioPatterns publishes them. Labels may
-follow, but no further numbers: those could be the end of a contact, or its real time.
+Each row says that two moving devices met at some time. A file without a header has the columns
+``t i j``, as SocioPatterns publishes them. Labels may follow, but no further numbers, which could
+be the end of a contact, or its real time.
 """
 
 from __future__ import annotations
@@ -56,21 +57,21 @@ class Trace(NamedTuple):
 
 
 def read_rows(rows: Iterable[Sequence[Any]]) -> Trace:
-    """Return the trace with these rows of (time, id, id); a data frame may have them too."""
+    """Parse rows of (time, id, id), from an iterable or a data frame."""
     if hasattr(rows, "itertuples"):  # iterating over a data frame gives the names of its columns
-        rows = _in_order_of_names(rows).itertuples(index=False)
+        rows = _with_time_first(rows).itertuples(index=False)
     if not isinstance(rows, Iterable):
         raise PlanError(f"contacts must be a path or rows of (time, id, id), got {rows!r:.80}.")
-    return _collected("contacts", (_checked(index, row) for index, row in enumerate(rows)))
+    return _build_trace("contacts", (_check_row(index, row) for index, row in enumerate(rows)))
 
 
-def _in_order_of_names(frame: Any) -> Any:
+def _with_time_first(frame: Any) -> Any:
     """Return a data frame with the time first, if the name of a column says which that is."""
     times = [name for name in frame.columns if column_key(str(name)) in _TIMES]
     return frame[[*times, *(name for name in frame.columns if name not in times)]]
 
 
-def _checked(index: int, row: Any) -> tuple[float, DeviceId, DeviceId]:
+def _check_row(index: int, row: Any) -> tuple[float, DeviceId, DeviceId]:
     values = list(row) if isinstance(row, Iterable) and not isinstance(row, str) else []
     if len(values) == 3:
         time, *ids = values
@@ -90,22 +91,22 @@ def _is_finite(value: Any) -> bool:
 def read_file(path: str) -> Trace:
     """Return the trace in a text file, which may be gzipped."""
     text = read_saved_text(path, MAX_BYTES, may_be_gzipped=True)
-    # Trying all headers on each line would take seconds, so only those are tried whose words occur.
+    # Trying all headers on each line would take seconds, so try only headers whose words occur.
     letters = column_key(text[:MAX_HEADER_LENGTH])
     possible = [names for names in _HEADERS if all(name in letters for name in names)]
     table = Table(path, text, _COLUMNS, possible or [_COLUMNS])
     for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
         raise PlanError(f"{path} has the column {sanitize(name)!r}, but {_ONE_MOMENT}, without it.")
-    known: dict[str, DeviceId] = {}
-    trace = _collected(path, (_parsed(row, known) for row in table))
-    if not table.header and _has_no_ids_last(trace):
+    id_cache: dict[str, DeviceId] = {}
+    trace = _build_trace(path, (_parse_row(row, id_cache) for row in table))
+    if not table.header and _third_is_not_id(trace):
         cause = f"the third column looks more like a time or a weight than an id; {_ADVICE}"
         raise table.error(next(iter(table)).line, cause)
     return trace
 
 
-def _parsed(row: Row, known: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
-    """Return the values of a row; ``known`` caches the ids by their texts."""
+def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
+    """Return a row's time and two ids; ``id_cache`` maps texts to parsed ids."""
     cells = row.cells
     if not row.table.header and (
         len(cells) < 3 or not is_number(cells[0]) or any(map(is_number, cells[3:]))
@@ -118,9 +119,9 @@ def _parsed(row: Row, known: dict[str, DeviceId]) -> tuple[float, DeviceId, Devi
     if not 0 <= time < inf:
         raise row.error("time", "0 or more seconds")
     for column in _COLUMNS[1:]:
-        if row.text(column) not in known:
-            known[row.text(column)] = _device_id(row, column)
-    return time, known[row.text("id1")], known[row.text("id2")]
+        if row.text(column) not in id_cache:
+            id_cache[row.text(column)] = _device_id(row, column)
+    return time, id_cache[row.text("id1")], id_cache[row.text("id2")]
 
 
 def _device_id(row: Row, column: str) -> DeviceId:
@@ -135,7 +136,7 @@ def _device_id(row: Row, column: str) -> DeviceId:
     return row.number(column, whole=True) if is_numeric else text
 
 
-def _collected(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) -> Trace:
+def _build_trace(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) -> Trace:
     times, devices = array("d"), array("q")
     index_of: dict[DeviceId, int] = {}
     for time, *ids in rows:
@@ -149,14 +150,14 @@ def _collected(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) ->
     return Trace(np.array(times), np.array(devices).reshape(-1, 2), ids)
 
 
-def _has_no_ids_last(trace: Trace) -> bool:
-    """Return whether a file seems to have the columns ``i j t``, or those of a weighted graph."""
+def _third_is_not_id(trace: Trace) -> bool:
+    """Guess whether the third column is a time (``i j t``) or an edge weight, and not an id."""
     if any(isinstance(id, str) for id in trace.ids):
         return False
     second, third = np.array(trace.ids, float)[trace.pairs.T]
     if (np.diff(third) >= 0).all() and (np.diff(trace.times) < 0).any():
         return True
-    # The two ends of contacts are drawn from the same devices.
+    # Both id columns draw from the same devices, so their values should overlap.
     is_first_alike = np.isin(trace.times, second).mean() > np.isin(third, second).mean() + 0.25
     num_second, num_third = len(np.unique(second)), len(np.unique(third))
     is_apart = third.min() > second.max() + 1 or 2 * num_third <= num_second
@@ -164,15 +165,15 @@ def _has_no_ids_last(trace: Trace) -> bool:
 
 
 def numbered(spec: str, ids: list[DeviceId], num_nodes: int | None) -> tuple[list[int], list[str]]:
-    """Return the node of each id, and the name of each node; "" if the trace does not have it."""
+    """Return the node of each id, and the name of each node, which is "" if it has no id."""
     count = num_nodes or len(ids)
     if len(ids) > count:
         raise PlanError(f"{spec} has {len(ids):,} devices, but there are only {count:,} nodes.")
     for first in (0, 1):
-        if set(ids) <= set(everyone := range(first, first + count)):
-            return [int(id) - first for id in ids], list(map(str, everyone))
+        if set(ids) <= set(id_range := range(first, first + count)):
+            return [int(id) - first for id in ids], list(map(str, id_range))
     are_numbers = not any(isinstance(id, str) for id in ids)
-    ordered = in_order(ids) if are_numbers else in_order(list(map(str, ids)))
-    node_of = {str(id): node for node, id in enumerate(ordered)}
-    names = [*map(str, ordered), *[""] * (count - len(ids))]
+    sorted_ids = in_order(ids) if are_numbers else in_order(list(map(str, ids)))
+    node_of = {str(id): node for node, id in enumerate(sorted_ids)}
+    names = [*map(str, sorted_ids), *[""] * (count - len(ids))]
     return [node_of[str(id)] for id in ids], names

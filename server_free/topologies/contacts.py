@@ -1,8 +1,9 @@
-"""Topologies of moving devices, which exchange models only while they are in contact.
+"""Time-varying topologies of moving devices, which exchange models only while in contact.
 
-A contact trace is cut into windows of equal length, and round t has the links of the t-th window,
-with Metropolis-Hastings weights. Unlike other topologies, it says which links *exist*: nothing is
-rebuilt around an offline device, and a device that returns continues from its own model.
+A contact trace, a log of which devices met when, is cut into windows of equal length. Round t has
+the links of the t-th window, with Metropolis-Hastings weights. Unlike other topologies, a trace
+says which links *exist*: the graph is not rebuilt around an offline device, and a device that
+returns continues from its own model.
 
 Only the links are stored, so the memory grows with the number of contacts. :mod:`.contact_rows`
 reads them.
@@ -37,7 +38,7 @@ _NODE = np.dtype("<u4")
 
 
 class Contacts(msgspec.Struct, frozen=True):
-    """The content of such a topology's ``payload``.
+    """A trace's links by window, which is the content of its topology's ``payload``.
 
     ``start_s`` is the time of the trace at which window 0 begins. ``links`` has only the windows
     with contacts, each as the pairs of nodes in little-endian uint32.
@@ -93,10 +94,10 @@ def from_contacts(
     if num_nodes is not None:
         num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
     nodes, names = numbered(spec, trace.ids, num_nodes)
-    return from_links(_windowed(spec, trace, nodes, len(names), float(window_s)), names)
+    return from_links(_group_by_window(spec, trace, nodes, len(names), float(window_s)), names)
 
 
-def _windowed(
+def _group_by_window(
     spec: str, trace: Trace, nodes: Sequence[int], num_nodes: int, window_s: float
 ) -> Contacts:
     """Group the rows of a trace by their windows; ``nodes`` has the node of each of its ids."""
@@ -169,7 +170,7 @@ def has_contacts(topology: str | Topology) -> bool:
 
 
 def payload_for(topology: Topology, rounds: range) -> bytes:
-    """Return a payload that is valid only in these rounds, since every node gets a copy of it."""
+    """Return a payload with only these rounds' links, to keep it small: every node gets a copy."""
     contacts = contacts_of(topology)
     windows = sorted(contacts.links.keys() & set(map(topology.phase, rounds)))
     links = {window: contacts.links[window] for window in windows}

@@ -1,6 +1,8 @@
-"""Topologies from data: a graph, a file of edges, mixing matrices, or their serialized form.
+"""Builds topologies from explicit data: a graph, an edge file, mixing matrices, or bytes.
 
-Graphs may have islands, and matrices need not be doubly stochastic. A run warns of both.
+A user's data have no formula, so the rows of the mixing matrix W are serialized in ``payload`` and
+sent to the nodes. Graphs may be disconnected, and matrices need not be doubly stochastic. A run
+warns of both.
 
 A ``Topology`` with the user's own functions is computed before round 1. Without a ``period``, a
 resume cannot add rounds.
@@ -43,16 +45,19 @@ from .graph_files import in_order, names_in, read_graph
 if TYPE_CHECKING:
     import networkx as nx
 
-MOST_SCALINGS = 100_000
-"""Random graphs need about 100. With 1,000 nodes, this limit is reached after a few seconds."""
+MAX_SCALINGS = 100_000
+"""The limit on Sinkhorn iterations, of which random graphs need about 100.
+
+With 1,000 nodes, the limit is reached after a few seconds.
+"""
 
 
 def from_networkx(graph: nx.Graph[Any]) -> Topology:
     """Return the topology of a networkx graph, with Metropolis-Hastings weights.
 
     In a directed graph, an edge u -> v means that v receives the models of u. If some edges lead
-    one way only, the weights are those of :func:`balanced`. If models cannot even return by a
-    detour, each node takes the plain mean of its own and those that it receives.
+    one way only, the weights come from :func:`balanced`. If some edge has no path back, each node
+    takes the unweighted mean of its own model and the models that it receives.
 
     Node i of the topology is the i-th node of the graph in sorted order, or in insertion order if
     the names cannot be sorted. If all names are numbers as text, such as "0" to "11", they are
@@ -83,7 +88,7 @@ def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
         if senders != neighbors:
             rows = [dict.fromkeys(sorted({i, *row}), 1.0) for i, row in enumerate(senders)]
             if has_way_back([rows]):
-                return from_rows(spec, [_scaled(spec, rows)])
+                return from_rows(spec, [_sinkhorn(spec, rows)])
             return from_rows(spec, [[dict.fromkeys(row, 1 / len(row)) for row in rows]])
     return from_neighbors(spec, neighbors)
 
@@ -129,8 +134,8 @@ def davis_southern_women() -> Topology:
     import networkx
 
     graph = networkx.convert_node_labels_to_integers(networkx.davis_southern_women_graph())
-    most = max(degree for _, degree in graph.degree)
-    return undirected("davis-southern-women", len(graph), lambda node: graph[node], most)
+    max_degree = max(degree for _, degree in graph.degree)
+    return undirected("davis-southern-women", len(graph), lambda node: graph[node], max_degree)
 
 
 def from_neighbors(spec: str, neighbors: Sequence[Collection[int]]) -> Topology:
@@ -145,8 +150,8 @@ def from_neighbors(spec: str, neighbors: Sequence[Collection[int]]) -> Topology:
     """
     num_nodes = len(neighbors)
     # Sorted, so that the rounding of sums does not depend on the order of the neighbours.
-    listed = [sorted(others) for others in neighbors]
-    graph = undirected(spec, num_nodes, lambda node: listed[node], max_degree=num_nodes - 1)
+    adjacency = [sorted(adjacent) for adjacent in neighbors]
+    graph = undirected(spec, num_nodes, lambda node: adjacency[node], max_degree=num_nodes - 1)
     rows = [graph.weights(node, 1) for node in range(num_nodes)]
     return from_rows(spec, [rows])
 
@@ -157,20 +162,20 @@ def balanced(spec: str, rows: list[Weights]) -> Topology:
     The rows and columns of the given weights are divided by their sums in turn until W is doubly
     stochastic (R. Sinkhorn, P. Knopp, "Concerning nonnegative matrices and doubly stochastic
     matrices", 1967). Each node needs a weight for itself. Raises ``PlanError`` if the graph is not
-    strongly connected, or if ``MOST_SCALINGS`` steps are not enough.
+    strongly connected, or if ``MAX_SCALINGS`` steps are not enough.
     """
-    if _parts([rows], "strong").any():
+    if _components([rows], "strong").any():
         raise PlanError(f"{spec} has nodes whose models never reach all others.")
-    return from_rows(spec, [_scaled(spec, rows)])
+    return from_rows(spec, [_sinkhorn(spec, rows)])
 
 
-def _scaled(spec: str, rows: list[Weights], tolerance: float = 1e-13) -> list[Weights]:
+def _sinkhorn(spec: str, rows: list[Weights], tolerance: float = 1e-13) -> list[Weights]:
     receivers = np.repeat(np.arange(len(rows)), [len(row) for row in rows])
     senders = np.array([sender for row in rows for sender in row])
     weights = np.array([weight for row in rows for weight in row.values()])
     # When a node has left, each client computes this. All get the same bits, since there are only
     # divisions and sums in a fixed order.
-    for _ in range(MOST_SCALINGS):
+    for _ in range(MAX_SCALINGS):
         weights /= np.bincount(receivers, weights)[receivers]
         columns = np.bincount(senders, weights)
         if np.abs(columns - 1.0).max() < tolerance:
@@ -192,22 +197,22 @@ def from_matrix(matrix: ArrayLike) -> Topology:
     errors of float32 or float16 are corrected, since they would add up over the rounds.
     """
     try:
-        given = np.asarray(matrix)
+        array = np.asarray(matrix)
     except ValueError as error:
         raise PlanError(f"the matrix is not an array of numbers: {error}") from error
-    if given.dtype.kind not in "biuf":
+    if array.dtype.kind not in "biuf":
         raise PlanError(
             f"the matrix must be an array of real numbers, got {type(matrix).__name__} with "
-            f"entries of type {given.dtype}. For a sparse matrix, pass .toarray()."
+            f"entries of type {array.dtype}. For a sparse matrix, pass .toarray()."
         )
-    if given.ndim not in (2, 3) or given.shape[-1] != given.shape[-2] or not given.size:
+    if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or not array.size:
         raise PlanError(
             "the matrix must have shape (n, n) with n >= 1, or (period, n, n) with one matrix per "
-            f"phase, got {given.shape}."
+            f"phase, got {array.shape}."
         )
-    stack = given.reshape(-1, *given.shape[-2:]).astype(np.float64)
+    stack = array.reshape(-1, *array.shape[-2:]).astype(np.float64)
     phases = [_rows_of(dense) for dense in stack]
-    tolerance = tolerance_of(given)
+    tolerance = tolerance_of(array)
     sums = _sums_of("the matrix", phases, tolerance)
     axes = {"rows": [2], "columns": [1], "both": [1, 2]}[sums]
     if any(np.abs(stack.sum(axis=axis) - 1.0).max() > TOLERANCE for axis in axes):
@@ -225,7 +230,7 @@ def _rows_of(dense: NDArray[np.float64]) -> list[Weights]:
 def _without_rounding(dense: NDArray[np.float64], tolerance: float) -> list[Weights]:
     """Return the rows of a doubly stochastic matrix close to ``dense``, with the same edges."""
     if not np.allclose(dense, dense.T, rtol=tolerance, atol=0.0):
-        return _scaled("the matrix", _rows_of(dense), TOLERANCE / 2)
+        return _sinkhorn("the matrix", _rows_of(dense), TOLERANCE / 2)
     # Scaling would lose the exact symmetry that some options need.
     dense = dense + dense.T
     sums = dense.sum(axis=1)
@@ -278,7 +283,7 @@ def connected_parts(
     return labels
 
 
-def _parts(
+def _components(
     phases: Sequence[list[Weights]], connection: Literal["strong", "weak"]
 ) -> NDArray[np.int32]:
     """Return :func:`connected_parts` for the edges of all phases together."""
@@ -289,17 +294,20 @@ def _parts(
 
 def has_way_back(phases: Sequence[list[Weights]]) -> bool:
     """Return whether a model can return to its sender from each node that it reaches."""
-    return bool(_parts(phases, "strong").max() == _parts(phases, "weak").max())
+    return bool(_components(phases, "strong").max() == _components(phases, "weak").max())
 
 
 def rows_of(topology: Topology, num_phases: int) -> list[list[Weights]]:
-    """Return the rows of the first phases."""
+    """Return the rows of W for each of the first ``num_phases`` phases."""
     nodes = range(topology.num_nodes)
     return [[topology.weights(node, phase + 1) for node in nodes] for phase in range(num_phases)]
 
 
 def _sums_of(name: str, phases: Sequence[list[Weights]], tolerance: float = TOLERANCE) -> Sums:
-    """Return the lines that sum to 1 in all phases, or raise ``PlanError``; needs no dense W."""
+    """Return whether rows, columns or both sum to 1 in all phases; raise ``PlanError`` if neither.
+
+    This needs no dense W.
+    """
     wrong_row = wrong_column = ""
     for phase, rows in enumerate(phases):
         row_sums, column_sums = [0.0] * len(rows), [0.0] * len(rows)
@@ -335,7 +343,7 @@ def from_rows(spec: str, phases: Sequence[list[Weights]], names: Sequence[str] =
     symmetric = all(
         rows[s].get(r) == w for rows in phases for r, row in enumerate(rows) for s, w in row.items()
     )
-    listed = [[sorted(row.items()) for row in rows] for rows in phases]
+    sorted_rows = [[sorted(row.items()) for row in rows] for rows in phases]
     return Topology(
         spec,
         len(phases[0]),
@@ -344,7 +352,7 @@ def from_rows(spec: str, phases: Sequence[list[Weights]], names: Sequence[str] =
         None if symmetric else readers,
         max(len(row.keys() - {node}) for rows in phases for node, row in enumerate(rows)),
         symmetric,
-        json.dumps({"spec": spec, "phases": listed}).encode(),
+        json.dumps({"spec": spec, "phases": sorted_rows}).encode(),
         _names=tuple(names),
         _sums=sums,
     )

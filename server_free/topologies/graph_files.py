@@ -1,7 +1,8 @@
-"""Graphs from files: edge lists, GraphML, GML and Matrix Market.
+"""Reads the graph of an ``edges:FILE`` topology: an edge list, GraphML, GML or Matrix Market.
 
-Names that differ only in a number at their end, such as ``n0`` to ``n11``, are sorted by that
-number. ``from_networkx`` does so only if the names are nothing but numbers.
+The nodes are numbered in the order of their names. Names that differ only in a number at their end,
+such as ``n0`` to ``n11``, are sorted by that number. ``from_networkx`` does so only if the names
+are nothing but numbers.
 
 An edge list may have the attributes that networkx writes, and the number of nodes in a line above
 the edges. If the nodes are not in the first two columns, name their columns ``source`` and
@@ -41,22 +42,22 @@ def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
     try:
         if re.match(r"\s*%%MatrixMarket", text):
             kind = "Matrix Market"
-            graph = _matrix_market(path, text.lstrip(), num_nodes)
+            graph = _parse_matrix_market(path, text.lstrip(), num_nodes)
         elif re.match(r"\s*<", text):
             kind = "GraphML"
             graph = networkx.parse_graphml(text.lstrip())
         elif _GML.search(text):
             kind = "GML"
-            graph = _gml(text)
+            graph = _parse_gml(text)
         else:
             kind = "an edge list"
-            graph = _edge_list(path, text, num_nodes)
+            graph = _parse_edge_list(path, text, num_nodes)
     except (PlanError, MemoryError):
         raise
     except Exception as error:  # the libraries raise KeyError, TypeError and many others
         raise PlanError(f"{path} cannot be read as {kind}: {sanitize(str(error), 200)}") from error
     if len(graph) != num_nodes:
-        # In this order, a name stands beside its other spellings.
+        # Sort without regard to case, so that different spellings of a name are adjacent.
         names = sorted((sanitize(repr(node)) for node in graph), key=str.casefold)
         raise PlanError(
             f"{path} has {len(graph):,} nodes, but num_nodes is {num_nodes:,}. It names "
@@ -73,7 +74,7 @@ def names_in(graph: nx.Graph[Any], nodes: list[Any]) -> list[Any]:
 
 
 def in_order(names: Collection[Any], prefix: str = r"\D*") -> list[Any]:
-    """Return the names sorted, by number if all are a number after one match of ``prefix``."""
+    """Sort the names: numerically if all are a common match of ``prefix`` followed by a number."""
     if numbers := _numbers(names, prefix):
         return sorted(names, key=lambda name: (numbers[name], name))
     try:
@@ -85,15 +86,15 @@ def in_order(names: Collection[Any], prefix: str = r"\D*") -> list[Any]:
 def _numbers(names: Collection[Any], prefix: str = r"\D*") -> dict[str, float]:
     """Return the number in each name, if all names are texts that differ in nothing else."""
     pattern = re.compile(rf"({prefix})(\d+(?:\.0+)?)")
-    found = [
+    matches = [
         match for name in names if isinstance(name, str) and (match := pattern.fullmatch(name))
     ]
-    if len(found) < len(names) or len({match[1] for match in found}) > 1:
+    if len(matches) < len(names) or len({match[1] for match in matches}) > 1:
         return {}
-    return {match[0]: float(match[2]) for match in found}
+    return {match[0]: float(match[2]) for match in matches}
 
 
-def _gml(text: str) -> nx.Graph[Any]:
+def _parse_gml(text: str) -> nx.Graph[Any]:
     import networkx
 
     # Public files, such as those of the Topology Zoo, repeat edges and labels.
@@ -106,7 +107,7 @@ def _gml(text: str) -> nx.Graph[Any]:
     return graph
 
 
-def _matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
+def _parse_matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     import networkx
     from scipy.io import mminfo, mmread
     from scipy.sparse import coo_array
@@ -124,26 +125,26 @@ def _matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     return networkx.from_scipy_sparse_array(matrix, create_using=networkx.DiGraph)
 
 
-def _edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
+def _parse_edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     import networkx
 
     # Among nodes that are named by letters, "i j" is an edge and no header.
-    lettered = set(re.findall(r"(?im)^[ \"']*[a-z][ \t\"',;|]+[a-z]\b", text))
-    table = Table(path, text, _ENDS, _OTHER_NAMES + ([] if len(lettered) > 1 else _LETTERS))
+    letter_pairs = set(re.findall(r"(?im)^[ \"']*[a-z][ \t\"',;|]+[a-z]\b", text))
+    table = Table(path, text, _ENDS, _OTHER_NAMES + ([] if len(letter_pairs) > 1 else _LETTERS))
     rows = list(table) if table.header else _without_title(list(table), num_nodes)
     if num_nodes > 1 and not rows:
         raise PlanError(f"{path} has no edges; write one per line, as two nodes such as '0 1'.")
     for row in rows:
         if len(row.cells) < 2:
             raise table.error(row.line, f"{row.cells[0][:40]!r} is not an edge; write two nodes")
-    named = bool(rows) and not any(is_number(row.text(end)) for row in rows for end in _ENDS)
-    nodes = [_name(row, end) if named else row.whole(end) for row in rows for end in _ENDS]
-    if not named:
+    has_names = bool(rows) and not any(is_number(row.text(end)) for row in rows for end in _ENDS)
+    nodes = [_node_name(row, end) if has_names else row.whole(end) for row in rows for end in _ENDS]
+    if not has_names:
         first = int(0 not in nodes and num_nodes in nodes)
-        for place, node in enumerate(nodes):
+        for index, node in enumerate(nodes):
             if not isinstance(node, int) or not first <= node < first + num_nodes:
                 allowed = f"the nodes 0..{num_nodes - 1}, or 1..{num_nodes} throughout"
-                raise rows[place // 2].error(_ENDS[place % 2], allowed)
+                raise rows[index // 2].error(_ENDS[index % 2], allowed)
         if first and not table.header and nodes[:2] == [num_nodes, len(rows) - 1]:
             cause = "this may be an edge, or the numbers of nodes and edges"
             raise table.error(rows[0].line, f"{cause}; remove it, or {_ADVICE}")
@@ -152,10 +153,10 @@ def _edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     return graph
 
 
-def _name(row: Row, end: str) -> str:
-    more = "".join(row.cells[2:3])
-    if more and not (row.table.header or is_number(more) or more.startswith("{")):
-        raise row.table.error(row.line, f"{more[:40]!r} may be a third node; {_ADVICE}")
+def _node_name(row: Row, end: str) -> str:
+    third = "".join(row.cells[2:3])
+    if third and not (row.table.header or is_number(third) or third.startswith("{")):
+        raise row.table.error(row.line, f"{third[:40]!r} may be a third node; {_ADVICE}")
     if not row.text(end) or ERROR_CELL.fullmatch(row.text(end)):
         raise row.error(end, "the name or the number of a node")
     return row.text(end)
@@ -163,13 +164,13 @@ def _name(row: Row, end: str) -> str:
 
 def _without_title(rows: list[Row], num_nodes: int) -> list[Row]:
     """Return the rows from the first edge on. Above it may be text and the number of nodes."""
-    for place, row in enumerate(rows):
+    for index, row in enumerate(rows):
         cells = row.cells
         if any(cells[1:]) and any(is_number(c) or ERROR_CELL.fullmatch(c) for c in cells[:2]):
-            if place and len(rows[place - 1].cells) == len(cells) and any(cells[2:]):
+            if index and len(rows[index - 1].cells) == len(cells) and any(cells[2:]):
                 cause = "it is unclear which columns have the nodes; name them source and target"
-                raise row.table.error(rows[place - 1].line, cause)
-            return rows[place:]
+                raise row.table.error(rows[index - 1].line, cause)
+            return rows[index:]
         if is_number(cells[0]) and parse_number(cells[0])[0] != num_nodes:
             cause = f"{cells[0][:40]} is neither an edge nor the number of nodes, {num_nodes}"
             raise row.table.error(row.line, cause)
@@ -179,20 +180,20 @@ def _without_title(rows: list[Row], num_nodes: int) -> list[Row]:
 def _weights(table: Table, rows: list[Row]) -> list[float]:
     """Return the weight of each edge; refuse further numbers that may be nodes."""
     names = [name.casefold() for name in table.header]
-    place = names.index("weight") if "weight" in names else None if names else 2
-    cells = ["" if place is None else "".join(row.cells[place : place + 1]) for row in rows]
+    column = names.index("weight") if "weight" in names else None if names else 2
+    cells = ["" if column is None else "".join(row.cells[column : column + 1]) for row in rows]
     if not table.header and any(map(is_number, cells)):
         # The lines of an adjacency list have different lengths, or count up as an index does.
         widths = [sum(map(is_number, row.cells)) for row in rows]
-        odd = [row for row, width in zip(rows, widths, strict=True) if width != widths[0]]
-        counted = all(
+        ragged = [row for row, width in zip(rows, widths, strict=True) if width != widths[0]]
+        counts_up = all(
             row.cells[0] == str(i) for i, row in enumerate(rows, int(rows[0].cells[0] == "1"))
         )
-        if odd or (counted and all(map(str.isdigit, cells)) and set(cells) != {"1"}):
+        if ragged or (counts_up and all(map(str.isdigit, cells)) and set(cells) != {"1"}):
             cause = "the numbers after the first two may be weights or nodes"
             raise table.error(
-                (odd or rows)[0].line, f"{cause}; write one edge per line, and {_ADVICE}"
+                (ragged or rows)[0].line, f"{cause}; write one edge per line, and {_ADVICE}"
             )
     attributes = [re.search(r"'?weight'?: *([^ ,}]+)", " ".join(row.cells[2:])) for row in rows]
-    cells = [found[1] if found else cell for found, cell in zip(attributes, cells, strict=True)]
+    cells = [match[1] if match else cell for match, cell in zip(attributes, cells, strict=True)]
     return [parse_number(cell)[0] if is_number(cell) else 1.0 for cell in cells]

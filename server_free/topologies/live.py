@@ -1,4 +1,9 @@
-"""Topologies over the live slots, if some have no holder any more, or none yet."""
+"""Adapts a topology to churn, and counts its connected components ("parts").
+
+A topology's nodes are the plan's slots, and a slot is *live* while it has a holder. Plans use
+:func:`restricted` when slots have lost their holders, and :func:`extended` for nodes that have not
+joined yet.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +20,12 @@ from .base import Topology, Weights
 from .explicit import balanced, connected_parts
 from .specs import LAZY, from_spec
 
-MOST_PHASES = 64
+MAX_PHASES = 64
 
 _DRAWN_ONCE = ("erdos-renyi:", "small-world:")
 
 NEAR_PHASES = 16
-"""The first rounds of a topology, whose edges define the distance between two nodes."""
+"""The number of initial rounds whose edges define the distance between two nodes."""
 
 
 def resized(topology: Topology, num_nodes: int) -> Topology | None:
@@ -34,35 +39,35 @@ def resized(topology: Topology, num_nodes: int) -> Topology | None:
 
 
 def rebuilt(topology: Topology, num_nodes: int) -> Topology | None:
-    """Return the topology that takes the place of this one if nodes leave; None if it stays.
+    """Return the topology rebuilt for the ``num_nodes`` remaining nodes; None if the graph stays.
 
-    A graph that was drawn once stays, since another draw would have almost none of its links.
+    A static random graph stays, since another draw would have almost none of its links.
     """
     is_drawn_once = topology.spec.removeprefix(f"{LAZY}:").startswith(_DRAWN_ONCE)
     return None if is_drawn_once else resized(topology, num_nodes)
 
 
 def is_given_sequence(topology: Topology) -> bool:
-    """Return whether the user has given each round its own graph, whose links alone exist then."""
+    """Return whether the user has supplied a graph for each round, and no other links exist."""
     return bool(topology.payload and (topology.period != 1 or topology._gossip_window_s))
 
 
 def num_parts(topology: Topology, live: Sequence[int]) -> int:
-    """Return into how many groups the ``live`` nodes fall that never exchange a model.
+    """Return the number of groups of ``live`` nodes that never exchange a model with each other.
 
-    All graphs of a period count. Of a topology without a period, only the first 64 do.
+    All graphs of a period count. If the topology has no period, only its first 64 graphs count.
     """
-    return _num_parts(topology, live, topology.period or MOST_PHASES)
+    return _num_parts(topology, live, topology.period or MAX_PHASES)
 
 
 def num_parts_in_run(topology: Topology, num_rounds: int) -> int:
-    """Return :func:`num_parts` for all nodes, without the given graphs that a run never reaches."""
+    """Return :func:`num_parts` for all nodes, ignoring a user's graphs after the last round."""
     if is_given_sequence(topology):
-        return _num_parts_until(topology, min(max(1, num_rounds), topology.period or MOST_PHASES))
+        return _num_parts_until(topology, min(max(1, num_rounds), topology.period or MAX_PHASES))
     return num_parts(topology, range(topology.num_nodes))
 
 
-@lru_cache(maxsize=2)  # a run asks for each order, and a sequence may be long
+@lru_cache(maxsize=2)  # a run calls this for each order, and a sequence may be long
 def _num_parts_until(topology: Topology, num_rounds: int) -> int:
     return _num_parts(topology, range(topology.num_nodes), num_rounds)
 
@@ -83,7 +88,7 @@ def _num_parts(topology: Topology, live: Sequence[int], num_rounds: int) -> int:
 
 
 def is_split(topology: Topology, present: Sequence[int]) -> bool:
-    """Return whether a constant graph that is not rebuilt falls apart with only these nodes."""
+    """Return whether a static graph that is not rebuilt splits with only the ``present`` nodes."""
     may_split = topology.period == 1 and 0 < len(present) < topology.num_nodes
     if not may_split or topology._gossip_window_s or rebuilt(topology, len(present)):
         return False
@@ -94,19 +99,19 @@ def is_split(topology: Topology, present: Sequence[int]) -> bool:
 def extended(topology: Topology, live: Sequence[int], later: Sequence[Topology]) -> Topology:
     """Return ``topology`` with further nodes that nobody reads, since they have not joined yet.
 
-    ``later`` has the topology that each of them joins. The node starts from the average of its
-    ``live`` neighbours in the first round of that one, or else of the last two live nodes.
+    ``later`` has the topology that each new node joins. The node starts from the average of its
+    ``live`` neighbours in that topology's first round, or else of the last two live nodes.
     """
     rows: dict[int, Weights] = {}
     for node, joined in enumerate(later, topology.num_nodes):
         weights = joined.weights(node, 1)
-        held = {s: weights[s] for s in live if s in weights} or dict.fromkeys(live[-2:], 1.0)
-        total = sum(held.values())
-        rows[node] = {sender: weight / total for sender, weight in held.items()}
+        sources = {s: weights[s] for s in live if s in weights} or dict.fromkeys(live[-2:], 1.0)
+        total = sum(sources.values())
+        rows[node] = {sender: weight / total for sender, weight in sources.items()}
 
     def readers(node: int, phase: int) -> Iterable[int]:
-        found = () if node in rows else topology.readers(node, phase + 1)
-        return (*found, *(reader for reader, row in rows.items() if node in row))
+        existing = () if node in rows else topology.readers(node, phase + 1)
+        return (*existing, *(reader for reader, row in rows.items() if node in row))
 
     return replace(
         topology,
@@ -121,78 +126,82 @@ def extended(topology: Topology, live: Sequence[int], later: Sequence[Topology])
 def restricted(topology: Topology, live: Sequence[int]) -> Topology:
     """Return a topology in which only the ``live`` nodes, sorted, send models.
 
-    The average over the live nodes must stay the goal, so W must stay doubly stochastic over them:
+    Gossip must still converge to the live nodes' average, so W must stay doubly stochastic over
+    them:
 
-    - A topology that exists for any number of nodes, such as a ring, is made anew for the live
-      ones, in their order. That does not apply to Erdős-Rényi and small-world graphs.
-    - Otherwise, if W is constant but not symmetric, it is balanced anew for the live nodes. That
-      does not apply if only its rows sum to 1, since the user has chosen other shares.
+    - A topology that exists for any number of nodes, such as a ring, is rebuilt for the live nodes,
+      in their order. That does not apply to Erdős-Rényi and small-world graphs.
+    - Otherwise, if W is constant but not symmetric, it is rebalanced for the live nodes. That does
+      not apply if only its rows sum to 1, since the user has then chosen unequal shares.
     - Otherwise each node adds the weights of its missing neighbours to its own. This is exact for a
       symmetric W. A directed W that changes, or whose live nodes are not strongly connected, then
       favours the nodes that more others read.
 
-    The nodes keep their numbers. The row of a node that is not live is the average of its live
-    neighbours, from which it starts if it returns. Without any, it is the model of the nearest live
-    node. It is empty if no live node's model ever reaches the node. In a sequence of graphs that
-    the user has given, it is empty without a live neighbour, and in a contact trace it always is.
+    The nodes keep their numbers. The row of an absent node is the average of its live neighbours,
+    from which it starts if it returns. Without a live neighbour, the row selects the nearest live
+    node's model. The row is empty if no live node's model ever reaches the node. In a user's
+    sequence of graphs, it is empty without a live neighbour, and in a contact trace it always is.
     The node then continues from its own model.
     """
-    place_of = {node: place for place, node in enumerate(live)}
-    away = [node for node in range(topology.num_nodes) if node not in place_of]
-    nearest = cache(partial(_nearest_live, topology, set(away)))  # seldom needed
+    index_of = {node: index for index, node in enumerate(live)}
+    absent = [node for node in range(topology.num_nodes) if node not in index_of]
+    nearest = cache(partial(_nearest_live, topology, set(absent)))  # seldom needed
     smaller = rebuilt(topology, len(live)) or topology
     is_directed = not topology.symmetric and topology._sums != "rows"
     if smaller is topology and topology.period == 1 and is_directed:
         rows = [
-            {place: 1.0}
-            | {place_of[s]: w for s, w in topology.weights(node, 1).items() if s in place_of}
-            for place, node in enumerate(live)
+            {index: 1.0}
+            | {index_of[s]: w for s, w in topology.weights(node, 1).items() if s in index_of}
+            for index, node in enumerate(live)
         ]
-        with suppress(PlanError):  # some may no longer reach each other
+        with suppress(PlanError):  # some live nodes may no longer reach each other
             smaller = balanced(topology.spec, rows)
 
     def row(node: int, phase: int) -> Weights:
-        if topology._gossip_window_s and node not in place_of:  # an offline device meets nobody
+        if topology._gossip_window_s and node not in index_of:  # an offline device meets nobody
             return {}
-        if node in place_of and smaller is not topology:
-            weights = smaller.weights(place_of[node], phase + 1)
-            return {live[place]: weight for place, weight in weights.items()}
+        if node in index_of and smaller is not topology:
+            weights = smaller.weights(index_of[node], phase + 1)
+            return {live[index]: weight for index, weight in weights.items()}
         weights = topology.weights(node, phase + 1)
         if topology._sums == "columns":  # push-sum pauses while a node is away
             mass = sum(weights.values())
             weights = {sender: weight / mass for sender, weight in weights.items()}
-        held = {sender: weight for sender, weight in weights.items() if sender in place_of}
-        if node in place_of:
-            held[node] = 1.0 - sum(weight for sender, weight in held.items() if sender != node)
-        if not held and node in nearest():
+        sources = {sender: weight for sender, weight in weights.items() if sender in index_of}
+        if node in index_of:
+            sources[node] = 1.0 - sum(
+                weight for sender, weight in sources.items() if sender != node
+            )
+        if not sources and node in nearest():
             return {nearest()[node]: 1.0}
-        total = sum(held.values())
-        return {sender: weight / total for sender, weight in held.items()}
+        total = sum(sources.values())
+        return {sender: weight / total for sender, weight in sources.items()}
 
-    @lru_cache(maxsize=MOST_PHASES)
+    @lru_cache(maxsize=MAX_PHASES)
     def far_readers(phase: int) -> dict[int, list[int]]:
-        found: dict[int, list[int]] = {}
-        for node in away:
-            if place_of.keys().isdisjoint(topology.weights(node, phase + 1)) and node in nearest():
-                found.setdefault(nearest()[node], []).append(node)
-        return found
+        """Map live nodes to the absent nodes that read them for lack of a live neighbour."""
+        by_sender: dict[int, list[int]] = {}
+        for node in absent:
+            if index_of.keys().isdisjoint(topology.weights(node, phase + 1)) and node in nearest():
+                by_sender.setdefault(nearest()[node], []).append(node)
+        return by_sender
 
     def readers(node: int, phase: int) -> Iterable[int]:
-        if node not in place_of:
+        if node not in index_of:
             return ()
         if topology._gossip_window_s:
-            return [reader for reader in topology.readers(node, phase + 1) if reader in place_of]
-        found = (*topology.readers(node, phase + 1), *far_readers(phase).get(node, ()))
+            return [reader for reader in topology.readers(node, phase + 1) if reader in index_of]
+        all_readers = (*topology.readers(node, phase + 1), *far_readers(phase).get(node, ()))
         if smaller is topology:
-            return found
-        among_live = smaller.readers(place_of[node], phase + 1)
-        returning = (reader for reader in found if reader not in place_of)
-        return (*returning, *(live[place] for place in among_live))
+            return all_readers
+        among_live = smaller.readers(index_of[node], phase + 1)
+        returning = (reader for reader in all_readers if reader not in index_of)
+        return (*returning, *(live[index] for index in among_live))
 
-    periods = [one.period for one in (topology, smaller) if one.period is not None]
+    periods = [graph.period for graph in (topology, smaller) if graph.period is not None]
     return replace(
         topology,
-        spec=f"{topology.spec} without {away}",  # so that it does not equal another one
+        spec=f"{topology.spec} without {absent}",  # so that it does not equal another one
         period=lcm(*periods) if len(periods) == 2 else None,
         row_of=row,
         readers_of=readers,
@@ -202,20 +211,20 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
     )
 
 
-def _nearest_live(topology: Topology, away: Collection[int]) -> dict[int, int]:
-    """Return the live node whose model reaches each of the nodes ``away`` in the fewest steps.
+def _nearest_live(topology: Topology, absent: Collection[int]) -> dict[int, int]:
+    """Map each ``absent`` node to the live node whose model reaches it in the fewest steps.
 
-    Of several, it is the one with the lowest number. Nodes that no model reaches are left out.
+    Ties go to the lowest node number. Nodes that no model reaches are left out.
     """
     if is_given_sequence(topology):
         return {}
     readers: defaultdict[int, set[int]] = defaultdict(set)
     for round in range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1):
-        for node in away:
+        for node in absent:
             for sender in topology.weights(node, round):
                 readers[sender].add(node)
     # A breadth-first search from all live nodes at once, in the order of their numbers.
-    queue = [(node, node) for node in sorted(readers) if node not in away]
+    queue = [(node, node) for node in sorted(readers) if node not in absent]
     nearest: dict[int, int] = {}
     for sender, origin in queue:
         for node in readers[sender]:

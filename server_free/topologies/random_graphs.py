@@ -1,4 +1,4 @@
-"""Random graphs, which depend on nothing but the seed in their spec.
+"""Random topologies (regular, Erdős-Rényi, small-world), determined by the seed in their spec.
 
 Only the spec travels: every node draws the same graph by itself, with random numbers that do not
 depend on library versions (see :mod:`..support.rng`). The random regular topology, which has a new
@@ -41,7 +41,7 @@ from .explicit import connected_parts
 Ints = NDArray[np.int64]
 
 ATTEMPTS = 100
-"""Number of graphs that are drawn until one is connected; then the topology is an error."""
+"""The most graphs that are drawn in search of a connected one, before ``PlanError`` is raised."""
 
 _CACHED_NEIGHBORS = 1 << 22  # 32 MiB for the latest rounds of a topology
 _LONGEST_GAP = 1 << 16
@@ -62,14 +62,14 @@ def random_regular(num_nodes: int, degree: int, seed: int = 0) -> Topology:
     spec = _spec("random-regular", seed, degree)
     alone = " (a single node has no neighbour; use 'alone')"
     num_nodes = check_int(f"{spec}: num_nodes", num_nodes, 2, advice=alone)
-    given = as_int(degree)
-    if given is None or not 1 <= given < num_nodes:
+    int_degree = as_int(degree)
+    if int_degree is None or not 1 <= int_degree < num_nodes:
         hint = "" if degree else "; for no edges use 'alone'"
         raise PlanError(
             f"{spec}: degree must be an integer between 1 and {num_nodes - 1} for {num_nodes} "
             f"nodes, got {degree!r}{hint}."
         )
-    degree = given
+    degree = int_degree
     if num_nodes * degree % 2:
         raise PlanError(
             f"{spec}: degree must be even if the number of nodes is odd, since each edge has two "
@@ -132,8 +132,8 @@ def small_world(num_nodes: int, neighbors: int, probability: float, seed: int = 
     spec = _spec("small-world", seed, neighbors, probability)
     smallest = " (in the smallest ring, each node has two neighbours)"
     num_nodes = check_int(f"{spec}: num_nodes", num_nodes, 3, advice=smallest)
-    given = as_int(neighbors)
-    if given is None or not 2 <= given < num_nodes or given % 2:
+    degree = as_int(neighbors)
+    if degree is None or not 2 <= degree < num_nodes or degree % 2:
         raise PlanError(
             f"{spec}: neighbors must be an even number between 2 and {num_nodes - 1} for "
             f"{num_nodes} nodes, got {neighbors!r}: half of them lie on either side."
@@ -142,12 +142,12 @@ def small_world(num_nodes: int, neighbors: int, probability: float, seed: int = 
         raise PlanError(
             f"{spec}: probability must be a number between 0 and 1, got {probability!r}."
         )
-    check_graph_size(spec, num_nodes, given)
+    check_graph_size(spec, num_nodes, degree)
     advice = (
         f"n = {num_nodes} nodes with {neighbors} neighbours each are often not connected if edges "
         f"are rewired with p = {probability!r}; use more neighbours or a smaller p."
     )
-    arguments = given, abs(float(probability))  # -0.0 is 0.0
+    arguments = degree, abs(float(probability))  # -0.0 is 0.0
     return _connected("small-world", num_nodes, arguments, seed, advice)
 
 
@@ -180,19 +180,19 @@ def _connected(
             break
     else:
         raise PlanError(f"{spec}: none of {ATTEMPTS} random graphs is connected: {advice}")
-    starts, others = neighbor_lists(num_nodes, low, high)
+    starts, neighbors = neighbor_lists(num_nodes, low, high)
     return undirected(
         spec,
         num_nodes,
-        lambda node: others[starts[node] : starts[node + 1]].tolist(),
+        lambda node: neighbors[starts[node] : starts[node + 1]].tolist(),
         int(np.diff(starts).max()),
     )
 
 
 def _spec(form: str, seed: int, *arguments: object) -> str:
     """Return ``form:a,b``, followed by ``,seed=S`` unless the seed is 0."""
-    given = check_seed(seed)
-    return f"{form}:{','.join(map(str, arguments))}" + (f",seed={given}" if given else "")
+    int_seed = check_seed(seed)
+    return f"{form}:{','.join(map(str, arguments))}" + (f",seed={int_seed}" if int_seed else "")
 
 
 def _is_probability(value: object) -> bool:
@@ -208,23 +208,23 @@ def regular(num_nodes: int, degree: int, stream: Words) -> Ints:
 
     n D must be even and 1 <= D < n. This takes O(n D log(n D)) time, even if the graph is dense.
     """
-    absent = num_nodes - 1 - degree
-    if absent >= degree:
-        low, high = np.divmod(_paired(num_nodes, degree, stream), num_nodes)
+    num_missing = num_nodes - 1 - degree
+    if num_missing >= degree:
+        low, high = np.divmod(_pair_stubs(num_nodes, degree, stream), num_nodes)
         return neighbor_lists(num_nodes, low, high)[1].reshape(num_nodes, degree)
     # In a dense graph the missing edges are fewer, so drawing these has fewer collisions.
-    joined = np.ones((num_nodes, num_nodes), dtype=bool)
-    np.fill_diagonal(joined, False)
-    if absent:
-        joined[np.arange(num_nodes)[:, None], regular(num_nodes, absent, stream)] = False
-    return np.nonzero(joined)[1].reshape(num_nodes, degree)
+    adjacency = np.ones((num_nodes, num_nodes), dtype=bool)
+    np.fill_diagonal(adjacency, False)
+    if num_missing:
+        adjacency[np.arange(num_nodes)[:, None], regular(num_nodes, num_missing, stream)] = False
+    return np.nonzero(adjacency)[1].reshape(num_nodes, degree)
 
 
 def independent(num_nodes: int, probability: float, stream: Words) -> tuple[Ints, Ints]:
     """Return the edges (low, high) of a G(n, p) graph: each pair of nodes with probability p."""
     nodes = np.arange(num_nodes)
     starts = nodes * (nodes - 1) // 2  # index of the first pair (., j)
-    pairs = _picked(num_nodes * (num_nodes - 1) // 2, probability, stream)
+    pairs = _bernoulli_sample(num_nodes * (num_nodes - 1) // 2, probability, stream)
     high = np.searchsorted(starts, pairs, side="right") - 1
     return pairs - starts[high], high
 
@@ -232,24 +232,24 @@ def independent(num_nodes: int, probability: float, stream: Words) -> tuple[Ints
 def rewired(num_nodes: int, neighbors: int, probability: float, stream: Words) -> tuple[Ints, Ints]:
     """Return the edges (low, high) of a Watts-Strogatz graph, sorted.
 
-    As in the paper, edges are rewired lap by lap: first those to the next node, then those to the
-    one after it. A node that is connected to all others keeps its edges.
+    As in the paper, edges are rewired lap by lap: first the edges to the next node, then the edges
+    to the second next. A node that is connected to all others keeps its edges.
     """
     hops = np.repeat(np.arange(neighbors // 2) + 1, num_nodes)
     heads = np.tile(np.arange(num_nodes), neighbors // 2)
     tails = (heads + hops) % num_nodes
     edges = set((np.minimum(heads, tails) * num_nodes + np.maximum(heads, tails)).tolist())
-    chosen = uniforms(stream, len(heads)) < probability
+    is_rewired = uniforms(stream, len(heads)) < probability
     bits = iter_words(stream)
     degrees = [neighbors] * num_nodes
-    for head, tail in zip(heads[chosen].tolist(), tails[chosen].tolist(), strict=True):
+    for head, tail in zip(heads[is_rewired].tolist(), tails[is_rewired].tolist(), strict=True):
         if degrees[head] == num_nodes - 1:
             continue
         other = randbelow(bits, num_nodes)
-        while other == head or _edge(head, other, num_nodes) in edges:
+        while other == head or _edge_key(head, other, num_nodes) in edges:
             other = randbelow(bits, num_nodes)
-        edges.remove(_edge(head, tail, num_nodes))
-        edges.add(_edge(head, other, num_nodes))
+        edges.remove(_edge_key(head, tail, num_nodes))
+        edges.add(_edge_key(head, other, num_nodes))
         degrees[tail] -= 1
         degrees[other] += 1
     low, high = np.divmod(np.sort(np.fromiter(edges, np.int64, len(edges))), num_nodes)
@@ -257,9 +257,9 @@ def rewired(num_nodes: int, neighbors: int, probability: float, stream: Words) -
 
 
 def neighbor_lists(num_nodes: int, low: Ints, high: Ints) -> tuple[Ints, Ints]:
-    """Return (starts, neighbours), which list the neighbours of all nodes.
+    """Return the adjacency lists of all nodes in CSR form, as (starts, neighbors).
 
-    Those of node i are ``neighbours[starts[i]:starts[i + 1]]``, sorted. Each edge must be given
+    Node i has the sorted neighbours ``neighbors[starts[i]:starts[i + 1]]``. Each edge must be given
     once.
     """
     heads, tails = np.concatenate([low, high]), np.concatenate([high, low])
@@ -267,11 +267,11 @@ def neighbor_lists(num_nodes: int, low: Ints, high: Ints) -> tuple[Ints, Ints]:
     return starts, np.sort(heads * num_nodes + tails) % num_nodes
 
 
-def _edge(one: int, other: int, num_nodes: int) -> int:
-    return min(one, other) * num_nodes + max(one, other)
+def _edge_key(node: int, other: int, num_nodes: int) -> int:
+    return min(node, other) * num_nodes + max(node, other)
 
 
-def _paired(num_nodes: int, degree: int, stream: Words) -> Ints:
+def _pair_stubs(num_nodes: int, degree: int, stream: Words) -> Ints:
     """Return the edges low * n + high of a random D-regular graph, sorted.
 
     Each node has D stubs (half-edges), which are paired at random. Loops and duplicate edges are
@@ -303,7 +303,7 @@ def _can_be_joined(stubs: Ints, edges: Ints, num_nodes: int, degree: int) -> boo
     return not np.isin(nodes[first] * num_nodes + nodes[second], edges).all()
 
 
-def _picked(population: int, probability: float, stream: Words) -> Ints:
+def _bernoulli_sample(population: int, probability: float, stream: Words) -> Ints:
     """Return a sorted sample of ``range(population)``, each item with the same probability.
 
     The gaps between sampled items have a geometric distribution (Batagelj & Brandes 2005). They are
@@ -311,14 +311,14 @@ def _picked(population: int, probability: float, stream: Words) -> Ints:
     and library versions. A gap beyond the end of the table is covered in several steps.
     """
     longest = min(population, _LONGEST_GAP)
-    shares = 1.0 - np.cumprod(np.full(longest, 1.0 - probability))  # P(gap <= 1), P(gap <= 2), ...
+    cdf = 1.0 - np.cumprod(np.full(longest, 1.0 - probability))  # P(gap <= 1), P(gap <= 2), ...
     picked = [np.empty(0, dtype=np.int64)]
-    place = -1
-    while place < population - 1:
-        expected = int((population - place) * max(probability, 1 / longest))
+    position = -1
+    while position < population - 1:
+        expected = int((population - position) * max(probability, 1 / longest))
         drawn = uniforms(stream, min(expected + 16, 1 << 18))
-        gaps = np.searchsorted(shares, drawn, side="right")
-        places = place + np.cumsum(np.minimum(gaps + 1, longest))
-        picked.append(places[(gaps < longest) & (places < population)])
-        place = int(places[-1])
+        gaps = np.searchsorted(cdf, drawn, side="right")
+        positions = position + np.cumsum(np.minimum(gaps + 1, longest))
+        picked.append(positions[(gaps < longest) & (positions < population)])
+        position = int(positions[-1])
     return np.concatenate(picked)
