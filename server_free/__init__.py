@@ -1,1 +1,1 @@
-"""The parts that need no server: topologies, schedules, plans, mixing, peers and simulation."""
+"""Code shared by ServerApp and clients: topologies, schedules, plans, mixing, peers, simulation."""

@@ -72,7 +72,7 @@ class RunError(GossipError, ValueError):
 
 
 class CheckpointError(GossipError):
-    """A checkpoint is damaged, in use, or belongs to another run than the one to resume."""
+    """A checkpoint is damaged, in use, or does not belong to the run being resumed."""
 
 
 class FlowerVersionError(GossipError):
@@ -92,7 +92,7 @@ class PeerUnreachable(PeerError):
 
 
 class OrderNotTaken(PeerUnreachable):
-    """A peer does not answer the ServerApp. None has acted yet, so the order can be repeated."""
+    """A peer does not answer the ServerApp. No peer has acted yet, so it is safe to retry."""
 
 
 class MailboxFull(PeerError):
@@ -104,11 +104,11 @@ class WireError(PeerError, ValueError):
 
 
 def causes(error: BaseException) -> list[BaseException]:
-    """Return an exception and those during which it was raised, the latest first."""
-    found = [error]
-    while (earlier := found[-1].__cause__ or found[-1].__context__) and earlier not in found:
-        found.append(earlier)
-    return found
+    """Return an exception followed by its chain of causes or contexts, the latest first."""
+    chain = [error]
+    while (cause := chain[-1].__cause__ or chain[-1].__context__) and cause not in chain:
+        chain.append(cause)
+    return chain
 
 
 def one_line(error: BaseException) -> str:

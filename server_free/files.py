@@ -1,4 +1,7 @@
-"""Text files from users, atomic writes, folder locks, temporary folders, and JSON journals."""
+"""File utilities: reading users' text files, atomic writes, folder locks and temporary folders.
+
+:class:`Journal` is the crash-safe, append-only log in which checkpoints are recorded.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ FOR_ALL = 0o666
 """File mode that leaves the permissions to the umask."""
 
 TEMPORARY = ".part"
-"""Suffix of a file that is being written. One that a crash left over may be deleted."""
+"""Suffix of a file that is being written. Such files left by a crash may be deleted."""
 
 LOCK_FILE = ".lock"
 POLL_S = 0.05
@@ -40,7 +43,7 @@ _BINARY = getattr(os, "O_BINARY", 0)
 def to_json(record: Any) -> bytes:
     """Return a record as JSON, with null for NaN.
 
-    Names of files may have half a surrogate pair, which is no valid text; U+FFFD replaces it.
+    File names may contain lone surrogates, which are not valid Unicode; U+FFFD replaces them.
     """
     try:
         return msgspec.json.encode(record, enc_hook=_builtin)
@@ -51,7 +54,7 @@ def to_json(record: Any) -> bytes:
 
 
 def _builtin(value: Any) -> Any:
-    """Return the Python numbers of a numpy scalar or array, and other objects as text."""
+    """Convert a numpy scalar or array to Python numbers, and any other object to a string."""
     return getattr(value, "tolist", value.__str__)()
 
 
@@ -59,28 +62,32 @@ class FolderInUse(OSError):
     """Another process has locked the folder; the message has its process id."""
 
 
-def read_text(path: str | os.PathLike[str], most: int = 1 << 26) -> str:
-    """Return the text of a UTF-8 file of up to ``most`` bytes, by default 64 MiB.
+def read_text(path: str | os.PathLike[str], max_bytes: int = 1 << 26) -> str:
+    """Return the text of a UTF-8 file of up to ``max_bytes``, by default 64 MiB.
 
     Raises ``PlanError``, which names the file and the reason.
     """
     try:
-        return _read_bytes(path, most).decode("utf-8-sig")  # editors may write a byte order mark
+        return _read_bytes(path, max_bytes).decode(
+            "utf-8-sig"
+        )  # editors may write a byte order mark
     except UnicodeDecodeError as error:
         raise PlanError(
             f"{path} is not text: {error.reason} at byte {error.start}; save it in UTF-8."
         ) from error
 
 
-def read_saved_text(path: str | os.PathLike[str], most: int, may_be_gzipped: bool = False) -> str:
+def read_saved_text(
+    path: str | os.PathLike[str], max_bytes: int, may_be_gzipped: bool = False
+) -> str:
     """Return the text of a file as spreadsheets and Windows save it; raises as ``read_text``.
 
     Without a byte order mark, bytes that are not UTF-8 become escapes such as ``\\xfc``. Their
     encoding is unknown, but they are never part of a number.
     """
-    content = _read_bytes(path, most)
+    content = _read_bytes(path, max_bytes)
     if may_be_gzipped and content.startswith(b"\x1f\x8b"):
-        content = _gunzipped(path, content, most)
+        content = _gunzip(path, content, max_bytes)
     encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     text = content.decode(encoding, "backslashreplace")
     if "\0" in text:
@@ -91,26 +98,26 @@ def read_saved_text(path: str | os.PathLike[str], most: int, may_be_gzipped: boo
     return text
 
 
-def _gunzipped(path: str | os.PathLike[str], content: bytes, most: int) -> bytes:
+def _gunzip(path: str | os.PathLike[str], content: bytes, max_bytes: int) -> bytes:
     try:
-        content = GzipFile(fileobj=BytesIO(content)).read(most + 1)
+        content = GzipFile(fileobj=BytesIO(content)).read(max_bytes + 1)
     except (OSError, EOFError, zlib.error) as error:
         raise PlanError(f"{path} cannot be unpacked: {error}.") from error
-    if len(content) > most:
-        raise PlanError(f"{path} must have at most {most:,} bytes when it is unpacked.")
+    if len(content) > max_bytes:
+        raise PlanError(f"{path} must have at most {max_bytes:,} bytes when it is unpacked.")
     return content
 
 
-def _read_bytes(path: str | os.PathLike[str], most: int) -> bytes:
+def _read_bytes(path: str | os.PathLike[str], max_bytes: int) -> bytes:
     try:
         with Path(path).open("rb") as file:
             size = os.fstat(file.fileno()).st_size  # 0 for a pipe
-            content = b"" if size > most else file.read(-1 if size else most + 1)
+            content = b"" if size > max_bytes else file.read(-1 if size else max_bytes + 1)
     except (OSError, ValueError) as error:  # a path with a zero byte is a ValueError
         reason = getattr(error, "strerror", None) or error
         raise PlanError(f"{Path(path)} cannot be read: {reason}.") from error
-    if max(size, len(content)) > most:
-        raise PlanError(f"{path} is too large: the limit is {most:,} bytes.")
+    if max(size, len(content)) > max_bytes:
+        raise PlanError(f"{path} is too large: the limit is {max_bytes:,} bytes.")
     return content
 
 
@@ -136,25 +143,25 @@ def write_atomic(
     OSError
         If it cannot be written. The old file is then unchanged.
     """
-    beside = path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY}")
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY}")
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _BINARY
     try:
-        with open(os.open(beside, flags, mode), "wb") as file:
+        with open(os.open(temporary, flags, mode), "wb") as file:
             file.writelines(parts)
             if durable:
                 file.flush()
                 os.fsync(file.fileno())
-        beside.replace(path)
+        temporary.replace(path)
     except BaseException:
         with suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise
     if durable:
         sync_name(path)
 
 
 def sync_name(path: Path) -> None:
-    """Make the new name of a file survive a power failure."""
+    """Fsync the parent folder, so that a file's new name survives a power failure."""
     if hasattr(os, "O_DIRECTORY"):  # Windows cannot open folders
         folder = os.open(path.parent, os.O_RDONLY)
         try:
@@ -190,7 +197,7 @@ def private_folder(folder: Path, field: str) -> Path:
         )
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = folder.stat()
+        status = folder.stat()
         if not os.access(folder, os.W_OK | os.X_OK):
             raise PermissionError(errno.EACCES, "it is read-only")
     except OSError as error:
@@ -198,7 +205,7 @@ def private_folder(folder: Path, field: str) -> Path:
             f"{field} is {str(folder)!r}, which cannot be used: {error.strerror}. Give a folder "
             "that this user can write in"
         ) from None
-    if found.st_uid != os.geteuid() or found.st_mode & 0o022:
+    if status.st_uid != os.geteuid() or status.st_mode & 0o022:
         raise ValueError(
             f"{field} is {str(folder)!r}, where other users can write. Give a folder of your own, "
             f"or run: chmod 700 {folder}"
@@ -229,7 +236,7 @@ class FolderLock:
 
     def __init__(self, folder: Path, wait_s: float = 0.0) -> None:
         self._file = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
-        # Before the wait: a child that is forked meanwhile would share the lock that follows.
+        # Register before waiting: a child forked during the wait would otherwise share the lock.
         _watch_forks()
         _held_locks.add(self)
         try:
@@ -252,13 +259,14 @@ class FolderLock:
                     holder = os.pread(self._file, 20, 0).decode(errors="replace").strip()
                     raise FolderInUse(f"{folder} is in use by process {holder}") from None
             time.sleep(POLL_S)
-        with suppress(OSError):  # only for the message above; a full disk must still be readable
+        # The PID serves only the error above, and locking must work on a full disk.
+        with suppress(OSError):
             os.ftruncate(self._file, 0)
             os.pwrite(self._file, f"{os.getpid()}\n".encode(), 0)
 
     def release(self) -> None:
         """Release the lock, if this process still has it."""
-        with suppress(KeyError, OSError):  # NFS may only now refuse the write of the process id
+        with suppress(KeyError, OSError):  # NFS may report a failed write of the PID only on close.
             _held_locks.remove(self)
             os.close(self._file)
 
@@ -284,9 +292,9 @@ def delete_folder(folder: Path) -> None:
 class TemporaryFolder:
     """A new temporary folder that only this user can enter.
 
-    Its process keeps it locked. If the process is killed, the next one that creates a folder with
-    the same ``base`` and ``prefix`` deletes it. Unlike a process id, the lock also tells whether an
-    owner in another container is alive.
+    The owning process keeps it locked. If that process is killed, the next process to create a
+    folder with the same ``base`` and ``prefix`` deletes it. Unlike a process id, the lock also
+    tells whether an owner in another container is alive.
 
     Parameters
     ----------
@@ -335,7 +343,7 @@ Record = dict[str, Any]
 class Journal:
     """An append-only file of JSON records, each with a checksum.
 
-    A record that a crash cut off is ignored and overwritten.
+    A last record that was truncated by a crash is ignored and overwritten.
 
     Parameters
     ----------
@@ -385,7 +393,7 @@ class Journal:
 
 
 def _line(record: Record) -> bytes:
-    # Not with msgspec, which writes NaN as null: a metric that is NaN must be read back so.
+    # Avoid msgspec, which writes NaN as null: a NaN metric must be read back as NaN.
     text = json.dumps(record, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(text), text)
 
@@ -396,7 +404,8 @@ def _read(path: Path) -> tuple[tuple[Record, ...], int]:
     for number, line in enumerate(content.splitlines(keepends=True), start=1):
         checksum, _, text = line.removesuffix(b"\n").partition(b" ")
         if not line.endswith(b"\n") or checksum != b"%08x" % zlib.crc32(text):
-            # A whole first line that is no record may be somebody else's file.
+            # Only the last line can be torn. A complete but invalid first line may mean that this
+            # is somebody else's file.
             if end + len(line) < len(content) or (number == 1 and line.endswith(b"\n")):
                 raise CheckpointError(
                     f"{path} is damaged at line {number}: its CRC-32 differs. Restore it from a "

@@ -1,4 +1,7 @@
-"""The public names of a forecast, and the transfers that it counts."""
+"""Counts the model transfers that a plan causes, in order to estimate a run's traffic.
+
+This is also the public import path of :class:`Forecast`, the result of a short trial run.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,18 @@ __all__ = ["Forecast", "SiteForecast"]
 
 
 def fetches(plan: Plan, round: int, slots: Mapping[int, int]) -> Counter[Pair]:
-    """Return how many models go from node to node when the models of ``round`` are mixed.
+    """Count the transfers, by (reader, holder), for mixing the models of ``round``.
 
-    ``slots`` maps each node that mixes to the slot for which it does. Each part of the state of a
-    slot counts as a model of its own; only the slot's next node fetches it.
+    ``slots`` maps each mixing node to the slot that it mixes for. Each vector of a slot's unmixed
+    state, such as a momentum, counts as a further model; only the slot's next holder fetches it.
     """
-    found: Counter[Pair] = Counter()
+    transfers: Counter[Pair] = Counter()
     for node, slot in slots.items():
         for source in plan.row(slot, round):
             if source.node != node:
-                state = len(plan.algorithm.own) if source.slot == slot else 0
-                found[node, source.node] += 1 + state
-    return found
+                num_vectors = len(plan.algorithm.own) if source.slot == slot else 0
+                transfers[node, source.node] += 1 + num_vectors
+    return transfers
 
 
 def fetches_per_node(plan: Plan, num_rounds: int = 8) -> float:

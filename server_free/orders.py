@@ -1,4 +1,8 @@
-"""``Loss``, the old name of :class:`.messages.MissingModel`, under its old import path."""
+"""Backward compatibility: ``Loss``, the old name of :class:`.messages.MissingModel`.
+
+A loss here is a model that did not arrive, not a training loss. The module keeps its name so that
+old imports work; it has nothing to do with the ServerApp's orders.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,8 @@ __all__ = ["Loss"]
 
 
 class _AnyMissingModel(type):
+    """Metaclass that makes ``isinstance(x, Loss)`` true for any ``MissingModel``."""
+
     def __instancecheck__(cls, instance: object) -> bool:
         return issubclass(type(instance), MissingModel if cls is Loss else cls)
 

@@ -1,4 +1,8 @@
-"""The results that a plan keeps, within a bound, so that it need not compute them again."""
+"""Size-bounded memoization for :class:`.Plan`, which is a pure function of the round.
+
+A plan caches each round's active nodes, mixing weights and readers here. Pickles of plans name this
+module and its classes, so they must not move.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class BoundedCache(dict[Hashable, V]):
 
 @dataclass(frozen=True, slots=True)
 class _Members:
-    """The held slots of a round, their holders in sorted order, and a digest of who holds which."""
+    """A round's occupied slots, their holders in sorted order, and a digest of the assignment."""
 
     slots: tuple[int, ...]
     nodes: tuple[int, ...]
@@ -47,17 +51,18 @@ class _Members:
 
 @dataclass(slots=True)
 class _PlanCache(Generic[Term]):
-    """Results that a plan has computed.
+    """The caches of one plan.
 
-    The digest and the training ask for the same results, and with a periodic topology so do later
-    rounds.
+    Computing the plan's digest and training ask for the same results. With a periodic topology, so
+    do later rounds.
     """
 
     active: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     slots: BoundedCache[dict[int, int]] = field(default_factory=BoundedCache)
-    # live list, with the held slots if these vary -> its topology, and the round in which it starts
+    # live nodes, plus the occupied slots if these vary -> their topology, and its first round
     topologies: dict[Hashable, tuple[Topology, int]] = field(default_factory=dict)
-    by_speed: dict[int, Topology] = field(default_factory=dict)  # by round
+    # round -> topology adapted to the nodes' speeds
+    by_speed: dict[int, Topology] = field(default_factory=dict)
     rows: BoundedCache[tuple[Term, ...]] = field(default_factory=BoundedCache)
     groups: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     readers: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
@@ -65,5 +70,6 @@ class _PlanCache(Generic[Term]):
     is_complete: bool | None = None
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
-        # A pickle gets an empty cache: the topologies in this one have local functions.
+        # Pickle as an empty cache: cached topologies contain local functions, which cannot be
+        # pickled.
         return _PlanCache, ()

@@ -1,19 +1,20 @@
-"""Connectivity between nodes: which pairs to probe, the results, and relays for failed pairs.
+"""Connectivity checks between nodes: which pairs to probe, the results, and detours.
 
-A *reader* connects to the peer of each *holder* whose models it mixes, so pairs are directed.
-Everything here is a pure function of the plan and the results of the probes.
+A *reader* connects to the peer of each *holder* whose models it mixes, so pairs are directed. A
+*probe* tests one such connection; its answer has no model, only the peer's version and whether it
+would serve a model. This module does no I/O: it computes from the plan and the probes' results.
 
 With up to 65 nodes, all pairs that may exchange models are probed. With more, each node probes a
 sample of 64. Through a relay, more than eight nodes probe only a few others each.
 
-The answer has no model, only the peer's version and whether it would serve one. The
-causes are "refused", "timed-out", "no-such-name", "no-route", "certificate", "plain-text", "token",
-"version", "no-relay" and "failed".
+There are two detours, which cannot be combined. Both are called "relay" in the code:
 
-``unreachable="forward"`` needs open ports at the holder and at the third node, and cannot be
-combined with the option ``relay``. That node could also read in the name of the readers that it is
-assigned to. Use one of the two for directed graphs: if models are missing in every round, some
-nodes count more than others there.
+- The option ``relay`` tunnels through a relay server, to which nodes are admitted by tickets.
+- With ``unreachable="forward"``, a third node's peer forwards the models. This needs open ports at
+  the holder and at the third node, which could also read in the name of its assigned readers.
+
+Use a detour for directed graphs: there, if models are missing in every round, some nodes count more
+than others.
 """
 
 from __future__ import annotations
@@ -33,21 +34,25 @@ KINDS = (
     *("refused", "timed-out", "no-such-name", "no-route", "certificate", "plain-text"),
     *("token", "version", "no-relay", "failed"),
 )
+"""The reasons why a probe can fail; see :class:`Unreachable`."""
 NO_WAY = ("refused", "timed-out", "no-such-name", "no-route")
-"""The kinds that a relay can cure."""
+"""The kinds of failure that a relay can work around."""
 MAX_TARGETS = 64
-"""Limit on the nodes that one node probes; a random sample is taken of more."""
+"""The most nodes that a node probes. If there are more, it probes a random sample."""
 
 MAX_TUNNELS = 64
-"""New tunnels at a time, for all nodes together. Each costs the relay two handshakes, and more if
-it times out, so a relay may never catch up if dozens of sites all dial each other."""
+"""Limit on the tunnels that all nodes together open at a time.
+
+Each tunnel costs the relay two handshakes, and more if it times out, so a relay may never catch up
+if dozens of sites all dial each other.
+"""
 
 USE_A_RELAY = (
     "For sites without an open port, start 'flwr-gossip relay' and give the strategy "
     'relay="HOST:PORT".'
 )
 
-_MUCH_SHARE, _MUCH_BYTES = 0.1, 1_000_000
+_ADVICE_SHARE, _ADVICE_BYTES = 0.1, 1_000_000
 """Relayed traffic gets advice if it reaches this share of the clients' traffic, and this size."""
 
 _MAX_LISTED = 12
@@ -81,7 +86,8 @@ class RelayAccess:
     closed : tuple[int, ...]
         The nodes whose peers have no public port. They are never dialled.
     indirect : tuple[int, ...]
-        The nodes that this one did not reach directly before. It tries again, but does not wait.
+        The nodes that this node could not reach directly before. It retests the direct route, but
+        does not wait for the result.
     starting, start_s : tuple[int, ...], float
         The nodes that get their first message now, and the seconds that they may take to start.
         Their peers have no tickets until then, so they cannot even send heartbeats.
@@ -144,20 +150,20 @@ class Unreachable:
 
 @dataclass(frozen=True, slots=True)
 class Probed:
-    """Results of one node's probes: the nodes that it reaches, and those that it does not."""
+    """Results of one node's probes: the nodes that it reached, and the failures."""
 
     reached: tuple[int, ...] = ()
     unreachable: tuple[Unreachable, ...] = ()
 
     def check(self, reader: int, num_nodes: int) -> None:
         """Raise ``ValueError`` unless ``reader`` can have these results in a run of this size."""
-        others = [*self.reached, *(one.holder for one in self.unreachable)]
-        if reader in others or not all(0 <= node < num_nodes for node in others):
+        probed = [*self.reached, *(pair.holder for pair in self.unreachable)]
+        if reader in probed or not all(0 <= node < num_nodes for node in probed):
             raise ValueError(
-                f"it probed nodes {others!r:.100}, but may only probe other nodes between 0 and "
+                f"it probed nodes {probed!r:.100}, but may only probe other nodes between 0 and "
                 f"{num_nodes - 1}"
             )
-        if any(one.reader != reader for one in self.unreachable):
+        if any(pair.reader != reader for pair in self.unreachable):
             raise ValueError("it reports the probes of another node")
 
 
@@ -169,17 +175,17 @@ def targets(plan: Plan, node: int, everyone: bool = False) -> tuple[int, ...]:
     there are more than ``MAX_TARGETS``.
     """
     period = plan.topology.period
-    stays = isinstance(plan.schedule, AllActive) and not plan.has_idle_nodes
-    if everyone or plan.average_every or not stays or period is None or period > _MAX_PHASES:
+    is_static = isinstance(plan.schedule, AllActive) and not plan.has_idle_nodes
+    if everyone or plan.average_every or not is_static or period is None or period > _MAX_PHASES:
         holders = set(range(plan.num_nodes))
     else:
         rows = (plan.topology.weights(node, round) for round in range(1, period + 1))
         holders = {holder for row in rows for holder in row}
-    wanted = sorted(holders - {node})
-    if len(wanted) > MAX_TARGETS:
-        drawn = sample(0, node, len(wanted), MAX_TARGETS, purpose="probes")
-        wanted = [wanted[place] for place in sorted(drawn)]
-    return tuple(wanted)
+    candidates = sorted(holders - {node})
+    if len(candidates) > MAX_TARGETS:
+        drawn = sample(0, node, len(candidates), MAX_TARGETS, purpose="probes")
+        candidates = [candidates[index] for index in sorted(drawn)]
+    return tuple(candidates)
 
 
 def choose_relays(
@@ -187,10 +193,10 @@ def choose_relays(
     reached: Mapping[int, Collection[int]],
     live: Collection[int],
 ) -> dict[tuple[int, int], int]:
-    """Return (reader, holder) -> relay for each pair that has one.
+    """Choose a forwarding node for each pair that has a candidate: (reader, holder) -> relay.
 
-    A relay is a live node that the reader reaches and that reaches the holder. Of several
-    candidates, the one with the fewest pairs so far is chosen, then the one with the lowest index.
+    A candidate is a live node that the reader reaches and that reaches the holder. The candidate
+    with the fewest pairs so far wins, and the lowest index breaks ties.
 
     Parameters
     ----------
@@ -201,58 +207,59 @@ def choose_relays(
     live : Collection[int]
         The live nodes.
     """
-    chosen: dict[tuple[int, int], int] = {}
+    relays: dict[tuple[int, int], int] = {}
     load: Counter[int] = Counter()
     for reader, holder in sorted(pairs):
-        able = [
+        candidates = [
             relay
             for relay in reached.get(reader, ())
             if relay in live and relay not in (reader, holder) and holder in reached.get(relay, ())
         ]
-        if able:
-            relay = min(able, key=lambda one: (load[one], one))
-            chosen[reader, holder] = relay
+        if candidates:
+            relay = min(candidates, key=lambda node: (load[node], node))
+            relays[reader, holder] = relay
             load[relay] += 1
-    return chosen
+    return relays
 
 
 def pair_list(pairs: Collection[tuple[int, int]]) -> str:
-    """Return the first of the pairs (reader, holder) as text."""
+    """Format (reader, holder) pairs as "holder to reader"; long lists are truncated."""
     texts = [f"{node_name(holder)} to {short_name(reader)}" for reader, holder in sorted(pairs)]
-    return _listed(texts)
+    return _join_truncated(texts)
 
 
 def relayed_text(relayed: Mapping[tuple[int, int], int]) -> str:
-    """Return a sentence on the bytes by (reader, holder) that were relayed, the largest first."""
+    """Describe the relayed bytes of each (reader, holder) in a sentence, the largest first."""
     pairs = sorted(relayed, key=lambda pair: (-relayed[pair], pair))
     texts = [f"{pair_list([pair])} ({size_text(relayed[pair])})" for pair in pairs]
-    return f"{size_text(sum(relayed.values()))} went through a relay: {_listed(texts)}."
+    return f"{size_text(sum(relayed.values()))} went through a relay: {_join_truncated(texts)}."
 
 
 def tunnels_at_once(num_nodes: int) -> int:
-    """Return how many tunnels each of so many nodes may open at a time."""
+    """Return how many tunnels each node may open at a time."""
     return max(2, MAX_TUNNELS // num_nodes)
 
 
 def hard_to_reach(relayed: Mapping[tuple[int, int], int]) -> list[int]:
     """Return the nodes that cause the relayed traffic, given (reader, holder) -> its amount.
 
-    A site with a difficult NAT makes all others send a little through the relay. So only those with
-    over half the amount of the largest count.
+    A site with a difficult NAT makes all other sites send a little through the relay. So a holder
+    counts only if it sent over half as much as the largest sender.
     """
     sent: Counter[int] = Counter()
     for (_, holder), size in relayed.items():
         sent[holder] += size
-    most = max(sent.values(), default=0)
-    return sorted(node for node in sent if 2 * sent[node] > most)
+    largest = max(sent.values(), default=0)
+    return sorted(node for node in sent if 2 * sent[node] > largest)
 
 
 def relay_advice(relayed: Mapping[tuple[int, int], int], bytes_between: float) -> str:
     """Return a line that names the sites that should open a port, or "" if little was relayed.
 
-    A port helps the models that a site sends.
+    An open port takes the models that a site sends off the relay. ``bytes_between`` is the total
+    traffic between clients, and may be NaN.
     """
-    if sum(relayed.values()) < max(_MUCH_BYTES, _MUCH_SHARE * bytes_between):  # which may be NaN
+    if sum(relayed.values()) < max(_ADVICE_BYTES, _ADVICE_SHARE * bytes_between):
         return ""
     sites = node_list(hard_to_reach(relayed))
     return (
@@ -261,7 +268,7 @@ def relay_advice(relayed: Mapping[tuple[int, int], int], bytes_between: float) -
     )
 
 
-def _listed(texts: list[str]) -> str:
+def _join_truncated(texts: list[str]) -> str:
     more = f" and {len(texts) - _MAX_LISTED:,} more" if len(texts) > _MAX_LISTED else ""
     return ", ".join(texts[:_MAX_LISTED]) + more
 
@@ -271,10 +278,10 @@ def pairs_table(pairs: Collection[Unreachable], num_probed: int) -> list[str]:
     if not pairs:
         return [f"All {num_probed} probed pairs can connect."]
     rows = [("caller", "target", "address", "why", "instead", "reason")]
-    for one in sorted(pairs):
-        instead = f"through {node_name(one.relay)}" if one.relay >= 0 else "-"
-        reader, holder = short_name(one.reader), short_name(one.holder)
-        rows.append((reader, holder, one.address, one.kind, instead, with_names(one.reason)))
+    for pair in sorted(pairs):
+        instead = f"through {node_name(pair.relay)}" if pair.relay >= 0 else "-"
+        reader, holder = short_name(pair.reader), short_name(pair.holder)
+        rows.append((reader, holder, pair.address, pair.kind, instead, with_names(pair.reason)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

@@ -1,7 +1,8 @@
-"""The types with which users write their own rules: who is active, and how models are combined.
+"""Public types with which users customize node selection and model aggregation.
 
-``configure_round`` of a strategy runs at the ServerApp, and returns a :class:`Round`. A
-:class:`Mixer` runs at each node. It travels by the name of its class and its fields, never as code.
+A strategy's ``configure_round`` runs at the ServerApp, and returns a :class:`Round`. A
+:class:`Mixer` runs at each node, and replaces the weighted mean. It is sent as its class name and
+fields (:class:`MixerSpec`), never as code, and each node imports the class itself.
 """
 
 from __future__ import annotations
@@ -36,10 +37,10 @@ class Round:
         Slot -> {slot: weight}, for the models that this round trains. The next node in a slot
         starts from this sum, so the weights of each slot are at least 0, and add up to 1.
 
-        A weight for a slot without a node goes to the own slot. Such a slot loses its model.
-        It continues from the others in its weights, or else from its planned neighbours.
-        The planned weights are fitted to the slots that have a node, so that these have equal
-        weight.
+        A weight for a slot without a node goes to the slot that mixes. A slot without a node loses
+        its model, and continues from the other slots in its weights, or else from its planned
+        neighbours. The planned weights are fitted to the slots that have a node, so that these have
+        equal weight.
     """
 
     active: Sequence[int]
@@ -48,7 +49,7 @@ class Round:
 
 @dataclass(frozen=True)
 class NodeStatus:
-    """The facts that the ServerApp has about a node; those that it lacks are None.
+    """What the ServerApp knows about a node. Unknown values are None.
 
     Attributes
     ----------
@@ -57,7 +58,7 @@ class NodeStatus:
     last_round : int, optional
         The last round that it has trained.
     metrics : mapping of str to number or list
-        Those of that training, and of the mixer before it. Empty until it has trained.
+        The metrics of that training, and of the mixer before it. Empty until it has trained.
     seconds : float, optional
         The time of that training; on a simulated network, the simulated one.
     uplink : float, optional
@@ -83,11 +84,11 @@ class Received:
     node, round : int
         The node that has trained it, and the round in which it did.
     weight : float
-        The topology's. The weights add up to less than 1 if models are missing.
+        Its weight in the topology. The weights add up to less than 1 if models are missing.
     arrays : mapping of str to ndarray
         Copies that the mixer may change, with the initial arrays' names and no private layers.
     metrics : mapping of str to float
-        All that ``Mixer.shares`` names. They are finite, but a node can claim any value.
+        The metrics that ``Mixer.shares`` names. They are finite, but a node can claim any value.
     """
 
     node: int
@@ -128,9 +129,9 @@ class Mixer:
         others : sequence of Received
             The neighbours' models that have arrived, in the order of their slots; perhaps none.
         context : Context
-            That of the node, for its data and for a memory in ``context.state``. Changes count only
-            in the one call before each local update. Calls for an evaluation, a mean or the final
-            model get a copy.
+            The node's context, for its data and for keeping state in ``context.state``. Changes
+            count only in the one call before each local update. Calls for an evaluation, a mean or
+            the final model get a copy.
         """
         raise NotImplementedError
 
@@ -138,12 +139,16 @@ class Mixer:
         return f"{type(self).__name__}()"
 
 
-def imported(what: str, name: str) -> Any:
-    """Return the user's class with a ``name`` such as "my_app.rules:Mine"; raises ``PlanError``."""
+def imported(role: str, name: str) -> Any:
+    """Import a user's class by a ``name`` such as "my_app.rules:Mine"; raises ``PlanError``.
+
+    ``role``, such as "mixer", is for errors. A site that runs only approved apps refuses other
+    modules.
+    """
     module, _, attribute = name.partition(":")
     if is_approving() and not is_approved(module):
         raise PlanError(
-            f"the {what} {name!r:.200} is not part of the app that this site has approved. Define "
+            f"the {role} {name!r:.200} is not part of the app that this site has approved. Define "
             "it in a module of the app, or import its module in that of the ClientApp."
         )
     # A package's __getattr__ may import further modules.
@@ -152,7 +157,7 @@ def imported(what: str, name: str) -> Any:
         return reduce(get, attribute.split("."), import_module(module))
     except Exception as error:
         raise PlanError(
-            f"cannot import the {what} {name!r} ({one_line(error)}); define it at the top "
+            f"cannot import the {role} {name!r} ({one_line(error)}); define it at the top "
             "level of a module of your app, that all nodes have."
         ) from None
 
@@ -166,26 +171,26 @@ class MixerSpec(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of(mixer: object) -> MixerSpec:
-        """Return the description of a mixer; raise ``PlanError`` unless nodes get an equal one."""
+        """Describe a mixer; raise ``PlanError`` unless nodes can rebuild an equal mixer."""
         if not isinstance(mixer, Mixer) or type(mixer).mix is Mixer.mix:
             raise PlanError(
                 "mixer must be an instance of a subclass of flwr_gossip.Mixer with a mix method, "
                 f"as in mixer=Mine(), got {mixer!r}."
             )
-        kind, shares = type(mixer), mixer.shares
-        if not (isinstance(shares, tuple | list) and all(isinstance(one, str) for one in shares)):
+        mixer_cls, shares = type(mixer), mixer.shares
+        if not (isinstance(shares, tuple | list) and all(isinstance(name, str) for name in shares)):
             raise PlanError(
-                f"{kind.__name__}.shares must be a tuple of names, such as ('loss',), "
+                f"{mixer_cls.__name__}.shares must be a tuple of names, such as ('loss',), "
                 f"got {shares!r}."
             )
         fields: dict[str, Any] = asdict(mixer) if is_dataclass(mixer) else {}
         options = msgspec.json.decode(to_json(fields))
-        spec = MixerSpec(f"{kind.__module__}:{kind.__qualname__}", options, tuple(shares))
-        theirs = spec.make()
+        spec = MixerSpec(f"{mixer_cls.__module__}:{mixer_cls.__qualname__}", options, tuple(shares))
+        rebuilt = spec.make()
         for name, value in vars(mixer).items():
-            if not np.all(getattr(theirs, name, None) == value):
+            if not np.all(getattr(rebuilt, name, None) == value):
                 raise PlanError(
-                    f"{kind.__name__}.{name} is {value!r:.80}, which the nodes would not get. "
+                    f"{mixer_cls.__name__}.{name} is {value!r:.80}, which the nodes would not get. "
                     "Write @dataclass(frozen=True) above the class, with finite numbers, text, "
                     "lists or dicts as its fields, and with whole types such as dict[int, float]."
                 )
@@ -193,19 +198,19 @@ class MixerSpec(msgspec.Struct, frozen=True):
 
     def make(self) -> Mixer:
         """Return a new object of the user's class; raises ``PlanError`` if that is impossible."""
-        kind = imported("mixer", self.name)
-        if not (isinstance(kind, type) and issubclass(kind, Mixer)):
+        mixer_cls = imported("mixer", self.name)
+        if not (isinstance(mixer_cls, type) and issubclass(mixer_cls, Mixer)):
             raise PlanError(f"{self.name!r} is not a subclass of flwr_gossip.Mixer.")
         try:
-            # The annotations give tuples, and numbers that are keys of a dict, their types back.
-            made: Mixer = (
-                msgspec.convert(deepcopy(self.options), kind, str_keys=True)
+            # Converting by the annotations restores what JSON loses: tuples, and numeric dict keys.
+            mixer: Mixer = (
+                msgspec.convert(deepcopy(self.options), mixer_cls, str_keys=True)
                 if self.options
-                else kind()
+                else mixer_cls()
             )
         except (TypeError, NameError, msgspec.ValidationError) as error:
             raise PlanError(
                 f"cannot make the mixer {self.name!r} from its fields ({one_line(error)}); make it "
                 "a dataclass with finite numbers, text, lists or dicts."
             ) from None
-        return made
+        return mixer

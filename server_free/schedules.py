@@ -1,4 +1,7 @@
-"""Schedules: which nodes are active in a round, and in which slot.
+"""Schedules: client sampling, which says which node trains which slot (model) in each round.
+
+A schedule is part of the plan. The built-in schedules are deterministic, so the ServerApp and the
+clients compute the same active nodes independently.
 
 ``AllActive`` is decentralized SGD (Lian et al. 2017, arXiv:1705.09056); ``Teleport`` is the
 random active set of Teleportation (Takezawa & Stich, ICLR 2025, arXiv:2501.15259,
@@ -24,7 +27,7 @@ from .support.validation import as_int, check_int
 __all__ = ["AllActive", "Batches", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
 
 SMALLEST_GROUP = 3
-"""The smallest size of a secure sum. Of two members, each could subtract its own input."""
+"""The fewest members of a secure sum. With two, each could subtract its own input."""
 
 VACANT = -1
 """Marks a slot that has no node in a round."""
@@ -134,8 +137,8 @@ class Teleport:
 class Batches:
     """The nodes are split at random, once, into batches, and one batch is active in each round.
 
-    Secure sums over changing sets of nodes can be solved for single nodes. Sums over fixed batches
-    cannot (So et al. 2023, "Securing Secure Aggregation", arXiv:2106.03328).
+    Secure sums over changing sets of nodes can be solved for a single node's input. Sums over fixed
+    batches cannot (So et al. 2023, "Securing Secure Aggregation", arXiv:2106.03328).
 
     - The n first nodes form ``n // num_active`` batches, whose sizes differ by one at most. So a
       batch may be larger than ``num_active``. With fewer than twice that many nodes, all train.
@@ -145,8 +148,8 @@ class Batches:
     - No batch ever gains a member, who would stand out. Nodes that join wait until there are
       ``num_active`` of them, and then form a new batch.
 
-    ``joined`` is that of the :class:`.Plan`. The last slots have no node (-1) in a round whose
-    batch is smaller than the largest one.
+    ``joined`` has the round before which each late node was admitted, as in :class:`.Plan`. The
+    last slots have no node (-1) in a round whose batch is smaller than the largest one.
     """
 
     num_nodes: int
@@ -156,9 +159,9 @@ class Batches:
 
     def __post_init__(self) -> None:
         nodes = check_int("num_nodes", self.num_nodes)
-        first = nodes - len(self.joined)
-        advice = f" (the run has begun with {first} nodes)"
-        active = check_int("num_active", self.num_active, SMALLEST_GROUP, first, advice)
+        num_initial = nodes - len(self.joined)
+        advice = f" (the run has begun with {num_initial} nodes)"
+        active = check_int("num_active", self.num_active, SMALLEST_GROUP, num_initial, advice)
         object.__setattr__(self, "num_nodes", nodes)
         object.__setattr__(self, "num_active", active)
         object.__setattr__(self, "seed", check_seed(self.seed))
@@ -166,24 +169,24 @@ class Batches:
     @property
     def num_slots(self) -> int:
         """Number of slots, which is the size of the largest batch."""
-        first = self.num_nodes - len(self.joined)
-        return -(-first // (first // self.num_active))
+        num_initial = self.num_nodes - len(self.joined)
+        return -(-num_initial // (num_initial // self.num_active))
 
     def batches(self, round: int) -> tuple[tuple[int, ...], ...]:
         """Return the batches that exist in a round, each sorted."""
-        first, size = self.num_nodes - len(self.joined), self.num_active
-        admitted = first + bisect_right(self.joined, round)
-        starts = range(first, admitted - size + 1, size)
+        num_initial, size = self.num_nodes - len(self.joined), self.num_active
+        admitted = num_initial + bisect_right(self.joined, round)
+        starts = range(num_initial, admitted - size + 1, size)
         later = tuple(tuple(range(start, start + size)) for start in starts)
-        return _split(first, first // size, self.seed) + later
+        return _split(num_initial, num_initial // size, self.seed) + later
 
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the node that trains each slot, or -1 for none."""
         _check_round(round)
         nodes: tuple[int, ...] = ()
-        if able := self._able(round, live):
-            cycle, place = divmod(round - 1, len(able))
-            nodes = able[sample(self.seed, cycle, len(able), place + 1, purpose="turns")[place]]
+        if batches := self._able(round, live):
+            cycle, turn = divmod(round - 1, len(batches))
+            nodes = batches[sample(self.seed, cycle, len(batches), turn + 1, purpose="turns")[turn]]
         return nodes + (-1,) * (self.num_slots - len(nodes))
 
     def waiting(self, round: int, live: Collection[int]) -> set[int]:
@@ -195,24 +198,25 @@ class Batches:
         if live is None:
             return self.batches(round)
         present = set(live)
-        left = [tuple(node for node in one if node in present) for one in self.batches(round)]
-        # A sum that is too small is skipped, and so tells the user why nothing is trained.
-        return [one for one in left if len(one) >= SMALLEST_GROUP] or [one for one in left if one]
+        batches = [tuple(node for node in b if node in present) for b in self.batches(round)]
+        # If all batches are too small, use them anyway: their sums are then skipped, which tells
+        # the user why nothing is trained.
+        return [b for b in batches if len(b) >= SMALLEST_GROUP] or [b for b in batches if b]
 
 
 @lru_cache(maxsize=8)
 def _split(num_nodes: int, count: int, seed: int) -> tuple[tuple[int, ...], ...]:
-    """Return ``count`` batches.
+    """Partition the nodes at random into ``count`` batches.
 
-    Each count has an order of its own. Otherwise the batches of a training and those of an
-    evaluation could differ by single nodes.
+    Each count uses a different shuffle. Otherwise the batches for training and for evaluation could
+    differ by single nodes.
     """
     order = sample(seed, count, num_nodes, num_nodes, purpose="batches")
-    return tuple(tuple(sorted(order[place::count])) for place in range(count))
+    return tuple(tuple(sorted(order[index::count])) for index in range(count))
 
 
 Turns = tuple[tuple[int, tuple[int, ...]], ...]
-"""The first round of each active set, with that set; sorted by round."""
+"""Pairs (first round, active nodes from then on), sorted by round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,8 +244,8 @@ class Chosen:
     def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
         """Return the node that trains each slot, or -1 for none. Only live nodes are chosen."""
         _check_round(round)
-        place = self.place(round)
-        nodes = self.turns[place - 1][1] if place else ()
+        num_begun = self.place(round)
+        nodes = self.turns[num_begun - 1][1] if num_begun else ()
         return nodes + (-1,) * (self.num_slots - len(nodes))
 
     def with_turn(self, round: int, nodes: Sequence[int]) -> Chosen:
@@ -253,21 +257,21 @@ class Chosen:
 
     def check(self) -> None:
         """Raise ``PlanError`` unless a run can have had these turns."""
-        before = 0
+        previous = 0
         for first, nodes in self.turns:
-            is_known = all(-1 <= node < self.num_nodes for node in nodes)
-            if first <= before or len(nodes) > self.num_slots or not is_known:
+            is_in_range = all(-1 <= node < self.num_nodes for node in nodes)
+            if first <= previous or len(nodes) > self.num_slots or not is_in_range:
                 raise PlanError(
                     f"the nodes from round {first} on are {nodes!r:.100}, but there must be at "
                     f"most {self.num_slots}, each between 0 and {self.num_nodes - 1}, starting "
-                    f"after round {before}."
+                    f"after round {previous}."
                 )
-            before = first
+            previous = first
 
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """A user's schedule as a list. It is no :class:`Chosen`, since a run does not add to it."""
+    """A user's schedule as explicit turns. Unlike a :class:`Chosen`, a run never extends it."""
 
     turns: Chosen
 
@@ -292,12 +296,12 @@ def checked_active(active: Any, num_nodes: int, num_slots: int, where: str) -> t
         raise PlanError(f"{where}: active must be a list of nodes, got {active!r:.80}.")
     nodes: list[int] = []
     seen = set()
-    for given in active:
-        node = as_int(given)
+    for raw_node in active:
+        node = as_int(raw_node)
         if node is None or not VACANT <= node < num_nodes:
             raise PlanError(
                 f"{where}: active must contain nodes between 0 and {num_nodes - 1}, or -1 for a "
-                f"slot without a node, got {given!r:.80}."
+                f"slot without a node, got {raw_node!r:.80}."
             )
         if node in seen and node != VACANT:
             raise PlanError(f"{where}: active has node {node} twice; give it only one slot.")
@@ -317,13 +321,13 @@ def _check_round(round: int) -> None:
 
 
 def batch_size(num_sampled: int, num_nodes: int) -> int:
-    """Return the least size of the batches that replace a sample of ``num_sampled`` nodes."""
+    """Return the minimum size of the batches that replace a sample of ``num_sampled`` nodes."""
     return min(max(num_sampled, SMALLEST_GROUP), num_nodes)
 
 
 def batches_text(batches: Batches) -> str:
     """Return "3 fixed batches of 3 or 4 nodes", or the corresponding text for a single batch."""
-    sizes = [len(one) for one in batches.batches(1)]
+    sizes = [len(batch) for batch in batches.batches(1)]
     if len(sizes) == 1:
         return f"one batch of all {sizes[0]} nodes (two need {2 * batches.num_active} nodes)"
     return f"{len(sizes)} fixed batches of {' or '.join(map(str, sorted(set(sizes))))} nodes"

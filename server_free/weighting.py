@@ -1,4 +1,4 @@
-"""An import path in the pickles of version 0.8."""
+"""Re-exports ``SizeCheck`` under the import path that pickles of version 0.8 refer to."""
 
 from __future__ import annotations
 

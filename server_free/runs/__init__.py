@@ -1,4 +1,7 @@
-"""Run folders: the configuration, the metrics and the final model of a run."""
+"""Run folders: the on-disk record of a run's configuration, metrics and final model.
+
+This is the public API for reading them; start with :func:`read_run`. :mod:`.writer` writes them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The states of simulated devices over time, collected in bounded memory for the report."""
+"""Samples the states of simulated devices over time, for the timeline in a run's report.
+
+A network simulation reports when each device trains or transfers. To bound memory, only the states
+at a limited number of sample times (*moments*) are kept. When the run outgrows their span, the span
+doubles and half of the moments are dropped.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from .rows import DevicesRow, State
 Online = Callable[[NDArray[np.int64], float], tuple[NDArray[np.bool_], NDArray[np.float64]]]
 
 STATES: tuple[State, ...] = get_args(State)
-"""If a device is in several states at once, the last of them counts."""
+"""In ascending priority: if a device is in several states at once, the last one counts."""
 
 _MOMENTS = 1024
 _MAX_NODES = 10_000
@@ -27,8 +32,8 @@ _TYPICAL, _SLOWEST = 12, 4
 class DeviceStates:
     """Collects the states of the devices at 512 to 1,024 moments, which are spread over the run.
 
-    The moments are jittered, since a regular grid could hit the same phase of every round. Of more
-    than 10,000 nodes, an evenly spaced sample is followed.
+    The moments are jittered, since a regular grid could hit the same phase of every round. With
+    more than 10,000 nodes, only an evenly spaced sample is tracked.
 
     Parameters
     ----------
@@ -49,24 +54,24 @@ class DeviceStates:
         self._trainings = [0] * len(self._nodes)
 
     def add(self, node: int, state: State, start: float, end: float) -> None:
-        """Note a state of a node between two times. Intervals may overlap, and come in any order.
+        """Record a node's state between two times. Intervals may overlap, and come in any order.
 
         A node without any other state is waiting.
         """
-        place, is_left_out = divmod(node, self._stride)
-        if is_left_out or not start < end < np.inf:
+        index, is_untracked = divmod(node, self._stride)
+        if is_untracked or not start < end < np.inf:
             return
         self._cover(end)
         if state in ("training", "transfer"):
-            self._busy_s[place] += end - start
-            self._trainings[place] += state == "training"
+            self._busy_s[index] += end - start
+            self._trainings[index] += state == "training"
         first, last = bisect_left(self._moments, start), bisect_left(self._moments, end)
         if first < last:
-            cells = self._states[place, first:last]
-            np.maximum(cells, STATES.index(state), out=cells)
+            samples = self._states[index, first:last]
+            np.maximum(samples, STATES.index(state), out=samples)
 
     def row(self, seconds: float) -> DevicesRow:
-        """Return the row for a run that has ended at this simulated time."""
+        """Return the run folder's summary row, for a run that ended at this simulated time."""
         self._cover(seconds)
         moments = self._moments[: bisect_left(self._moments, seconds)]
         if not moments:
@@ -85,37 +90,39 @@ class DeviceStates:
             for index, state in enumerate(STATES)
         }
         typical, slowest = (
-            {int(self._nodes[place]): _stretches(states[place]) for place in places}
-            for places in self._chosen()
+            {int(self._nodes[i]): _stretches(states[i]) for i in indices}
+            for indices in self._chosen()
         )
         return DevicesRow(seconds, len(self._nodes), shares, typical, slowest)
 
     def _chosen(self) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Return typical devices, from fast to slow, and those that took longest for a round."""
+        """Return the indices of typical devices, fast to slow, and of the slowest per round."""
         if len(self._nodes) <= _TYPICAL + _SLOWEST:
             return np.arange(len(self._nodes)), np.arange(0)
         trained = np.flatnonzero(self._trainings)
         pace = np.take(self._busy_s, trained) / np.take(self._trainings, trained)
         others, slowest = np.split(trained[np.argsort(pace, kind="stable")], [-_SLOWEST])
-        places = np.linspace(0, len(others) - 1, min(_TYPICAL, len(others))).round().astype(int)
-        return others[places], slowest
+        ranks = np.linspace(0, len(others) - 1, min(_TYPICAL, len(others))).round().astype(int)
+        return others[ranks], slowest
 
     def _cover(self, seconds: float) -> None:
-        """Double the time that the moments span until it is long enough, and drop half of them."""
+        """Double the moments' span until it covers ``seconds``, dropping half of them each time."""
         half = _MOMENTS // 2
         if not self._span and seconds > 0:
             self._span = seconds
             self._moments = self._jittered(0, _MOMENTS)
         while self._span < seconds:
-            kept = 2 * np.arange(half) + self._rng.integers(2, size=half)
+            retained = 2 * np.arange(half) + self._rng.integers(2, size=half)
             self._span *= 2
-            self._moments = [self._moments[index] for index in kept] + self._jittered(half, half)
-            self._states[:, :half] = self._states[:, kept]
+            self._moments = [self._moments[index] for index in retained] + self._jittered(
+                half, half
+            )
+            self._states[:, :half] = self._states[:, retained]
             self._states[:, half:] = 0
 
     def _jittered(self, first: int, count: int) -> list[float]:
-        cells = first + np.arange(count) + self._rng.random(count)
-        return [float(cell) * self._span / _MOMENTS for cell in cells]
+        positions = first + np.arange(count) + self._rng.random(count)
+        return [float(position) * self._span / _MOMENTS for position in positions]
 
 
 def _stretches(states: NDArray[np.uint8]) -> list[tuple[State, int]]:

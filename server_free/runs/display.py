@@ -1,9 +1,12 @@
-"""Progress of a run: a live display in a terminal, or lines of text.
+"""Shows the progress of a run, as a live display in a terminal or as lines of text.
+
+:class:`RunProgress` folds the rows of the run's ``metrics.jsonl`` into its latest metrics.
+``flwr-gossip watch`` displays them, and so do runs in one process unless they have ``--quiet`` or
+``progress=False``.
 
 In a deployment, each round appears as it ends. Bytes, missing models and the consensus distance
-follow after each segment. If a node has no lease, the metrics wait for that too, and ``flwr-gossip
-watch`` estimates the round meanwhile, without a terminal every 30 seconds. Runs in one process show
-the display themselves, unless they have ``--quiet`` or ``progress=False``.
+follow after each segment. If a node has no lease, the metrics also wait for the segment's end.
+Meanwhile ``watch`` estimates the round, every 30 seconds if there is no terminal.
 
 Control characters that a site has sent are printed as escapes, here as in all logs and errors.
 """
@@ -61,7 +64,7 @@ _SIMULATED_REASONS = {
     "simulated: receiver offline": "a receiver was offline",
     "simulated: untrained": "did not train",
 }
-"""The reasons that a simulated network records, as people say them."""
+"""A simulated network's reasons for a missing model -> their wording for users."""
 
 Show = Callable[[Iterable[Row]], None]
 """Shows new rows."""
@@ -121,7 +124,7 @@ class RunProgress:
                 self.seconds, self.end = row.seconds, row
 
     def _as_logged(self, metrics: Metrics) -> Metrics:
-        """Return the means that the run's log has. A run without a plan has a server."""
+        """Return the means as the log shows them: weighted if the run has a server (no plan)."""
         return metrics if self.config.plan_json else weighted(metrics)
 
     def _round(self, row: RoundRow) -> None:
@@ -133,7 +136,7 @@ class RunProgress:
             self._grow_to(self.live)
 
     def _event(self, event: Event) -> None:
-        """Count the nodes that come or go. The next row of a segment may be minutes away."""
+        """Update the node counts at once, since the next segment's row may be minutes away."""
         if event.kind in ("absence", "removal"):
             self.away.update(event.nodes)
         elif event.kind in ("return", "join"):
@@ -147,9 +150,9 @@ class RunProgress:
         self.active = min(self.active, self.live)
 
     def _grow_to(self, num_nodes: int) -> None:
-        if num_nodes > (before := self.config).num_nodes:  # nodes have joined
-            slots = num_nodes if before.num_slots == before.num_nodes else before.num_slots
-            self.config = replace(before, num_nodes=num_nodes, num_slots=slots)
+        if num_nodes > (config := self.config).num_nodes:  # nodes have joined
+            slots = num_nodes if config.num_slots == config.num_nodes else config.num_slots
+            self.config = replace(config, num_nodes=num_nodes, num_slots=slots)
 
     def _segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
@@ -192,37 +195,37 @@ class RunProgress:
             return self._lines()
 
     def _lines(self) -> list[tuple[str, str]]:
-        found = [("active", self._nodes())]
+        fields = [("active", self._nodes())]
         if name := find_metric(self.train, ["loss"]):
             # Many apps begin the name with "train" already.
             label = name if name.lower().startswith("train") else f"train {name}"
-            found.append((label, metric_text(name, self.train[name])))
+            fields.append((label, metric_text(name, self.train[name])))
         if name := find_metric(self.evaluated, MAIN):
             spread = _spread(self.evaluated, name)
-            found.append((name, f"{spread}, after round {self.evaluated_after}"))
+            fields.append((name, f"{spread}, after round {self.evaluated_after}"))
         if name := find_metric(self.served, MAIN):
             value = f"{name} {metric_text(name, self.served[name])}"
-            found.append(("global model", f"{value}, after round {self.served_after}"))
+            fields.append(("global model", f"{value}, after round {self.served_after}"))
         if self.distance is not None:
-            found.append(("consensus distance", f"{self.distance:.3g}"))
+            fields.append(("consensus distance", f"{self.distance:.3g}"))
         if self.between or self.through:
             through = (
                 "" if self.through is None else f", {size_text(self.through)} through the server"
             )
-            found.append(("bytes", f"{size_text(self.between)} between clients{through}"))
+            fields.append(("bytes", f"{size_text(self.between)} between clients{through}"))
         if self.epsilon:
-            found.append(("largest epsilon", epsilon_text(self.epsilon)))
+            fields.append(("largest epsilon", epsilon_text(self.epsilon)))
         if self.missing or self.missing_models:
-            found.append(("missing", with_names(self._missing())))
+            fields.append(("missing", with_names(self._missing())))
         if self.slow:
-            found.append(
+            fields.append(
                 ("slow", f"{node_list(self.slow)} (end local updates after the same time)")
             )
         if self.simulated_seconds is not None:
-            found.append(("simulated time", time_text(self.simulated_seconds)))
+            fields.append(("simulated time", time_text(self.simulated_seconds)))
         if self.seconds:
-            found.append(("time" if self.simulated_seconds is None else "real time", self._time()))
-        return [(printable(label), printable(value)) for label, value in found]
+            fields.append(("time" if self.simulated_seconds is None else "real time", self._time()))
+        return [(printable(label), printable(value)) for label, value in fields]
 
     def line(self) -> str:
         """Return all metrics in one line, for a log."""
@@ -237,22 +240,22 @@ class RunProgress:
     def _missing(self) -> str:
         if self.missing_models:
             return format_count(self.missing_models, "model")
-        shown = [
+        texts = [
             f"{node_name(node)} ({_SIMULATED_REASONS.get(why, why)})"
             for node, why in self.missing.items()
         ]
-        more = len(shown) - _MAX_MISSING
-        return ", ".join(shown[:_MAX_MISSING]) + (f" and {more} more" if more > 0 else "")
+        more = len(texts) - _MAX_MISSING
+        return ", ".join(texts[:_MAX_MISSING]) + (f" and {more} more" if more > 0 else "")
 
     def _time(self) -> str:
-        left = self.seconds_left()
+        remaining_s = self.seconds_left()
         spent = time_text(self.seconds)
-        if left is None:
+        if remaining_s is None:
             return spent
         rounds = self.round - self.config.resumed_after
         speed = rounds * self.active / self.seconds
-        shown = f"{speed:,.0f}" if speed >= 10 else f"{speed:.2g}"
-        return f"{spent}, about {time_text(left)} left, {shown} local updates/s"
+        rate = f"{speed:,.0f}" if speed >= 10 else f"{speed:.2g}"
+        return f"{spent}, about {time_text(remaining_s)} left, {rate} local updates/s"
 
 
 def _spread(metrics: Mapping[str, Any], name: str) -> str:
@@ -265,7 +268,7 @@ def _spread(metrics: Mapping[str, Any], name: str) -> str:
 
 
 def outlier_text(node: int, clipped: int, sent: int) -> str:
-    """Return the warning about a node whose models were mostly clipped."""
+    """Return the warning about a node whose models were mostly clipped by robust mixing."""
     return (
         f"{capitalized(node_name(node))} differs from its neighbours: they clipped {clipped} of "
         f"the {sent} models that it sent. Check its data and its code."
@@ -274,13 +277,15 @@ def outlier_text(node: int, clipped: int, sent: int) -> str:
 
 def epsilon_text(epsilon: Mapping[str, Mapping[int, float]]) -> str:
     """Return the largest epsilon of a node for each mechanism, such as ``"4.98 (LocalDpMod)"``."""
-    return ", ".join(f"{max(own.values()):.3g} ({name})" for name, own in epsilon.items() if own)
+    return ", ".join(
+        f"{max(nodes.values()):.3g} ({name})" for name, nodes in epsilon.items() if nodes
+    )
 
 
 @contextmanager
 def run_display(
     config: RunConfig,
-    wanted: bool | None = None,
+    enabled: bool | None = None,
     file: TextIO | None = None,
     note: Callable[[], str] = str,
     stays: bool = True,
@@ -293,17 +298,17 @@ def run_display(
     ----------
     config : RunConfig
         Description of the run.
-    wanted : bool, optional
+    enabled : bool, optional
         Whether to show the display; by default only if ``file`` is a terminal.
     file : TextIO (default: stderr)
         The output.
     note : callable, optional
         Returns a further line, or "", whenever the display is drawn.
     stays : bool (default: True)
-        Leave the last state in a terminal. A run whose log ends with the result has no use for it.
+        Whether to leave the last state in a terminal; needless if the log ends with the result.
     """
     terminal = file or sys.stderr
-    if not (terminal.isatty() if wanted is None else wanted):
+    if not (terminal.isatty() if enabled is None else enabled):
         yield lambda rows: None
         return
     from rich.console import Console
@@ -339,18 +344,20 @@ def _render(progress: RunProgress, note: str = "") -> Group:
     from rich.text import Text
 
     config = progress.config
-    head = Table.grid(padding=(0, 1))
+    header = Table.grid(padding=(0, 1))
     bar = ProgressBar(total=1.0, completed=progress.share, width=40)
     done = f"round {progress.round} of {config.num_rounds}"
     name = printable(config.strategy.get("name", "run"))
-    head.add_row(Text(name, "bold"), done, bar, f"{progress.share:.0%}")
+    header.add_row(Text(name, "bold"), done, bar, f"{progress.share:.0%}")
     table = Table.grid(padding=(0, 2))
     for label, value in progress.lines():
         table.add_row(Text(f"  {label}", "cyan"), Text(value))
     if note:
         table.add_row(Text("  now", "cyan"), Text(note))
     failed = progress.end and progress.end.error
-    return Group(head, table, *([Text(f"  failed: {printable(failed)}", "red")] if failed else []))
+    return Group(
+        header, table, *([Text(f"  failed: {printable(failed)}", "red")] if failed else [])
+    )
 
 
 @contextmanager

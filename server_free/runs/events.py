@@ -1,4 +1,8 @@
-"""Events: what has happened to a site or to a run, apart from its rounds."""
+"""The event log of a run: starts, outages, pauses, membership changes and secure-sum incidents.
+
+The ServerApp stores events in the run folder, from which the progress display and the report read
+them.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.names import current_names
 
 OfSum = Literal["group", "retry", "skip", "evaluation skip"]
+"""The kinds of events about secure sums."""
 Kind = Literal["start", "resume", "outage", "pause", "absence", "return", "join", "removal"] | OfSum
 
 _MAX_CAUSE = 300
@@ -20,18 +25,18 @@ _MAX_CAUSE = 300
 class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Something that has happened to some nodes, or to the coordinator.
 
-    An outage or a pause may be given twice: when it begins, in case the run dies meanwhile, and
-    again with its end. The second then replaces the first; see :func:`settled`.
+    An outage or a pause may be recorded twice: when it begins, in case the run dies meanwhile, and
+    again when it ends. The second record replaces the first; see :func:`latest_versions`.
 
     Attributes
     ----------
     kind : str
-        "start": the training begins. "resume": a new run goes on with it; it ``began`` with the
-        last entry of the run before. "outage": the ServerApp cannot reach the nodes. "pause": they
+        "start": the training begins. "resume": a new run continues it; ``began`` is the time of the
+        previous run's last entry. "outage": the ServerApp cannot reach the nodes. "pause": they
         wait for each other. "absence": the run goes on without them, until their "return". "join"
         and "removal": they enter the run, or leave it for good. "group": they are the members of
         the secure sums from this round on. "retry": their sum took several attempts. "skip" and
-        "evaluation skip": no node has opened the sum of the training, or of its evaluation.
+        "evaluation skip": no node has unmasked the sum of the training, or of its evaluation.
     round : int
         The first round that it affects.
     nodes : tuple of int
@@ -44,7 +49,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_unreachable : bool
         True for an absence of nodes that fell silent, so the network may be at fault.
     names : tuple of (int, str)
-        The names of the nodes after a join, for those who have read the configuration before.
+        The nodes' names after a join, for readers that loaded the configuration earlier.
     """
 
     kind: Kind
@@ -78,10 +83,10 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def settled(events: Iterable[Event]) -> list[Event]:
     """Return the latest version of each event, in the order of their first versions."""
     latest = {}
-    for one in events:
+    for event in events:
         # The sums of many rounds may be reported within one tick of the clock.
-        round = one.round if one.kind in get_args(OfSum) else None
-        latest[one.kind, one.nodes, one.began, round] = one
+        round = event.round if event.kind in get_args(OfSum) else None
+        latest[event.kind, event.nodes, event.began, round] = event
     return list(latest.values())
 
 

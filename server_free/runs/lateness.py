@@ -1,4 +1,8 @@
-"""Counts the rounds that ``wait_for`` has closed without each node, and its updates' ages."""
+"""Straggler statistics for the option ``wait_for``, which ends a round without its late nodes.
+
+A late node is either left out of the average, or its earlier, *stale* update is reused. The log,
+the result and the report show how often that happened, and how stale the updates were.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,14 @@ _Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class Lateness(msgspec.Struct, frozen=True):
-    """The rounds that closed without a node's model of that round.
+    """Counts the rounds that ended without a fresh model from one node.
 
     Attributes
     ----------
     reused, left_out : int
-        Number of rounds in which an earlier update stood in for it, and in which none did.
+        Number of rounds in which a stale update was used instead, and in which none was.
     total_age, oldest : int
-        The sum and the largest of these updates' ages: the rounds since their training began.
+        The sum and the maximum of these updates' ages: the rounds since their training began.
     """
 
     reused: _Count = 0
@@ -31,7 +35,7 @@ class Lateness(msgspec.Struct, frozen=True):
 
     @staticmethod
     def of_round(round: int, trained: int | None) -> Lateness:
-        """Return that of one round, with an update of the round ``trained`` or without any."""
+        """Count one late round. ``trained`` is the reused update's round, or None without reuse."""
         if trained is None:
             return Lateness(left_out=1)
         return Lateness(reused=1, total_age=round - trained, oldest=round - trained)
@@ -43,27 +47,27 @@ class Lateness(msgspec.Struct, frozen=True):
 
     @property
     def mean_age(self) -> float:
-        """The mean age of the updates that stood in, or 0 if none did."""
+        """The mean age of the reused updates, or 0 if there were none."""
         return self.total_age / max(1, self.reused)
 
 
 def by_node(entries: Iterable[tuple[int, Lateness]]) -> dict[int, Lateness]:
     """Return node -> the total of its entries."""
     totals: dict[int, Lateness] = {}
-    for node, one in entries:
+    for node, lateness in entries:
         total = totals.get(node, Lateness())
         totals[node] = Lateness(
-            reused=total.reused + one.reused,
-            left_out=total.left_out + one.left_out,
-            total_age=total.total_age + one.total_age,
-            oldest=max(total.oldest, one.oldest),
+            reused=total.reused + lateness.reused,
+            left_out=total.left_out + lateness.left_out,
+            total_age=total.total_age + lateness.total_age,
+            oldest=max(total.oldest, lateness.oldest),
         )
     return dict(sorted(totals.items()))
 
 
 def lateness_text(nodes: Mapping[int, Lateness]) -> str:
-    """Return the log's sentence about the nodes that were late, of which there must be some."""
-    (total,) = by_node((0, one) for one in nodes.values()).values()
+    """Return the log's sentence about the late nodes. ``nodes`` must not be empty."""
+    (total,) = by_node((0, lateness) for lateness in nodes.values()).values()
     who = capitalized(node_list(nodes))
     text = f"{who} came too late for a round {format_count(total.rounds, 'time')}"
     if not total.reused:

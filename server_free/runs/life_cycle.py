@@ -1,4 +1,8 @@
-"""The life cycle of a run folder: it is claimed, written, ended and released."""
+"""The life cycle of a run folder, the on-disk record of a run's config, metrics and model.
+
+Code that records a run wraps it in :func:`recorded_run`. This context manager creates and locks the
+folder, and writes the final entries even if the run fails.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class FinalModel:
     round: int
     metrics: Mapping[str, Any] | None = None
     digest: str = ""
-    """By default it is computed."""
+    """The model's content hash; computed if empty."""
     about: Mapping[str, str] = field(default_factory=dict)
     """Further metadata."""
 
@@ -40,14 +44,14 @@ class Ending:
     plan_json: str = ""
     """The plan as it was carried out; "" for a run with a server."""
     config_changes: Mapping[str, Any] = field(default_factory=dict)
-    """Fields of :class:`.RunConfig` that only the end of the run has settled."""
+    """Fields of :class:`.RunConfig` that are known only at the end of the run."""
 
 
 def end_row(round: int, seconds: float, error: BaseException | str | None, **more: Any) -> EndRow:
     """Return the last row of a run, which has failed if there is an ``error``."""
     if error is None:
         return EndRow(round, seconds, "finished", **more)
-    if isinstance(error, SystemExit) and not error.code:  # Flower's answer to a signal
+    if isinstance(error, SystemExit) and not error.code:  # Flower's reaction to a signal
         error = "the ServerApp was told to exit, as when its run is stopped or its SuperLink ends"
     reason = error if isinstance(error, str) else one_line(error)
     return EndRow(round, seconds, "failed", reason, **more)
@@ -67,8 +71,8 @@ def recorded_run(
     Parameters
     ----------
     folder : Path, RunFolder or None
-        The wanted folder; see :class:`.RunFolder`. A run that needs the path before it has a
-        ``config`` gives the folder that it has claimed already. Without a folder, None is yielded.
+        The requested folder; see :class:`.RunFolder`. A run that needs the path before it has a
+        ``config`` passes an already claimed folder. Without a folder, None is yielded.
     config : RunConfig
         Description of the run.
     ending : callable
@@ -83,7 +87,8 @@ def recorded_run(
     with ExitStack() as stack:
         writer = None
         if claimed:
-            # The lock goes last: `watch` takes an unlocked folder without an end for a killed run.
+            # Release the lock last: `watch` treats an unlocked folder with no end row as a killed
+            # run.
             stack.callback(claimed.release)
             writer = stack.enter_context(closing(RunWriter(claimed.path, config)))
 

@@ -1,4 +1,8 @@
-"""The table in the log of a run, with or without a server, and the way it writes metrics."""
+"""The table of per-round metrics in a run's log, and the formatting of metric values.
+
+Decentralized runs and runs with a server share this table. To fit into 80 columns, it shows only a
+few metrics, which it picks by their names.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ Cells = dict[str, str]
 """Column -> text of a row."""
 
 MAIN = ("acc", "loss", "")
-"""The main metric is the accuracy, else the loss, else the first."""
+"""Substrings that select the main metric: the accuracy, else the loss, else the first metric."""
 
 _ROWS_PER_HEADER = 30
 _WIDTH = 80 - len("INFO :      ")
@@ -25,12 +29,12 @@ class LogTable:
 
     def __init__(self, num_rounds: int) -> None:
         self._total = str(num_rounds)
-        self._columns: set[str] = set()  # those of the row that the last header was made for
+        self._columns: set[str] = set()  # of the row that the last header was made for
         self._widths: dict[str, int] = {}  # column -> characters, as in that header
         self._num_rows = 0
 
     def add(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
-        """Log a row, below a new header if the evaluation has other columns than the last one."""
+        """Log a row. An evaluation with a column that the last header lacks starts a new header."""
         cells = {"round": f"{round:{len(self._total)}}/{self._total}"} | cells
         is_new = not self._columns or (is_evaluation and not cells.keys() <= self._columns)
         if is_new:
@@ -54,7 +58,7 @@ def _widths(cells: Cells) -> dict[str, int]:
 
 
 def time_cell(seconds: float, is_simulated: bool) -> Cells:
-    """Return the time since the start, in a column whose name tells the clock."""
+    """Return the elapsed time, in a column whose name says whether it is simulated."""
     return {"simulated time" if is_simulated else "time": time_text(seconds)}
 
 
@@ -78,7 +82,7 @@ def training_cells(metrics: Mapping[str, Any]) -> Cells:
 
 
 def evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cells:
-    """Return the metrics of the nodes; ``server`` has those of the mean model, if it was tested."""
+    """Return the cells for the nodes' metrics, and for the mean model's (``server``), if any."""
     if not (nodes and server):
         return metric_cells(nodes or server)
     cells = metric_cells(nodes)
@@ -88,15 +92,18 @@ def evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cel
 
 
 def find_metric(metrics: Mapping[str, Any], parts: Sequence[str]) -> str:
-    """Return the name of a number that has the first of these ``parts`` in it, or ""."""
+    """Return the first numeric metric whose name contains a part, trying ``parts`` in order.
+
+    Returns "" if none matches.
+    """
     names = [name for name, value in metrics.items() if isinstance(value, int | float)]
     return next((name for part in parts for name in names if part in name.lower()), "")
 
 
 def metric_cells(metrics: Mapping[str, Any]) -> Cells:
-    """Return the most telling metrics: the accuracy, its worst and best node, and the loss.
+    """Return the key metrics: the accuracy, its values at the worst and best node, and the loss.
 
-    Without an accuracy these are the loss and its worst and best node, or those of any metric.
+    Without an accuracy, the loss takes its place, or else any other metric.
     """
     numbers = {name: float(v) for name, v in metrics.items() if isinstance(v, int | float)}
     accuracy, loss, main = (find_metric(metrics, parts) for parts in (["acc"], ["loss"], MAIN))
@@ -108,8 +115,8 @@ def metric_cells(metrics: Mapping[str, Any]) -> Cells:
     if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
         del columns["best"]
         columns["active"] = f"{main}-active"
-    found = {column: numbers[name] for column, name in columns.items() if name in numbers}
-    cells = dict(zip(found, metric_texts(main, [*found.values()]), strict=True))
+    values = {column: numbers[name] for column, name in columns.items() if name in numbers}
+    cells = dict(zip(values, metric_texts(main, [*values.values()]), strict=True))
     return cells | ({"loss": metric_text(loss, numbers[loss])} if accuracy and loss else {})
 
 

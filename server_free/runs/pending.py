@@ -1,7 +1,8 @@
-"""The segment that the nodes of a run are working on, for ``flwr-gossip watch`` and ``stop``.
+"""Progress estimates during a long segment, for ``flwr-gossip watch`` and ``stop``.
 
-Without leases, nodes report only at the end of a segment, which may take minutes. Meanwhile, a file
-in the run folder says when that is expected.
+Without leases, nodes report only at the end of a segment (the rounds of one order), which may take
+minutes. So the ServerApp writes the expected duration to a file in the run folder, from which these
+commands estimate the progress.
 """
 
 from __future__ import annotations
@@ -31,13 +32,13 @@ class PendingSegment(msgspec.Struct, frozen=True):
 
     def describe(self, now: float) -> str:
         """Return the estimated progress at the Unix time ``now``, in one line."""
-        left_s = self.seconds_left(now)
+        remaining_s = self.seconds_left(now)
         rounds = f"rounds {self.first} to {self.last} are in progress"
-        if not left_s > 0:
-            return f"{rounds}, and take {time_text(-left_s)} longer than expected so far"
+        if not remaining_s > 0:
+            return f"{rounds}, and take {time_text(-remaining_s)} longer than expected so far"
         share = (now - self.began) / self.seconds if now > self.began else 0.0
         round = self.first + int(share * (self.last - self.first + 1))
-        return f"{rounds}: about round {round}, next report in about {time_text(left_s)}"
+        return f"{rounds}: about round {round}, next report in about {time_text(remaining_s)}"
 
 
 def write_pending(folder: Path, segment: PendingSegment | None) -> None:
@@ -50,7 +51,7 @@ def write_pending(folder: Path, segment: PendingSegment | None) -> None:
 
 
 def read_pending(folder: Path) -> PendingSegment | None:
-    """Return the segment in progress; None if it is short, or if the file is damaged."""
+    """Return the segment in progress; None without a valid file, as during a short segment."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode((folder / PENDING).read_bytes(), type=PendingSegment)
     return None

@@ -1,15 +1,16 @@
-"""The final models that a site keeps, as safetensors files with metadata about their run.
+"""Saves and lists final models: safetensors files with metadata about their run.
 
-They are never deleted. If there is no room for ten more, or one cannot be written, the site's log
-and the ServerApp's say so, and the run goes on. The digest is also in the run's log and in
-``result.digest``.
+At the end of a run, each site saves the final model in its models folder; run folders use the same
+format. Saved models are never deleted. If there is no room for ten more, or one cannot be written,
+the site and the ServerApp log a warning, and the run goes on. The model's digest is also in the
+run's log and in ``result.digest``.
 
 - With ``final_average=False``, ``robust``, a ``mixer`` or a topology with islands, such as
   "alone", each site saves its own model.
-- If ``serverless`` orders each round, the file has no metrics.
+- If ``serverless`` directs each round from the ServerApp, the file has no metrics.
 - If a majority of the sites finish the last segment without the ServerApp, they save the mean
-  without metrics. If it returns and chooses another model, they save that too. If a resumed run
-  ends with the same model, its file replaces that one.
+  without metrics. If the ServerApp returns and chooses another model, they save that too. If a
+  resumed run ends with the same model, its file replaces the earlier file.
 - Nothing is saved with ``--group``, or with ``num_active="auto"``.
 """
 
@@ -37,7 +38,7 @@ from flwr_gossip.server_free.support.logs import log, size_text
 from .reader import MODEL
 
 FORMAT_KEY = "flwr-gossip-format"
-"""The metadata with the number of the format. Other libraries claim the name "format"."""
+"""The metadata key for the format number. Other libraries claim the key "format"."""
 
 _SPARE_MODELS = 10
 """A disk with room for fewer further models is nearly full."""
@@ -64,7 +65,7 @@ class ModelInfo:
     training : str
         The id that a training keeps when it is resumed; "" in a run folder or an older file.
     is_whole : bool
-        True if a site has saved it with all of its private layers, or has none.
+        True if a site has saved the model with all of its private layers, or has none.
     """
 
     strategy: str
@@ -122,9 +123,9 @@ def write_model(
 def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:
     """Save the final model of a node, and return the path of the file.
 
-    An earlier file with the same model of the same training is replaced, also if that was resumed
-    since. Several nodes may share the folder. Raises ``OSError`` if the model cannot be written;
-    the older ones are then still there.
+    An earlier file with the same model of the same training is replaced, even across a resume.
+    Several nodes may share the folder. Raises ``OSError`` if the model cannot be written; older
+    files then remain.
     """
     stamp = f"{info.saved:%Y-%m-%d-%H%M%S}"
     suffix = f"-node-{node}.safetensors"
@@ -144,25 +145,25 @@ def files_with(folder: Path, node: int, info: ModelInfo) -> list[Path]:
     # An equal digest is not enough: another training may differ in its private layers.
     return [
         path
-        for path, known in list_models(folder).items()
+        for path, saved in list_models(folder).items()
         if path.parent == folder and name.fullmatch(path.name)
-        if (known.training, known.digest) == (info.training, info.digest)
+        if (saved.training, saved.digest) == (info.training, info.digest)
     ]
 
 
 def has_whole_model(folder: Path, node: int, training: str, round: int, digest: str) -> bool:
-    """Return whether a node has saved a model with its private layers; a digest of "" is any."""
+    """Return whether a node has saved a model with its private layers. Digest "" matches any."""
     return any(
-        path.name.endswith(f"-node-{node}.safetensors") and digest in ("", known.digest)
-        for path, known in list_models(folder).items()
-        if known.is_whole and (known.training, known.round) == (training, round)
+        path.name.endswith(f"-node-{node}.safetensors") and digest in ("", saved.digest)
+        for path, saved in list_models(folder).items()
+        if saved.is_whole and (saved.training, saved.round) == (training, round)
     )
 
 
 def sites_folder() -> Path:
-    """Return the folder in which each peer of this user has one for its final models, by default.
+    """Return the default parent folder for final models, with a subfolder for each peer.
 
-    It is apart from the peers' own folders, which are deleted when nobody uses them.
+    It is separate from the peers' working folders, which are deleted when nobody uses them.
     """
     return flower_home().absolute() / "gossip" / "models"
 
@@ -171,7 +172,8 @@ def default_models_folder(peer: str) -> str | None:
     """Create the folder for a peer's final models; if that fails, warn and return None."""
     try:
         return str(private_folder(sites_folder() / peer, "the folder for final models"))
-    except ValueError as error:  # nobody has asked for it, so the peer must work without
+    # The user did not ask for this folder, so the peer must work without it.
+    except ValueError as error:
         log(WARNING, "This site saves no final models: %s.", error)
         return None
 
@@ -181,31 +183,31 @@ def scarcity_text(path: Path) -> str:
     free = shutil.disk_usage(path.parent).free
     if free >= _SPARE_MODELS * path.stat().st_size:
         return ""
-    used = sum(one.stat().st_size for one in path.parent.glob("*.safetensors"))
+    used_bytes = sum(file.stat().st_size for file in path.parent.glob("*.safetensors"))
     return (
         f"the disk for final models has only {size_text(free)} left. Saved models take "
-        f"{size_text(used)}, and stay until they are deleted; flwr-gossip models lists them"
+        f"{size_text(used_bytes)}, and stay until they are deleted; flwr-gossip models lists them"
     )
 
 
 def list_models(folder: Path) -> dict[Path, ModelInfo]:
-    """Return the saved models in ``folder``, the newest last, with its runs' and sites' ones.
+    """Return the models in ``folder`` and its run and site subfolders, the newest last.
 
-    Skips files that this package has not written, and damaged ones. Warns of those that a newer
-    release has written.
+    Skips damaged files, and files that this package has not written. Warns about files from a newer
+    release.
     """
     from safetensors import SafetensorError, safe_open
 
-    found = {}
+    models = {}
     inner = [*folder.glob(f"*/{MODEL}"), *folder.glob("*/*-node-*.safetensors")]
     for path in [*folder.glob("*.safetensors"), *inner]:
         try:
             with safe_open(path, framework="numpy") as file:
                 metadata = file.metadata() or {}
             _, metadata = SAVED_MODEL.upgrade((path, metadata), metadata.get(FORMAT_KEY), path)
-            found[path] = ModelInfo.of(metadata)
+            models[path] = ModelInfo.of(metadata)
         except RunError as error:
             log(WARNING, "%s", error)
         except (OSError, SafetensorError, KeyError, ValueError, TypeError):
             continue
-    return dict(sorted(found.items(), key=lambda item: item[1].saved))
+    return dict(sorted(models.items(), key=lambda item: item[1].saved))

@@ -1,4 +1,7 @@
-"""The description of a run with a server, such as one of Flower's FedAvg."""
+"""Builds a run folder's ``config.json`` for a run with a central server, such as FedAvg.
+
+Such baselines are recorded like decentralized runs, so that reports can compare the two.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ RUN_FOLDER = "_run_folder"
 
 
 def server_run_config(
-    strategy: object, model: Model, settings: Mapping[str, Any], **known: Any
+    strategy: object, model: Model, settings: Mapping[str, Any], **fields: Any
 ) -> RunConfig:
-    """Return the description of a run with a server; numbers that are not ``known`` are 0.
+    """Return the description of a run with a server. Numbers that are not passed are 0.
 
-    ``strategy`` is the strategy or its name, and ``model`` is empty if its size is unknown. The
-    ``settings`` are the app's run config and the train config, and ``known`` are other fields of
+    ``strategy`` is the strategy or its name, and ``model`` is empty if its size is unknown.
+    ``settings`` are the app's run config and the train config. ``fields`` override fields of
     :class:`RunConfig`.
     """
     config = RunConfig(
@@ -30,7 +33,7 @@ def server_run_config(
         training="",
         flower_run=None,
         runtime="unknown",
-        strategy=_described(strategy),
+        strategy=_describe_strategy(strategy),
         num_nodes=0,
         num_slots=0,
         num_rounds=0,
@@ -40,7 +43,7 @@ def server_run_config(
         started=now(),
         hyperparameters=recorded_settings(settings),
     )
-    return replace(config, **known)
+    return replace(config, **fields)
 
 
 def model_size(model: Model) -> dict[str, Any]:
@@ -51,11 +54,13 @@ def model_size(model: Model) -> dict[str, Any]:
     }
 
 
-def _described(strategy: object) -> dict[str, Any]:
+def _describe_strategy(strategy: object) -> dict[str, Any]:
     if isinstance(strategy, str):
         return {"name": strategy, "base": strategy, "description": strategy, "settings": {}}
     name = type(strategy).__name__
-    bases = (one.__name__ for one in type(strategy).__mro__ if one.__module__.startswith("flwr."))
+    bases = (
+        base.__name__ for base in type(strategy).__mro__ if base.__module__.startswith("flwr.")
+    )
     options = recorded_settings(vars(strategy))
-    plain = {k: v for k, v in options.items() if isinstance(v, bool | int | float | str)}
-    return {"name": name, "base": next(bases, name), "description": name, "settings": plain}
+    scalars = {k: v for k, v in options.items() if isinstance(v, bool | int | float | str)}
+    return {"name": name, "base": next(bases, name), "description": name, "settings": scalars}

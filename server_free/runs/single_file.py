@@ -1,11 +1,11 @@
-"""A run in a single JSONL file, by which results of other programs take part in a report.
+"""Imports another program's results from one JSONL file, so that a report can include them.
 
-Name it like a folder, as in ``flwr-gossip report RUN other.jsonl``. This is enough::
+Pass the file like a run folder, as in ``flwr-gossip report RUN other.jsonl``. This is enough::
 
     {"kind": "config", "strategy": "FedAvg", "num_nodes": 16, "num_slots": 4, "model_bytes": 40000}
     {"kind": "evaluation", "round": 1, "seconds": 8.0, "metrics": {"accuracy": 0.61}}
 
-An optional first row of kind "config" describes the run. The others are those of :mod:`.rows`.
+An optional first row of kind "config" describes the run; :mod:`.rows` defines the other rows.
 ``num_slots`` is the number of nodes that train in a round, by default all. The traffic follows from
 it: two models for each local update. Name a metric ``accuracy-weighted`` if it is weighted by
 examples. Rows of kind "server-evaluation" have the metrics of the server's model.
@@ -58,12 +58,12 @@ def read_single_file(path: Path) -> Run:
         first = {}  # a row with NaN, or a mistake that is reported with the other rows
     has_description = first.get("kind") == "config"
     try:
-        given = msgspec.convert(first if has_description else {}, _Description)
+        header = msgspec.convert(first if has_description else {}, _Description)
     except msgspec.ValidationError as error:
         raise RunError(f'{path} has an invalid row of kind "config": {error}.') from None
     rows = []
     skipped = []
-    for number, line in enumerate(RUN_ROWS.upgrade(lines, given.format, path, given.version), 1):
+    for number, line in enumerate(RUN_ROWS.upgrade(lines, header.format, path, header.version), 1):
         if not line.strip():
             continue
         if row := parse_row(line, f"{path} line {number}"):
@@ -75,20 +75,20 @@ def read_single_file(path: Path) -> Run:
         log(WARNING, text, path, format_list(unknown))
     if not rows:
         raise RunError(f'{path} has no metrics: write a row of kind "evaluation" for each round.')
-    strategy = given.strategy or "FedAvg"
+    strategy = header.strategy or "FedAvg"
     config = RunConfig(
-        version=str(given.version),
+        version=str(header.version),
         training="",
         flower_run=None,
-        runtime=given.runtime,
+        runtime=header.runtime,
         strategy={"name": strategy} if isinstance(strategy, str) else strategy,
-        num_nodes=given.num_nodes,
-        num_slots=given.num_slots or given.num_nodes,
-        num_rounds=given.num_rounds,
+        num_nodes=header.num_nodes,
+        num_slots=header.num_slots or header.num_nodes,
+        num_rounds=header.num_rounds,
         plan_json="",
         nodes=(),
-        parameters=given.parameters,
-        model_bytes=given.model_bytes,
+        parameters=header.parameters,
+        model_bytes=header.model_bytes,
         started="",
         status="finished",
     )
@@ -98,5 +98,5 @@ def read_single_file(path: Path) -> Run:
     if run.segments or not traffic:
         return run
     live = max(config.num_nodes, config.num_slots)
-    whole = SegmentRow(1, last, run.seconds, live, bytes_through_server=traffic)
-    return replace(run, segments=(whole,))
+    segment = SegmentRow(1, last, run.seconds, live, bytes_through_server=traffic)
+    return replace(run, segments=(segment,))

@@ -1,4 +1,7 @@
-"""Export of a run's metrics to TensorBoard event files, with the package tensorboardX."""
+"""Exports a run's metrics to TensorBoard as they arrive, for the option ``tensorboard``.
+
+It needs the optional package tensorboardX.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _FLUSH_S = 5
 
 
 class EventFiles:
-    """Writes the aggregated metrics as scalars by round; those of single nodes are left out.
+    """Writes the aggregated metrics as scalars by round. Per-node metrics are omitted.
 
     Parameters
     ----------
@@ -45,20 +48,20 @@ class EventFiles:
             elif isinstance(row, ServerEvaluationRow):
                 self._add("server-evaluation/", row.metrics, row.round, row.seconds)
             elif isinstance(row, SegmentRow):
-                found = {
+                totals = {
                     "nodes/live": row.live,
                     "bytes/between-clients": row.bytes_between_clients,
                     "bytes/through-server": row.bytes_through_server,
                 }
-                self._add("", found, row.last, row.seconds)
+                self._add("", totals, row.last, row.seconds)
                 for round, distance in row.consensus_distances.items():
                     self._add("", {"consensus-distance": distance}, round, row.seconds)
 
     def _add(self, group: str, metrics: Mapping[str, Any], round: int, seconds: float) -> None:
         for name, value in metrics.items():
             if isinstance(value, int | float):
-                at = self._began + seconds
-                self._writer.add_scalar(f"{group}{name}", value, round, walltime=at)
+                walltime = self._began + seconds
+                self._writer.add_scalar(f"{group}{name}", value, round, walltime=walltime)
 
     def close(self) -> None:
         """Flush and close the file."""

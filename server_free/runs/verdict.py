@@ -1,17 +1,17 @@
-"""The verdict on a run's final model, which the log, the result and the report all show.
+"""The verdict of a run: the reasons, if any, to distrust its final model.
 
-A round lacks a model if any node did not get it, or if a node did not train because it had
-failed. That is mentioned from four rounds on, or if they are most of the run. The count covers
-resumes and simulated networks.
+A run survives failures, so it can finish with a model that lacks some nodes' training.
+:class:`Verdict` holds such findings, and words them for the log, the result and the report.
 
-A node's share of the training is the weight of its updates in the final model. The verdict names
-the nodes whose ``shares`` differ from their ``intended_shares`` by more than a tenth.
-
-A node is not left out if any of its rounds is in the final model, however early. Nor is one that
-was never asked to train, or one without examples under ``weighting="examples"``.
-
-A node that was never asked is named as well, unless sampling explains that: Teleportation has never
-drawn it, or a uniform sample of the same sizes could well have missed so many nodes.
+- A round *lacks a model* if any node did not get it, or if a node did not train because it had
+  failed. The verdict mentions four or more such rounds, or fewer if they are most of the run. The
+  count covers resumes and simulated networks.
+- A node's *share* of the training is the weight of its updates in the final model. The verdict
+  names the nodes whose ``shares`` differ from their ``intended_shares`` by more than a tenth.
+- A node is not *left out* if any of its rounds is in the final model, however early, if it was
+  never asked to train, or if it has no examples under ``weighting="examples"``.
+- A node that was never asked is named as well, unless sampling explains that: Teleportation has
+  never drawn it, or a uniform sample of the same sizes could well have missed so many nodes.
 
 If no model is exchanged, the run warns after its first segment, and no site saves a model.
 Rehearsals give no verdict on the final model. The vectorized simulation has no ``older_round``, no
@@ -33,11 +33,11 @@ from flwr_gossip.server_free.support.logs import format_count, format_list, node
 from flwr_gossip.server_free.support.names import capitalized, naming, node_name
 
 FEW_ROUNDS = 3
-"""So many rounds may lack a model without a word in the verdict, unless they are most of a run."""
+"""The verdict ignores up to this many rounds that lack a model, unless they are most of a run."""
 SHARE_TOLERANCE = 0.1
-"""A node's share of the training may differ from the intended one by this part of it."""
-_MOST_NAMED = 6
-_MOST_SHARES = 2
+"""The tolerated relative deviation of a node's share of the training from its intended share."""
+_MAX_NAMED = 6
+_MAX_SHARES = 2
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -164,24 +164,24 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def _gaps_text(self) -> str:
         nodes, whose = self.missing_nodes, node_list(self.missing_nodes)
         is_one_range = bool(nodes) and max(nodes) - min(nodes) < len(nodes)
-        if len(nodes) > _MOST_NAMED and not is_one_range:
+        if len(nodes) > _MAX_NAMED and not is_one_range:
             whose = f"{len(nodes):,} nodes, most often of {node_list(nodes[:3])}"
         rounds = format_count(f"{self.num_rounds:,}", "round")
         return f"{self.incomplete_rounds:,} of {rounds} lacked the models of {whose}."
 
     def _shares_text(self) -> str:
-        """Name the nodes that count too little; that the others gain then goes without saying."""
+        """Name the underweighted nodes or, only if there are none, the overweighted nodes."""
         pairs = dict(enumerate(zip(self.shares, self.intended_shares, strict=False)))
         uneven = [node for node in self.uneven_nodes if node in pairs]  # it may come from a file
         below = [node for node in uneven if pairs[node][0] < pairs[node][1]]
         nodes = below or uneven
         texts: list[str] = []
-        for node in nodes[:_MOST_SHARES]:
+        for node in nodes[:_MAX_SHARES]:
             real, intended = map(share_text, pairs[node])
-            whole = "" if texts else " of the training"
-            texts.append(f"{node_name(node)} has {real}{whole} instead of {intended}")
-        if rest := nodes[_MOST_SHARES:]:
-            subject = f"{len(rest):,} more nodes have" if rest[1:] else f"{node_list(rest)} has"
+            suffix = "" if texts else " of the training"
+            texts.append(f"{node_name(node)} has {real}{suffix} instead of {intended}")
+        if extra := nodes[_MAX_SHARES:]:
+            subject = f"{len(extra):,} more nodes have" if extra[1:] else f"{node_list(extra)} has"
             texts.append(f"{subject} too {'little' if below else 'much'} as well")
         if texts[1:]:
             texts[-1] = f"and {texts[-1]}"
@@ -207,12 +207,17 @@ def with_shares(
     intended: NDArray[np.float64],
     turns: NDArray[np.float64],
 ) -> Verdict:
-    """Return ``verdict`` with the shares that follow from each node's sums over its ``turns``."""
+    """Return ``verdict`` with the nodes' normalized shares, and the nodes whose share is off.
+
+    ``real`` and ``intended`` are each node's weights summed over the rounds, and ``turns`` is the
+    number of rounds in which it was meant to train.
+    """
     if not (real.any() and intended.any()):
         return verdict
     real, intended = real / real.sum(), intended / intended.sum()
     gaps = np.abs(real - intended).round(9)
-    # As with missing models, a few trainings are not worth a word. Rounding must not decide that.
+    # As with missing models, tolerate the weight of a few local updates. The 1e-9 keeps rounding
+    # errors from deciding.
     allowed = intended * np.maximum(SHARE_TOLERANCE, FEW_ROUNDS / np.maximum(turns, 1.0))
     uneven = np.flatnonzero(gaps > allowed + 1e-9).tolist()
     return msgspec.structs.replace(

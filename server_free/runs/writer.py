@@ -1,4 +1,8 @@
-"""Writing of run folders; see :mod:`.reader` for their content."""
+"""Creates, locks and writes run folders, the on-disk records of runs.
+
+A folder has ``config.json``, the append-only ``metrics.jsonl`` and the final model; see
+:mod:`.reader`. Writing is best-effort: a full disk causes a warning, and the training goes on.
+"""
 
 from __future__ import annotations
 
@@ -65,9 +69,9 @@ class RunFolder:
 
     Parameters
     ----------
-    wanted : Path
-        The folder, if it does not exist or is empty; otherwise ``wanted-2``, ``wanted-3`` and so
-        on, so that no run overwrites another.
+    requested : Path
+        The folder, if it does not exist or is empty; otherwise ``path-2``, ``path-3`` and so on, so
+        that no run overwrites another.
 
     Raises
     ------
@@ -75,13 +79,13 @@ class RunFolder:
         If the folder cannot be created or is not writable.
     """
 
-    def __init__(self, wanted: Path) -> None:
+    def __init__(self, path: Path) -> None:
         self._is_released = False
         try:
-            self.path, self._lock = _create_and_lock(wanted)
+            self.path, self._lock = _create_and_lock(path)
         except OSError as error:
             raise RunError(
-                f"folder is {str(wanted)!r}, which cannot be used: {error.strerror or error}. Give "
+                f"folder is {str(path)!r}, which cannot be used: {error.strerror or error}. Give "
                 'a writable folder, or folder="" to write nothing.'
             ) from None
 
@@ -98,14 +102,14 @@ class RunFolder:
                 self.path.rmdir()
 
 
-def claim(wanted: Path | None, required: bool = False) -> RunFolder | None:
-    """Return the run folder at ``wanted``, or None if it cannot be used.
+def claim(path: Path | None, required: bool = False) -> RunFolder | None:
+    """Create and lock a run folder at ``path``; return None if that fails or there is no path.
 
-    That is a warning, since a run goes on without a folder. If it is ``required``, raises
-    ``RunError`` instead.
+    A failure only logs a warning, since a run can go on without a folder. If the folder is
+    ``required``, raises ``RunError`` instead.
     """
     try:
-        return RunFolder(wanted) if wanted else None
+        return RunFolder(path) if path else None
     except RunError as error:
         if required:
             raise
@@ -126,9 +130,9 @@ def is_held(folder: Path) -> bool | None:
     return False
 
 
-def _create_and_lock(wanted: Path) -> tuple[Path, FolderLock | None]:
+def _create_and_lock(requested: Path) -> tuple[Path, FolderLock | None]:
     for number in range(1, _MAX_ATTEMPTS):
-        path = wanted if number == 1 else wanted.with_name(f"{wanted.name}-{number}")
+        path = requested if number == 1 else requested.with_name(f"{requested.name}-{number}")
         path.mkdir(parents=True, exist_ok=True)
         if not os.listdir(path):
             try:
@@ -182,9 +186,9 @@ class RunWriter:
     ) -> bool:
         """Write the final model, which ``model`` returns, with its metadata, unless it is empty.
 
-        See :class:`.ModelInfo`. By default the ``digest`` is computed; ``about`` are further
-        metadata. It is tried also after another failure, since a disk may have space again.
-        Returns False if it could not be written.
+        See :class:`.ModelInfo`. By default the ``digest`` is computed; ``about`` is further
+        metadata. The write is attempted even after an earlier failure, since the disk may have
+        space again. Returns False if it fails.
         """
         try:
             if not (arrays := model()):
@@ -231,7 +235,7 @@ class RunWriter:
 
     @contextmanager
     def _reported(self) -> Iterator[None]:
-        """Report the first failure in the block, and end the block at any."""
+        """Suppress any exception in the block, and log only the writer's first failure."""
         try:
             yield
         except Exception as error:  # any error, because the run matters more than its record

@@ -41,13 +41,13 @@ def aggregate(
     for key in dict.fromkeys(key for node in nodes for key in node):
         if key == weighted_by_key:
             continue
-        having = [node for node in nodes if key in node]
-        values = [node[key] for node in having]
+        reporters = [node for node in nodes if key in node]
+        values = [node[key] for node in reporters]
         if len({len(value) if isinstance(value, list) else -1 for value in values}) > 1:
             log(WARNING, "metric %r is left out: its values differ in length between nodes.", key)
             continue
         merged[key] = _mean(values, [1.0] * len(values))
-        weights = [node.get(weighted_by_key) for node in having]
+        weights = [node.get(weighted_by_key) for node in reporters]
         examples = [float(w) for w in weights if isinstance(w, int | float) and w >= 0]
         if len(examples) == len(values) and sum(examples) > 0:
             merged.setdefault(f"{key}-weighted", _mean(values, examples))
@@ -63,7 +63,7 @@ def aggregate(
 def with_examples(
     nodes: Sequence[Mapping[str, Any]], weighted_by_key: str
 ) -> Sequence[Mapping[str, Any]]:
-    """Return the metrics of the nodes that do not report 0 examples, or all if there are none."""
+    """Drop the nodes that report nothing or 0 examples, unless no node would remain."""
     return [node for node in nodes if node and node.get(weighted_by_key) != 0] or nodes
 
 
@@ -75,6 +75,6 @@ def has_nan(value: Any) -> bool:
 def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     if isinstance(values[0], list):
         return [_mean(column, weights) for column in zip(*values, strict=True)]
-    terms = [(v, w) for v, w in zip(values, weights, strict=True) if not math.isnan(v)]
-    total = sum(w for _, w in terms)
-    return float(sum(v * w for v, w in terms) / total) if total else math.nan
+    pairs = [(v, w) for v, w in zip(values, weights, strict=True) if not math.isnan(v)]
+    total = sum(w for _, w in pairs)
+    return float(sum(v * w for v, w in pairs) / total) if total else math.nan

@@ -1,4 +1,8 @@
-"""Sums up the reasons of failures and of missing models, so that the log tells each cause once."""
+"""Groups similar error messages, so that the ServerApp logs each cause only once.
+
+A *reason* is a node's text about a failure or a missing model. Its *cause* is that text without the
+details that vary, such as numbers and addresses.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,11 @@ _DETAILS = re.compile(
     r"|(?<=own peer) at '[^']*'( does not answer) \(.*"
     r"|(?<=the peer says) about the model of round [^:]*"
 )
-"""The errors of gRPC itself, and the id of a model. The groups are kept."""
+"""Matches gRPC's own error texts, and the id of a model. The captured groups are kept."""
 
 
 def cause_of(reason: str) -> str:
-    """Return a text that similar reasons share: they differ in nodes, rounds, sizes, ..."""
+    """Return the grouping key of a reason, which ignores nodes, rounds, sizes and the like."""
     return _NUMBER.sub("#", without_details(reason))
 
 
@@ -38,13 +42,13 @@ def by_cause(reasons: Iterable[tuple[int, str]]) -> list[tuple[Sequence[int], Se
 def summary(reasons: Sequence[str], when: str = "") -> str:
     """Return the reasons of one cause as one text, such as "rounds 2 and 3: the disk is full".
 
-    ``when`` stands for the rounds if the reasons do not begin with theirs.
+    ``when`` is the prefix to use if no reason begins with its round.
     """
     rounds = [int(round) for reason in reasons for round in _ROUND.findall(reason)]
     if rounds:
         when = numbered("round", rounds)
     text = without_details(reasons[0])
-    # An evaluation may be that of the round before the ones that were ordered with it.
+    # An evaluation gets no prefix: it may belong to the round before the rounds of its order.
     return f"{when}: {text}" if when and not text.startswith("evaluation: ") else text
 
 

@@ -1,8 +1,8 @@
-"""Lets a child process import the same modules as this one, whatever files the app has.
+"""Makes a child process, such as a peer or a Ray worker, import the same modules as its parent.
 
 Flower puts the app's folder first in ``sys.path`` after it has imported ``logging``, ``numpy`` and
-many others, so an app may have files with those names. A new process that merely got our
-``sys.path`` would import these files instead.
+many others, so an app may have files with those names. In a new process that merely got our
+``sys.path``, these files would shadow the real modules.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ import_module(sys.argv.pop(1)).main()
 def main_command(module: str, *arguments: str) -> list[str]:
     """Return the command for a Python process that calls ``main()`` of ``module``.
 
-    The child takes each package that this process has imported from the same folder, unless it has
-    a name of the standard library. It looks for others on Python's default path, and only then on
-    our ``sys.path``.
+    The child imports each package that this process has imported from the same folder, except for
+    names of the standard library. It looks for other packages on Python's default path, and only
+    then on our ``sys.path``.
     """
     origins = {
         name: folder for name, folder in _origins().items() if name not in sys.stdlib_module_names
@@ -52,8 +52,9 @@ def main_command(module: str, *arguments: str) -> list[str]:
 def without_shadowing(folders: Sequence[str]) -> list[str]:
     """Order folders for the ``PYTHONPATH`` of a child whose command we cannot choose.
 
-    A folder that would hide a module that this process has imported moves behind that module's
-    folder. Installed packages keep their place, since they are meant to replace other versions.
+    A folder that would shadow a module imported by this process moves behind that module's folder.
+    Folders of installed packages keep their position, since they are meant to replace other
+    versions.
     """
     origins, ordered = _origins(), list(dict.fromkeys(folders))
     for folder in folders:

@@ -1,6 +1,7 @@
-"""Keeps control characters out of the lines that other code logs, such as Flower's strategies.
+"""Guards against log injection by escaping control characters in other code's log records.
 
-They quote the errors and metrics of clients as they are. This package's own lines are safe anyway.
+Flower's strategies, for example, log clients' errors and metrics verbatim, so a client could send
+escape sequences to the terminal. This package's own log lines are already escaped.
 """
 
 from __future__ import annotations
@@ -22,27 +23,27 @@ def escaped_logs() -> Iterator[None]:
 
     Line breaks and tabs stay, and so do the colours in the app's own format strings.
     """
-    make = logging.getLogRecordFactory()
+    factory = logging.getLogRecordFactory()
 
     def make_escaped(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        return _escaped(make(*args, **kwargs))
+        return _escape_record(factory(*args, **kwargs))
 
     logging.setLogRecordFactory(make_escaped)
     try:
         yield
     finally:
-        logging.setLogRecordFactory(make)
+        logging.setLogRecordFactory(factory)
 
 
-def _escaped(record: logging.LogRecord) -> logging.LogRecord:
-    """Return the record. A harmless one keeps its arguments, which filters may read."""
+def _escape_record(record: logging.LogRecord) -> logging.LogRecord:
+    """Escape a record in place. A harmless record keeps its arguments, which filters may read."""
     if record.exc_info:  # a formatter takes this text instead of making its own
         traceback = logging.Formatter().formatException(record.exc_info)
         if (safe := printable(traceback, "\n\t")) != traceback:
             record.exc_text = safe
     try:
         text = record.getMessage()
-    except Exception:  # the handler reports it; here it would reach the caller
+    except Exception:  # let the handler report it; raising here would reach the caller
         return record
     is_apps_format = isinstance(record.msg, str) and not is_from_packages(record)
     colours = _COLOUR.findall(record.msg) if is_apps_format else []

@@ -1,4 +1,8 @@
-"""Reads and sets the state of the random generators that a project's code may use."""
+"""Saves and restores the state of the random generators that a project's code may use.
+
+It supports ``random``, numpy, PyTorch, TensorFlow and Keras, for example for checkpoints. The last
+three are never imported here, only looked up in ``sys.modules``.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +19,14 @@ _TORCH_WORDS = slice(3, 627)
 
 def global_generators() -> dict[str, Any]:
     """Return the global generators of the libraries that are imported, by name."""
-    found = {"random": vars(random)["_inst"], "numpy": vars(np.random.mtrand)["_rand"]}
+    generators = {"random": vars(random)["_inst"], "numpy": vars(np.random.mtrand)["_rand"]}
     torch = getattr(sys.modules.get("torch"), "default_generator", None)
-    return found if torch is None else found | {"torch": torch}
+    return generators if torch is None else generators | {"torch": torch}
 
 
 def generator_kinds() -> tuple[type, ...]:
-    """Return the classes of generators, of the libraries that are imported."""
-    places = [
+    """Return the generator classes of the libraries that are already imported."""
+    locations = [
         ("random", "Random"),
         ("numpy.random", "RandomState"),
         ("numpy.random", "Generator"),
@@ -31,7 +35,7 @@ def generator_kinds() -> tuple[type, ...]:
         ("tensorflow.python.ops.stateful_random_ops", "Generator"),
         ("keras.src.random.seed_generator", "SeedGenerator"),
     ]
-    kinds = (getattr(sys.modules.get(module), name, None) for module, name in places)
+    kinds = (getattr(sys.modules.get(module), name, None) for module, name in locations)
     return tuple(kind for kind in kinds if isinstance(kind, type))
 
 
@@ -49,7 +53,7 @@ def state_of(generator: Any) -> Any:
 
 
 def set_state(generator: Any, state: Any) -> None:
-    """Give a generator a result of :func:`state_of`, in which lists may replace sequences."""
+    """Restore a ``state`` from :func:`state_of`. Its sequences may have become lists."""
     if isinstance(generator, random.Random):
         generator.setstate((state[0], tuple(state[1]), state[2]))
     elif isinstance(generator, np.random.RandomState):
@@ -63,9 +67,9 @@ def set_state(generator: Any, state: Any) -> None:
 
 
 def fill_torch_state(generator: Any, entropy: int | None = None) -> None:
-    """Fill the state of a generator of PyTorch on the CPU, where a seed gives it only 32 bits.
+    """Randomize the whole state of a PyTorch CPU generator, which a seed gives only 32 bits.
 
-    The default is 128 bits from the operating system. ``initial_seed()`` stays as it is.
+    ``entropy`` defaults to 128 bits from the operating system. ``initial_seed()`` is unchanged.
     """
     state = state_of(generator)
     if len(state) == _TORCH_BYTES:
@@ -74,7 +78,7 @@ def fill_torch_state(generator: Any, entropy: int | None = None) -> None:
 
 
 def bits_of(generator: np.random.Generator | np.random.BitGenerator) -> Any:
-    """Return the part of a numpy generator that has its state."""
+    """Return the bit generator, which holds the state of a numpy generator."""
     return generator.bit_generator if isinstance(generator, np.random.Generator) else generator
 
 

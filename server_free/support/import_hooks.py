@@ -1,4 +1,7 @@
-"""Calls a function as soon as a project's code has imported a library."""
+"""A post-import hook, which calls a function as soon as a project's code has imported a library.
+
+This lets us patch Opacus or seed PyTorch without importing them ourselves.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,12 @@ class ImportHook:
     on_import: Callable[[], None]
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """Return the module's spec, with a loader that makes the call."""
+        """Return the module's spec, with a loader that calls ``on_import`` after executing it."""
         if name != self.module:
             return None
         # The finder of an editable install comes after Python's own.
-        later = dropwhile(lambda one: one is not PathFinder, sys.meta_path)
-        specs = filter(None, (one.find_spec(name, path) for one in later))
+        later = dropwhile(lambda finder: finder is not PathFinder, sys.meta_path)
+        specs = filter(None, (finder.find_spec(name, path) for finder in later))
         spec = PathFinder.find_spec(name, path) or next(specs, None)
         if spec is None or spec.loader is None:
             return None

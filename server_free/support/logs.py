@@ -22,7 +22,7 @@ BYTES_PER_MBIT = 125_000
 DEADLINE_ADVICE = "Let all sites end their local update after the same time; see docs/go-faster.md."
 """The remedy for a site that trains slowly. It does nothing for a slow link."""
 _MAX_RANGES = 8
-_OF_THE_PACKAGES = re.compile(r"[/\\]flwr(_gossip)?[/\\]")
+_PACKAGE_PATH = re.compile(r"[/\\]flwr(_gossip)?[/\\]")
 # Also the marks that reverse the direction of text, and surrogates, which cannot be encoded.
 _CONTROL = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
@@ -32,13 +32,13 @@ _CONTROL = re.compile(
 def printable(text: object, keep: str = "") -> str:
     """Return text that is safe for a terminal: control characters are written as escapes.
 
-    ``keep`` are those that stay, such as the line breaks of a traceback.
+    ``keep`` lists the characters to leave unescaped, such as the line breaks of a traceback.
     """
     return _CONTROL.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], str(text))
 
 
 def without_colour(text: str) -> str:
-    """Return the output of a program without its codes for colours."""
+    """Strip the ANSI colour codes from a program's output."""
     return re.sub(r"\x1b\[[0-9;]*m", "", text)
 
 
@@ -52,7 +52,7 @@ def log(level: int, text: str, *args: object, exc_info: BaseException | None = N
 
 def is_from_packages(record: logging.LogRecord) -> bool:
     """Return True for a line that Flower or this package has logged, and not the user's code."""
-    return bool(_OF_THE_PACKAGES.search(record.pathname))
+    return bool(_PACKAGE_PATH.search(record.pathname))
 
 
 def warn_once(
@@ -64,18 +64,18 @@ def warn_once(
         log(level, text, *args)
 
 
-def sanitize(text: str, most: int = 64) -> str:
-    """Return text from another machine as one printable line of at most ``most`` characters."""
-    cut = text if len(text) <= most else f"{text[:most]}..."
-    return cut if cut.isprintable() and cut else ascii(cut)
+def sanitize(text: str, max_chars: int = 64) -> str:
+    """Return text from another machine as one printable line, truncated after ``max_chars``."""
+    short = text if len(text) <= max_chars else f"{text[:max_chars]}..."
+    return short if short.isprintable() and short else ascii(short)
 
 
 def format_list(names: Sequence[str], most: int = 5) -> str:
     """Return "a, b and c", or "a, b and 7 others"."""
-    shown = list(names)
+    parts = list(names)
     if len(names) > most + 1:
-        shown[most:] = [f"{len(names) - most:,} others"]
-    return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)
+        parts[most:] = [f"{len(names) - most:,} others"]
+    return " and ".join([", ".join(parts[:-1]), parts[-1]] if len(parts) > 1 else parts)
 
 
 def rounds_text(first: int, last: int) -> str:
@@ -91,7 +91,7 @@ def node_list(nodes: Iterable[int]) -> str:
 
 
 def numbered(noun: str, numbers: Iterable[int]) -> str:
-    """Return numbered things as text, as :func:`node_list` does for nodes."""
+    """Return a text such as "rounds 0, 2 and 5 to 9", with consecutive numbers as ranges."""
     indices = sorted(set(numbers))
     texts: list[str] = []
     for _, group in groupby(enumerate(indices), lambda pair: pair[1] - pair[0]):
@@ -125,18 +125,18 @@ def time_text(seconds: float) -> str:
 
 
 def _two_units(count: int, per_large: int, large: str, small: str) -> str:
-    whole, rest = divmod(count, per_large)
-    return f"{whole:,} {large} {rest} {small}" if rest else f"{whole:,} {large}"
+    num_large, num_small = divmod(count, per_large)
+    return f"{num_large:,} {large} {num_small} {small}" if num_small else f"{num_large:,} {large}"
 
 
 def size_text(count: float) -> str:
     """Return a number of bytes with a suitable unit, such as ``"1.5 MB"``."""
     units = ("B", "kB", "MB", "GB", "TB", "PB")
-    place = 0
-    while count >= 999.5 and place < len(units) - 1:
+    exponent = 0
+    while count >= 999.5 and exponent < len(units) - 1:
         count /= 1000
-        place += 1
-    return f"{count:.3g} {units[place]}"
+        exponent += 1
+    return f"{count:.3g} {units[exponent]}"
 
 
 class WaitLog:
@@ -157,12 +157,12 @@ class WaitLog:
         self._began = time.monotonic()
         self._next_s = self._expected_s + WAIT_S
 
-    def update(self, what: str) -> None:
-        """Log ``what``, such as "still waiting for node 3", and the duration, if a line is due."""
+    def update(self, message: str) -> None:
+        """Log ``message``, such as "still waiting for node 3", with the duration, if it is due."""
         waited = time.monotonic() - self._began
         if waited >= self._next_s:
             self._next_s = 2 * waited
-            log(logging.INFO, "%s after %s", what, time_text(waited))
+            log(logging.INFO, "%s after %s", message, time_text(waited))
 
 
 class RateLimitedLog:
@@ -171,7 +171,7 @@ class RateLimitedLog:
     Parameters
     ----------
     level : int (default: WARNING)
-        The level of its lines. It is DEBUG for the details of what the ServerApp sums up.
+        The level of its lines. DEBUG is for details of problems that the ServerApp summarizes.
     """
 
     def __init__(self, level: int = logging.WARNING) -> None:

@@ -1,11 +1,12 @@
-"""The names of a run's nodes, for every text that people read.
+"""Display names of nodes, for logs, errors and reports.
 
-A site with a ``peer-name`` is called by it, and any other node by its number. A run keeps its names
-in a block of :func:`naming`, as does the code that shows a run folder or a result. So a function
-that writes about a node needs only its number.
+A site with a ``peer-name`` is called by that name, and any other node by its number. A run sets its
+names in a context variable with :func:`naming`, as does the code that shows a run folder or a
+result. So a function that writes about a node needs only its number. An *identity* is the stored
+description of a node, such as "peer-name 'berlin'" or "partition-id 3".
 
-Clients get the names only for their logs. The reasons that they and their peers report have
-numbers, and are stored that way; :func:`with_names` prepares them for display.
+Clients get the names only for their logs. The error texts (*reasons*) that clients and peers report
+use node numbers, and are stored that way; :func:`with_names` substitutes the names for display.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from contextvars import ContextVar
 
 _PREFIX = "peer-name "
 _MAX_NAME = 100
-# Only the phrases of clients and peers: in the error of a user's code, a node may be anything.
+# Match only phrases that clients and peers write: in a user's error, "node" may mean anything.
 _IN_REASON = re.compile(
     r"(?:(?<=the model of )|(?<=the peer of )|(?<=the update of )|(?<=the relay \()"
     r"|(?<=the certificate of )|(?<=not reached from )|(?<=does not reach )"
@@ -33,7 +34,7 @@ _names: ContextVar[dict[int, str] | None] = ContextVar("names", default=None)
 
 
 def identity_of(name: str) -> str:
-    """Return the site with this name as a roster and a run folder store it."""
+    """Return the identity under which a roster and a run folder store the site ``name``."""
     return f"{_PREFIX}{name!r}"
 
 
@@ -50,13 +51,14 @@ def names_in(identities: Iterable[str]) -> dict[int, str]:
 @contextmanager
 def naming(names: Mapping[int, str]) -> Iterator[None]:
     """Use these names in the block, in this thread."""
-    before, own = _names.get(), dict(names)
-    _names.set(own)
+    previous, current = _names.get(), dict(names)
+    _names.set(current)
     try:
         yield
     finally:
-        if _names.get() is own:  # the garbage collector may close an abandoned run during another
-            _names.set(before)
+        # The garbage collector may close an abandoned run while another run is active.
+        if _names.get() is current:
+            _names.set(previous)
 
 
 def current_names() -> dict[int, str]:
@@ -84,12 +86,12 @@ def short_name(node: int) -> str:
 
 
 def capitalized(text: str) -> str:
-    """Return a text that begins with nodes as the start of a sentence. A name keeps its case."""
+    """Capitalize a leading "node 3" or "nodes 3 ..." to start a sentence. Names keep their case."""
     return re.sub(r"^n(?=odes? \d)", "N", text)
 
 
 def with_names(text: str) -> str:
-    """Return a text that quotes the reasons of clients or peers, with names for their numbers."""
+    """Replace node numbers with names in the reasons of clients or peers that ``text`` quotes."""
     if not current_names():
         return text
-    return _IN_REASON.sub(lambda found: node_name(int(found[1])), text)
+    return _IN_REASON.sub(lambda match: node_name(int(match[1])), text)

@@ -1,7 +1,7 @@
-"""Replaces functions of other packages for the length of a block.
+"""Temporary monkey-patching of other packages, such as Flower, in ``with`` blocks.
 
-Several blocks may be open at once, in any threads, and end in any order. So a target is patched
-once, until the last block that needs it ends.
+Several blocks may be open at once, in any threads, and end in any order. So patches are
+reference-counted: the first block for a target applies the patch, and the last one undoes it.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _undo: dict[Hashable, Undo] = {}
 
 @contextmanager
 def shared(target: Hashable, apply: Callable[[], Undo]) -> Iterator[None]:
-    """Call ``apply`` for the first block of this target, and its result after the last one."""
+    """Call ``apply`` for a target's first block, and the undo that it returns after the last."""
     with _lock:
         _num_blocks[target] += 1
     try:
@@ -61,14 +61,15 @@ def entered(entries: list[T], entry: T) -> Iterator[None]:
     finally:
         with _lock:
             # By identity, since a user's strategy may define equality.
-            del entries[[id(one) for one in entries].index(id(entry))]
+            del entries[[id(other) for other in entries].index(id(entry))]
 
 
 def wrapped(function: FunctionType, wrapper: Wrapper) -> AbstractContextManager[None]:
     """Pass each call of ``function`` in the block to ``wrapper``.
 
     Replacing an attribute would come too late: in ``FedAvg().start(InProcessGrid(...))``, Python
-    looks up ``start`` before the grid exists. So the function stays, and only its code is replaced.
+    looks up ``start`` before the grid exists. So the function object stays, and only its
+    ``__code__`` is replaced.
     """
     return shared(function, partial(_wrap, function, wrapper))
 
@@ -79,7 +80,7 @@ def _wrap(function: FunctionType, wrapper: Wrapper) -> Undo:
     )
     original.__kwdefaults__ = function.__kwdefaults__
     update_wrapper(original, function)
-    original.__dict__ = dict(vars(function))  # without the __wrapped__ that this has added
+    original.__dict__ = dict(vars(function))  # drops the __wrapped__ that update_wrapper added
     # Another thread may call the function at any moment, so the code changes last.
     forwarded = {"_flwr_gossip_wrapper": partial(wrapper, original)}
     function.__kwdefaults__ = (original.__kwdefaults__ or {}) | forwarded
@@ -97,9 +98,9 @@ def _restore(function: FunctionType, original: FunctionType) -> None:
 
 @cache
 def _forwarder(num_free: int) -> CodeType:
-    """Return code that calls the wrapper. Python wants as many free variables as it replaces."""
+    """Return code that calls the wrapper. It needs as many free variables as the old code."""
     free = ", ".join(f"free_{number}" for number in range(num_free))
     code = compile(_FORWARDER.format(free=free), "<flwr-gossip>", "exec")
     while code.co_name != "wrapped":
-        code = next(one for one in code.co_consts if isinstance(one, CodeType))
+        code = next(const for const in code.co_consts if isinstance(const, CodeType))
     return code

@@ -1,7 +1,7 @@
-"""Figures and picture files, shared by all plots, and the plotter of learning curves.
+"""Matplotlib helpers that the plots share: creating and saving figures, and learning curves.
 
-matplotlib is imported late, since that takes long. pyplot is avoided because of its global state:
-it could open windows, keep figures in memory or interfere with the caller's own figures.
+matplotlib is imported lazily, since its import is slow. pyplot is avoided because of its global
+state: it could open windows, keep figures in memory or interfere with the caller's own figures.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ def check_picture(path: Path) -> None:
 def save_picture(figure: Figure, path: Path) -> None:
     """Write the figure to ``path`` atomically; the suffix selects the format."""
     check_picture(path)
-    drawn = BytesIO()
-    figure.savefig(drawn, format=path.suffix[1:].lower())
+    buffer = BytesIO()
+    figure.savefig(buffer, format=path.suffix[1:].lower())
     try:
-        write_atomic(path, [drawn.getbuffer()], mode=FOR_ALL)
+        write_atomic(path, [buffer.getbuffer()], mode=FOR_ALL)
     except OSError as error:
         raise PlanError(f"{path} cannot be written: {error.strerror}.") from error
 
@@ -60,9 +60,9 @@ def new_figure(width: float, height: float) -> Figure:
     return figure
 
 
-def color_of(place: int) -> str:
-    """Return the colour of the curve with index ``place``; colours repeat after eight."""
-    return _COLORS[place % len(_COLORS)]
+def color_of(index: int) -> str:
+    """Return the colour of the curve with this index; colours repeat after eight."""
+    return _COLORS[index % len(_COLORS)]
 
 
 def plot_curve(
@@ -81,7 +81,7 @@ def plot_curve(
 
 
 def style_chart(axes: Axes) -> None:
-    """Give a chart of learning curves its look: no frame, and grey numbers and level lines."""
+    """Style a chart of learning curves: no frame, grey tick labels and horizontal grid lines."""
     axes.spines[:].set_visible(False)
     axes.tick_params(which="both", length=0, pad=6, labelcolor=GREY, labelsize=11)
     axes.grid(axis="y", color=GREY, alpha=0.4, linewidth=0.6)

@@ -1,9 +1,10 @@
-"""Reproducible random numbers: a function of a seed, a round and a purpose.
+"""Counter-based random numbers, which are a pure function of a seed, a round and a purpose.
 
-All nodes must draw the same numbers, whatever their processor and library versions. The bits come
-from Philox4x64-10 (Salmon et al. 2011), whose stream numpy guarantees. The functions here derive
-everything else by integer arithmetic, comparisons and exact products. They avoid functions such as
-the logarithm, whose last bit differs between platforms.
+Nodes compute random schedules and topologies independently, so all must draw the same numbers,
+whatever their processor and library versions. The bits come from Philox4x64-10 (Salmon et al.
+2011), whose stream numpy guarantees. The functions here derive everything else by integer
+arithmetic, comparisons and exact products. They avoid functions such as the logarithm, whose last
+bit differs between platforms.
 """
 
 from __future__ import annotations
@@ -62,12 +63,12 @@ def sample(seed: int, round: int, population: int, count: int, purpose: str) -> 
     This is a Fisher-Yates shuffle of a virtual list, of which only the changed entries are stored.
     """
     bits = iter_words(random_words(seed, round, purpose))
-    moved: dict[int, int] = {}
+    swapped: dict[int, int] = {}
     drawn = []
-    for place in range(count):
-        other = place + randbelow(bits, population - place)
-        drawn.append(moved.get(other, other))
-        moved[other] = moved.get(place, place)
+    for index in range(count):
+        other = index + randbelow(bits, population - index)
+        drawn.append(swapped.get(other, other))
+        swapped[other] = swapped.get(index, index)
     return drawn
 
 
@@ -87,7 +88,7 @@ def uniforms(stream: Words, count: int) -> NDArray[np.float64]:
 
 def check_seed(seed: int) -> int:
     """Return the seed; raises ``PlanError`` unless it is an integer from 0 to 2^63 - 1."""
-    given = as_int(seed)
-    if given is None or not 0 <= given < 1 << 63:
+    number = as_int(seed)
+    if number is None or not 0 <= number < 1 << 63:
         raise PlanError(f"seed must be an integer between 0 and 2^63 - 1, got {seed!r}.")
-    return given
+    return number

@@ -1,4 +1,7 @@
-"""Splits the commands that users write, and quotes those that they paste."""
+"""Shell splitting and quoting that also works on Windows, where paths contain backslashes.
+
+It splits the commands that users write, and quotes the commands that we print for users to paste.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +11,19 @@ from collections.abc import Iterable
 
 from .platforms import is_windows
 
-_KEPT = "\ud800"  # hides a backslash from shlex; no valid text has it
+_BACKSLASH_MARK = "\ud800"  # hides a backslash from shlex; valid text never contains it
 
 
 def split_command(command: str) -> list[str]:
     """Split like ``shlex.split``, but keep the backslashes of paths on Windows.
 
-    There they escape only a pair of double quotes, so a quoted path may end with a backslash.
+    On Windows, backslashes escape only a pair of double quotes, so a quoted path may end with a
+    backslash.
     """
     if is_windows():
-        command = command.replace("\\", _KEPT)
+        command = command.replace("\\", _BACKSLASH_MARK)
         command = re.sub(r'\ud800"(?!\s)([^"]*)\ud800"', r'\\"\1\\"', command)
-    return [word.replace(_KEPT, "\\") for word in shlex.split(command)]
+    return [word.replace(_BACKSLASH_MARK, "\\") for word in shlex.split(command)]
 
 
 def keep_backslashes(command: str) -> str:

@@ -1,7 +1,8 @@
-"""The reader of tables as people save them: edge lists, traces and measured losses.
+"""A lenient CSV parser for users' files: edge lists, traces and measured losses.
 
-It accepts whatever has only one meaning. Anything else is a ``PlanError`` with the file, the line
-and the cause. These forms are accepted:
+Such files come from spreadsheets and scripts in any locale, so :class:`Table` detects the header,
+the separator and the decimal mark. It accepts whatever is unambiguous. Anything else is a
+``PlanError`` with the file, the line and the cause. These forms are accepted:
 
 - Separators: commas, semicolons, tabs, vertical bars and spaces.
 - The header: any order, letter case and punctuation, within the first 1,000 lines.
@@ -22,9 +23,9 @@ These are errors:
   Move the row, or rename a column.
 - A workbook, an archive or a pickle. Save it as CSV.
 
-Only a spreadsheet's errors, in English and the common translations, are told from comments;
-``#WHY? 3 nodes`` is skipped. In measured losses, the last of two columns of one name counts, and a
-further column may begin with ``#``; both give a warning.
+A line that begins with ``#``, such as ``#WHY? 3 nodes``, is a comment, unless it begins with a
+spreadsheet's error code in English or a common translation. In measured losses, the last of two
+columns of one name counts, and a further column may begin with ``#``; both give a warning.
 """
 
 from __future__ import annotations
@@ -65,8 +66,9 @@ _WORDS = re.sub(
 )
 ERROR_CELL = re.compile(rf'#(?:{_WORDS})|##+(?="?[,;\t|]"?\d)')
 COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?(\s*[,;\t|]|\s+[\d#]))#')
-_NOTE = re.compile(r'(?<=[^,;|#"])#.*|^%.*')  # a comment in a table without a header
-_REST = re.compile(r"[-+.]?\d|inf|seed=")  # how a cell begins that a comma has cut off or moved
+_BARE_COMMENT = re.compile(r'(?<=[^,;|#"])#.*|^%.*')  # a comment in a table without a header
+# the start of a cell that a stray comma split off or shifted
+_SHIFTED = re.compile(r"[-+.]?\d|inf|seed=")
 _LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
 AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?")
@@ -74,7 +76,7 @@ _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.
 
 @dataclass(slots=True)
 class Row:
-    """A row of a table, with the number of its line from 1."""
+    """A row of a table, with its line number, counted from 1."""
 
     table: Table
     line: int
@@ -85,18 +87,18 @@ class Row:
         return self.cells[self.table.places[column]]
 
     def number(self, column: str, *, whole: bool = False) -> float:
-        """Return the number in a cell, or NaN; raise ``PlanError`` if it could be two numbers."""
+        """Return a cell's number, or NaN; raise ``PlanError`` if it is ambiguous, like 1,250."""
         text = self.text(column)
-        unclear = AMBIGUOUS.fullmatch(text)
-        if unclear and not self.table.is_decimal_mark(unclear[1], column, whole):
-            thousands = text.replace(unclear[1], "")
+        match = AMBIGUOUS.fullmatch(text)
+        if match and not self.table.is_decimal_mark(match[1], column, whole):
+            thousands = text.replace(match[1], "")
             raise self.error(
                 column, f"an unambiguous number: {thousands} or, with decimals, {text}0"
             )
         return parse_number(text)[0]
 
     def whole(self, column: str) -> int | None:
-        """Return the whole number from 0 in a cell, such as 3 or 3.0; None if it has none."""
+        """Return the non-negative integer in a cell, such as 3 or 3.0; None if it has none."""
         value = self.number(column, whole=True)
         return int(value) if value >= 0 and value.is_integer() else None
 
@@ -111,7 +113,7 @@ class Row:
 
 
 class Table:
-    """The rows of a text, found by the names of their columns.
+    """The rows of a CSV-like text, with cells accessible by column name.
 
     Parameters
     ----------
@@ -122,9 +124,9 @@ class Table:
     columns : sequence of str
         The columns to read. Without a header, they are the first cells of each row.
     synonyms : sequence of sequences of str
-        For tables that need no header: other names that one may have for the columns.
+        Alternative names for ``columns``. Pass them only for tables whose header is optional.
     tolerant : bool
-        Whether to read short rows, and doubtful ones with a warning, as files of losses may have.
+        Whether to accept short rows, and doubtful rows with a warning, as files of losses need.
 
     Attributes
     ----------
@@ -147,7 +149,7 @@ class Table:
         self._text = text
         self.header: list[str] = []
         self.separator = ""
-        self.places = {column: place for place, column in enumerate(columns)}
+        self.places = {column: index for index, column in enumerate(columns)}
         self._header_line = 0
         self._find_header(columns, synonyms)
 
@@ -170,9 +172,9 @@ class Table:
         if not self.header:
             # The line that has most of the names was probably meant as the header.
             number, line = max(
-                (one for one in self._top() if one[1].strip()),
-                key=lambda one: sum(
-                    column_key(column) in column_key(one[1]) for column in self.places
+                (numbered for numbered in self._top() if numbered[1].strip()),
+                key=lambda numbered: sum(
+                    column_key(column) in column_key(numbered[1]) for column in self.places
                 ),
                 default=(1, "(none)"),
             )
@@ -184,21 +186,21 @@ class Table:
 
     def is_decimal_mark(self, mark: str, column: str, whole: bool) -> bool:
         """Return whether the mark in a number such as 1.234 surely does not separate thousands."""
-        shown = set().union(*self._marks.values())
-        if not shown <= {mark}:
+        seen_marks = set().union(*self._marks.values())
+        if not seen_marks <= {mark}:
             return False
         # Semicolons usually come with decimal commas, and other separators with points.
-        is_usual = (mark == "," and bool(shown)) if self.separator == ";" else mark == "."
+        is_usual = (mark == "," and bool(seen_marks)) if self.separator == ";" else mark == "."
         return mark in self._marks[column] or (is_usual and not whole)
 
     @cached_property
     def _marks(self) -> dict[str, set[str]]:
-        """The decimal marks in each column, of those numbers that can be read in only one way."""
+        """The decimal marks that each column's unambiguous numbers use."""
         marks: dict[str, set[str]] = {column: set() for column in self.places}
         for row in self:
-            for column, place in self.places.items():
-                if place < len(row.cells) and not AMBIGUOUS.fullmatch(row.cells[place]):
-                    marks[column].update(parse_number(row.cells[place])[1])
+            for column, index in self.places.items():
+                if index < len(row.cells) and not AMBIGUOUS.fullmatch(row.cells[index]):
+                    marks[column].update(parse_number(row.cells[index])[1])
         return marks
 
     def error(self, line: int, cause: str) -> PlanError:
@@ -212,7 +214,7 @@ class Table:
     def _top(self) -> list[tuple[int, str]]:
         """Return the lines that may be the header, with the comments last."""
         top = [(n, line[:MAX_HEADER_LENGTH]) for n, line in islice(self._lines(), MAX_TITLE_LINES)]
-        return sorted(top, key=lambda one: bool(COMMENT.match(one[1])))
+        return sorted(top, key=lambda numbered: bool(COMMENT.match(numbered[1])))
 
     def _find_header(self, columns: Sequence[str], synonyms: Sequence[Sequence[str]]) -> None:
         for (number, line), separator in product(self._top(), SEPARATORS):
@@ -221,28 +223,28 @@ class Table:
                 return
             cells = split_cells(line.lstrip("#"), separator)
             keys = [column_key(cell) for cell in cells]
-            for names in ([column_key(name) for name in one] for one in (columns, *synonyms)):
-                places = [keys.index(name) for name in names if name in keys]
+            for names in ([column_key(name) for name in option] for option in (columns, *synonyms)):
+                indices = [keys.index(name) for name in names if name in keys]
                 # "Links from A to B" is a title.
-                is_title = synonyms and separator == " " and places != list(range(len(names)))
-                if len(places) < len(names) or is_title:
+                is_title = synonyms and separator == " " and indices != list(range(len(names)))
+                if len(indices) < len(names) or is_title:
                     continue
-                if twice := [cells[place] for place in places if keys.count(keys[place]) > 1]:
-                    exact = {cell: place for place, cell in enumerate(cells)}
-                    cause = f"there are two columns {twice[0]!r}; rename one"
+                if duplicates := [cells[i] for i in indices if keys.count(keys[i]) > 1]:
+                    exact = {cell: i for i, cell in enumerate(cells)}
+                    cause = f"there are two columns {duplicates[0]!r}; rename one"
                     if not exact.keys() >= set(columns):
                         raise self.error(number, cause)
                     self._doubt(number, cause, "The last one with the exact name is read.")
-                    places = [exact[column] for column in columns]
+                    indices = [exact[column] for column in columns]
                 self.header = cells
                 self.separator = separator
-                self.places = dict(zip(columns, places, strict=True))
+                self.places = dict(zip(columns, indices, strict=True))
                 self._header_line = number
                 return
 
     def _cells(self, number: int, line: str, below: Iterator[tuple[int, str]]) -> list[str]:
         """Return the cells of the row that begins in this line; a quoted cell may go on below."""
-        # One more cell stays a cell of its own, unless a quotation mark is still open.
+        # Test for an open quote: an appended cell stays separate only if all quotes are closed.
         if '"' not in line or split_cells(f"{line}{self.separator}x", self.separator)[-1] == "x":
             return split_cells(line, self.separator)
         lines = (f"{text}\n" for _, text in chain([(number, line)], below))
@@ -252,20 +254,20 @@ class Table:
         except csv.Error:
             raise self.error(number, "a quotation mark is not closed") from None
 
-    def _doubt(self, number: int, cause: str, reading: str) -> None:
-        """Refuse a line, or warn how it is read if the table is tolerant."""
+    def _doubt(self, number: int, cause: str, treatment: str) -> None:
+        """Reject a line or, if the table is tolerant, warn how the line is read."""
         if not self._tolerant:
             raise self.error(number, cause)
-        warn_once(self._warned, cause, "%s %s", self.error(number, cause), reading)
+        warn_once(self._warned, cause, "%s %s", self.error(number, cause), treatment)
 
     def _is_row(self, number: int, line: str) -> bool:
-        """Return whether what looks like a title or a comment is read as a row, or refuse it."""
+        """Return whether an apparent title or comment is read as a row, or reject the line."""
         if not self.header or number == self._header_line:
             return False
         cells = split_cells(line, self.separator)
-        read = [cells[place] for place in self.places.values() if place < len(cells)]
-        least = 1 if self._tolerant else 2  # a row of losses needs no number of nodes
-        if len(read) < len(self.places) or sum(map(is_number, read)) < least:
+        values = [cells[i] for i in self.places.values() if i < len(cells)]
+        min_numbers = 1 if self._tolerant else 2  # a row of losses needs no number of nodes
+        if len(values) < len(self.places) or sum(map(is_number, values)) < min_numbers:
             return False
         if not COMMENT.match(line):
             raise self.error(number, "this row is above the header; move it below")
@@ -282,13 +284,15 @@ class Table:
         needed = max(self.places.values()) + 1
         width = len(self.header)
         unnamed = self.separator == "," and not any(self.header[needed : needed + 1])
-        moved = (len(cells) > width or unnamed) and _REST.match("".join(cells[needed : needed + 1]))
-        if moved and self._tolerant and "." in cells[needed - 1] and is_number(cells[needed - 1]):
-            moved = self.separator != "," and moved  # with a point, the number is complete
-        if moved or len(cells) < (width if self.separator == " " else needed):
+        shifted = (len(cells) > width or unnamed) and _SHIFTED.match(
+            "".join(cells[needed : needed + 1])
+        )
+        if shifted and self._tolerant and "." in cells[needed - 1] and is_number(cells[needed - 1]):
+            shifted = self.separator != "," and shifted  # with a point, the number is complete
+        if shifted or len(cells) < (width if self.separator == " " else needed):
             cause = f"got {len(cells)} values, expected {sum(map(bool, self.header))}, one for each"
             cause += f" of {sanitize(','.join(self.header), 200)}"
-            if moved and self.separator == ",":
+            if shifted and self.separator == ",":
                 cause += ". Write decimal points, or put values with a comma in quotes"
             raise self.error(number, cause)
 
@@ -312,7 +316,7 @@ def is_number(text: str) -> bool:
 
 
 def column_key(name: str) -> str:
-    """Return the letters and digits of a name, so that ``From (s)`` is ``from_s``."""
+    """Reduce a name to lower-case letters and digits, so that ``From (s)`` matches ``from_s``."""
     return re.sub(r"[\W_]", "", name.casefold())
 
 
@@ -330,6 +334,6 @@ def split_cells(line: str, separator: str) -> list[str]:
 
 def _bare_cells(line: str) -> list[str]:
     """Return the cells of a line in a table without a header, where lines may differ in form."""
-    line = _NOTE.sub("", line.strip()).strip()
+    line = _BARE_COMMENT.sub("", line.strip()).strip()
     after_first = re.match(r'(?:"[^"]*"|[^\s,;|]*)\s*([,;|]?)', line)
     return split_cells(line, after_first[1] if after_first and after_first[1] else " ")

@@ -1,4 +1,7 @@
-"""Short tracebacks of user code, without the frames of this package and of Flower."""
+"""Tells the user's code from frameworks and libraries, so that errors point to the user's line.
+
+It also formats short tracebacks without the frames of this package and of Flower.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,12 @@ def is_from_user_code(error: BaseException) -> bool:
     return False
 
 
-def is_of_project(thing: type | FunctionType | ModuleType) -> bool:
+def is_of_project(target: type | FunctionType | ModuleType) -> bool:
     """Return True for a class, function or module that is in a file of the user."""
-    name = thing.__name__ if isinstance(thing, ModuleType) else thing.__module__
-    if isinstance(thing, FunctionType):  # a decorator may have given it another module's name
-        name = str(thing.__globals__.get("__name__"))
-        file = thing.__code__.co_filename
+    name = target.__name__ if isinstance(target, ModuleType) else target.__module__
+    if isinstance(target, FunctionType):  # a decorator may have given it another module's name
+        name = str(target.__globals__.get("__name__"))
+        file = target.__code__.co_filename
     else:
         file = getattr(sys.modules.get(name), "__file__", None) or ""
     if name.partition(".")[0] in _FRAMEWORKS or any(part in file for part in _LIBRARIES):
@@ -48,8 +51,8 @@ def is_of_project(thing: type | FunctionType | ModuleType) -> bool:
 def with_location(error: BaseException) -> str:
     """Return an exception as one line, with the file and the line of the user's code."""
     frame = last_frame(error)
-    place = f" ({Path(frame.filename).name}, line {frame.lineno})" if frame else ""
-    return f"{one_line(error)}{place}"
+    location = f" ({Path(frame.filename).name}, line {frame.lineno})" if frame else ""
+    return f"{one_line(error)}{location}"
 
 
 def location_of(function: object) -> str:
@@ -64,14 +67,14 @@ def short_traceback(error: BaseException) -> str:
     for frame in _user_frames(error)[-_MAX_FRAMES:]:
         lines.append(f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}')
         lines += [f"    {frame.line}"] if frame.line else []
-    head = ["Traceback (most recent call last):"] if lines else []
+    header = ["Traceback (most recent call last):"] if lines else []
     cause = error.__cause__
     because = [f"caused by {type(cause).__name__}: {cause}"] if cause else []
-    return "\n".join([*head, *lines, f"{type(error).__name__}: {error}", *because])
+    return "\n".join([*header, *lines, f"{type(error).__name__}: {error}", *because])
 
 
 def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """Return the frames of the user's code; without any, those of libraries; else all frames."""
+    """Return the user's frames; if there are none, the libraries' frames; else all frames."""
     trace = error.__traceback__
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(trace)]
     frames = list(traceback.extract_tb(trace))
@@ -80,5 +83,7 @@ def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
         for module, frame in zip(modules, frames, strict=True)
         if module.partition(".")[0] not in _FRAMEWORKS
     ]
-    own = [frame for frame in outside if not any(part in frame.filename for part in _LIBRARIES)]
-    return own or outside or frames
+    user_frames = [
+        frame for frame in outside if not any(part in frame.filename for part in _LIBRARIES)
+    ]
+    return user_frames or outside or frames

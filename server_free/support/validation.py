@@ -1,4 +1,4 @@
-"""Validation of values that users pass."""
+"""Type and range checks for users' arguments, which raise ``PlanError`` with a clear message."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import numpy as np
 from flwr_gossip.server_free.errors import PlanError
 
 MAX_NODES = 10_000_000
-"""The most nodes for anything that needs memory for each. Formulas, such as a ring, need none."""
+"""Limit on the nodes where each needs memory. A formula-based topology, like a ring, needs none."""
 
 CONFIG_PAIR = re.compile(r"(\S+?)=(\'[^\']*\'|\"[^\"]*\"|\S+)")
 """Flower's own syntax: key=value pairs; a value that contains spaces is in quotes."""
@@ -46,7 +46,7 @@ def as_int(value: Any) -> int | None:
 def check_int(
     name: str, value: Any, least: int = 1, most: int | None = None, advice: str = ""
 ) -> int:
-    """Return ``value`` as an ``int`` if it is an integer from ``least`` to ``most`` (if given).
+    """Return ``value`` as an ``int`` if it is an integer from ``minimum`` to ``maximum`` (if any).
 
     Raises ``PlanError`` for anything else. The message has the name, the value, the allowed range
     and the advice, which directly follows the range.
@@ -58,38 +58,42 @@ def check_int(
     return count
 
 
-def check_size(name: str, value: int, most: int = MAX_NODES, advice: str = "") -> int:
+def check_size(name: str, value: int, maximum: int = MAX_NODES, advice: str = "") -> int:
     """Return ``value``, or raise ``PlanError`` if it is more than memory is likely to hold."""
-    if value > most:
-        raise PlanError(f"{name} is {value:,}, above the limit of {most:,}{advice}.")
+    if value > maximum:
+        raise PlanError(f"{name} is {value:,}, above the limit of {maximum:,}{advice}.")
     return value
 
 
 def check_number(
     name: str,
     value: Any,
-    least: float = 0.0,
+    minimum: float = 0.0,
     most: float = inf,
     *,
     above: float = -inf,
     below: float = inf,
     infinite: bool = False,
 ) -> None:
-    """Raise ``PlanError`` unless ``value`` is a number within these limits."""
+    """Raise ``PlanError`` unless ``value`` is a number within these limits.
+
+    ``minimum`` and ``maximum`` are inclusive, ``above`` and ``below`` exclusive. ``infinite``
+    allows infinity.
+    """
     number = nan
     if not isinstance(value, bool) and isinstance(value, Real):
         try:
             number = float(value)
         except OverflowError:  # an integer above 1e308
             number = inf
-    if least <= number <= most and above < number and (infinite or number < below):
+    if minimum <= number <= most and above < number and (infinite or number < below):
         return
-    limit = f"above {above:g}" if above > -inf else f"of at least {least:g}"
+    limit = f"above {above:g}" if above > -inf else f"of at least {minimum:g}"
     upper = (
         f" and below {below:g}" if below < inf else f" and at most {most:g}" if most < inf else ""
     )
     size = "" if infinite or upper else "finite "
     allowed = f"a {size}number {limit}{upper}"
-    if above < least and most < below:
-        allowed = f"between {least:g} and {most:g}"
+    if above < minimum and most < below:
+        allowed = f"between {minimum:g} and {most:g}"
     raise PlanError(f"{name} must be {allowed}, got {value!r}.")

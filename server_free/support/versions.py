@@ -1,4 +1,4 @@
-"""The versions of this package and of Flower, and the error for different protocols."""
+"""Detects the installed versions of flwr-gossip and Flower, and words messages about mismatches."""
 
 from __future__ import annotations
 
@@ -28,30 +28,31 @@ def plugin_version() -> str:
 
 @lru_cache(maxsize=1)
 def flower_version() -> str:
-    """Return the version of the Flower that is imported, with "+other" if no package has it.
+    """Return the imported Flower's version, with "+other" if no installed package owns its files.
 
-    Flower's own ``__version__`` is that of the package flwr, also if a nightly has replaced it.
+    Flower's own ``__version__`` comes from the package flwr, even if a nightly has replaced it.
     """
     spec = find_spec("flwr")
-    found = [dist for name in ("flwr", "flwr-nightly") for dist in distributions(name=name)]
-    if not (found and spec and spec.origin):
+    installed = [dist for name in ("flwr", "flwr-nightly") for dist in distributions(name=name)]
+    if not (installed and spec and spec.origin):
         return "of unknown version"
     file = Path(spec.origin).resolve()
-    owners = [dist for dist in found if _place(dist, "flwr/__init__.py").resolve() == file]
-    if len(owners) > 1:  # the one that was installed last has overwritten the other's files
+    owners = [dist for dist in installed if _locate(dist, "flwr/__init__.py").resolve() == file]
+    if len(owners) > 1:  # the package installed last has overwritten the other's files
         owners = list(filter(_is_intact, owners))
-    return owners[0].version if owners else f"{found[0].version.partition('+')[0]}+other"
+    return owners[0].version if owners else f"{installed[0].version.partition('+')[0]}+other"
 
 
-def _place(package: Distribution, name: object) -> Path:
+def _locate(package: Distribution, name: object) -> Path:
     return Path(str(package.locate_file(str(name))))
 
 
 def _is_intact(package: Distribution) -> bool:
+    """Return whether the package's Flower files match their recorded hashes."""
     with suppress(OSError):
         for file in package.files or ():
             if file.hash and file.parts[0] == "flwr":
-                digest = hashlib.new(file.hash.mode, _place(package, file).read_bytes()).digest()
+                digest = hashlib.new(file.hash.mode, _locate(package, file).read_bytes()).digest()
                 if urlsafe_b64encode(digest).rstrip(b"=").decode() != file.hash.value:
                     return False
         return True
@@ -73,19 +74,19 @@ def untested_flower() -> str:
     )
 
 
-def mixed_versions(other: str, version: object, theirs: object, own: str, ours: int) -> str:
-    """Return a sentence about two sides with different protocols, which names the one to upgrade.
+def mixed_versions(other: str, version: object, theirs: object, local: str, ours: int) -> str:
+    """Return a sentence about a protocol mismatch, which says which side to upgrade.
 
-    ``other`` has stated its ``version`` and the protocol ``theirs``. This side is called ``own``,
-    and has the protocol ``ours``.
+    The remote side, named ``other``, has stated its ``version`` and the protocol number ``theirs``.
+    This side is named ``local``, and has the protocol number ``ours``.
     """
-    there = sanitize(str(version or "?"), 40)
+    stated = sanitize(str(version or "?"), 40)
     is_newer = isinstance(theirs, int) and theirs > ours
-    older, wanted = (own, there) if is_newer else (other, plugin_version())
+    older, target = (local, stated) if is_newer else (other, plugin_version())
     return (
-        f"{other} runs flwr-gossip {there} (protocol {sanitize(str(theirs), 20)}), but {own} runs "
-        f"{plugin_version()} (protocol {ours}); install the same version on both: upgrade {older} "
-        f"to {wanted}"
+        f"{other} runs flwr-gossip {stated} (protocol {sanitize(str(theirs), 20)}), but {local} "
+        f"runs {plugin_version()} (protocol {ours}); install the same version on both: upgrade "
+        f"{older} to {target}"
     )
 
 

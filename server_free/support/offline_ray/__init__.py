@@ -1,4 +1,4 @@
-"""Keeps Ray from asking cloud metadata addresses when it starts.
+"""Keeps Ray, which runs simulations, from querying cloud metadata addresses when it starts.
 
 Ray's dashboard process asks them which cloud it runs in, even without a dashboard and with usage
 statistics off. No setting prevents that, only a file in the user's home folder. Another ``HOME``
@@ -23,13 +23,13 @@ def offline_ray_variables() -> dict[str, str]:
 
 @contextmanager
 def offline_ray() -> Iterator[None]:
-    """Set these variables in this process for the length of a block."""
-    before = os.environ.get("PYTHONPATH")
+    """Set :func:`offline_ray_variables` in this process for the duration of a block."""
+    previous = os.environ.get("PYTHONPATH")
     os.environ.update(offline_ray_variables())
     try:
         yield
     finally:
-        if before is None:
+        if previous is None:
             del os.environ["PYTHONPATH"]
         else:
-            os.environ["PYTHONPATH"] = before
+            os.environ["PYTHONPATH"] = previous

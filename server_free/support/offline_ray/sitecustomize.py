@@ -1,4 +1,7 @@
-"""Shows Ray's dashboard process an empty cluster file, so that it does not look for a cloud."""
+"""Shows Ray's dashboard process an empty cluster file, so that it does not look for a cloud.
+
+Python imports this module at startup, because ``offline_ray`` puts its folder on ``PYTHONPATH``.
+"""
 
 import os
 import sys
