@@ -91,17 +91,17 @@ def say(output: Console, text: str) -> None:
 
 def compare(folder: Path, output: Console) -> list[Outcome]:
     """Return both strategies' outcomes, each followed by FedAvg's with as many active nodes."""
-    began = time.monotonic()
+    started_at = time.monotonic()
 
     def step(text: str) -> None:
-        say(output, f"{time.monotonic() - began:4.0f} s  {text}")
+        say(output, f"{time.monotonic() - started_at:4.0f} s  {text}")
 
-    few, many = LOCAL_UPDATES // NUM_NODES, LOCAL_UPDATES // NUM_ACTIVE
+    few_rounds, many_rounds = LOCAL_UPDATES // NUM_NODES, LOCAL_UPDATES // NUM_ACTIVE
     share = NUM_ACTIVE / NUM_NODES
     gossip = Gossip(
         strategy=FedAvg(),
         average_every="auto",
-        evaluate_every=math.ceil(few / 10),
+        evaluate_every=math.ceil(few_rounds / 10),
         seed=SEED,
         folder=folder / "gossip",
     )
@@ -109,7 +109,7 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
         strategy=FedAvg(fraction_train=share),
         num_active="sampled",
         average_every="auto",
-        evaluate_every=math.ceil(many / 10),
+        evaluate_every=math.ceil(many_rounds / 10),
         seed=SEED,
         folder=folder / "teleportation",
     )
@@ -118,21 +118,25 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
     step("Starting a gRPC server for each node, and FedAvg in the background")
     with demo_fedavg.in_background(NUM_NODES, config, folder), peers(NUM_NODES) as running:
         step("Gossip")
-        first = over_grpc(gossip, few, running)
+        gossip_fetches = over_grpc(gossip, few_rounds, running)
         step("Teleportation")
-        second = over_grpc(teleportation, many, running)
+        teleport_fetches = over_grpc(teleportation, many_rounds, running)
     fedavg = {run.last_round: run for run in map(read_run, folder.glob("*-fedavg*"))}
     return [
-        Outcome("Gossip", read_run(folder / "gossip"), first),
-        Outcome("FedAvg", fedavg[few]),
-        Outcome(f"Teleportation, {NUM_ACTIVE} active", read_run(folder / "teleportation"), second),
-        Outcome(f"FedAvg, {NUM_ACTIVE} active", fedavg[many]),
+        Outcome("Gossip", read_run(folder / "gossip"), gossip_fetches),
+        Outcome("FedAvg", fedavg[few_rounds]),
+        Outcome(
+            f"Teleportation, {NUM_ACTIVE} active",
+            read_run(folder / "teleportation"),
+            teleport_fetches,
+        ),
+        Outcome(f"FedAvg, {NUM_ACTIVE} active", fedavg[many_rounds]),
     ]
 
 
 def over_grpc(strategy: Gossip | Teleportation, rounds: int, running: Sequence[Peer]) -> int:
     """Train as in a deployment, with threads for SuperNodes; return the peers' count of fetches."""
-    before = fetches_served(running)
+    fetches_before = fetches_served(running)
     with InProcessGrid(
         demo_app.client_app([gossip_mod]),
         NUM_NODES,
@@ -142,12 +146,12 @@ def over_grpc(strategy: Gossip | Teleportation, rounds: int, running: Sequence[P
         progress=False,
     ) as grid:
         demo_app.start(strategy, grid, rounds, SEED)
-    return fetches_served(running) - before
+    return fetches_served(running) - fetches_before
 
 
 def table(outcomes: Sequence[Outcome]) -> Table:
     """Return the comparison: the accuracy of each saved model, and the recorded traffic."""
-    shown = Table("method", box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
+    comparison = Table("method", box=SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
     for column in (
         "rounds",
         "accuracy",
@@ -155,10 +159,10 @@ def table(outcomes: Sequence[Outcome]) -> Table:
         "between\nclients",
         "gRPC\nfetches",
     ):
-        shown.add_column(column, justify="right")
+        comparison.add_column(column, justify="right")
     for outcome in outcomes:
         totals, model = outcome.run.segments[-1], load_file(outcome.run.folder / MODEL)
-        shown.add_row(
+        comparison.add_row(
             outcome.label,
             str(outcome.run.last_round),
             f"{100 * demo_app.accuracy([model[name] for name in sorted(model)]):.1f} %",
@@ -166,7 +170,7 @@ def table(outcomes: Sequence[Outcome]) -> Table:
             f"{totals.bytes_between_clients / 1e6:.1f} MB",
             "-" if outcome.fetches is None else str(outcome.fetches),
         )
-    return shown
+    return comparison
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Runs commands of ``flwr-gossip`` for the demo, without repeating its imports.
+"""Runs commands of ``flwr-gossip`` for ``make demo``, reusing the demo's imports.
 
-On Linux, commands in the background are forks of the demo, which saves each over a second. A fork
-is safe only before this process has threads or uses gRPC, so start them first.
+On Linux, background commands are forks of the demo, which saves over a second for each. A fork is
+safe only before this process has threads or uses gRPC, so start them first.
 """
 
 from __future__ import annotations

@@ -131,11 +131,11 @@ def start(
 
 def program_path(name: str) -> str:
     """Return the path of a console script, from the running Python's environment or from PATH."""
-    beside = Path(sys.executable).with_name(name)
-    found = str(beside) if beside.exists() else shutil.which(name)
-    if found is None:
+    sibling = Path(sys.executable).with_name(name)
+    path = str(sibling) if sibling.exists() else shutil.which(name)
+    if path is None:
         raise LocalError(f"{name} is not installed beside {sys.executable} and not on PATH")
-    return found
+    return path
 
 
 @contextmanager
@@ -165,13 +165,13 @@ def _stop_and_delete(folder: Path) -> None:
 def processes_of(home: Path, variable: str = HOME_VARIABLE) -> list[int]:
     """Return the processes that have ``home``, or a path inside it, in an environment variable."""
     mark = f"{variable}={home}".encode()
-    found = []
+    pids = []
     for environ in Path("/proc").glob("[0-9]*/environ"):
         with suppress(OSError):  # ended in the meantime, or another user's
             pairs = environ.read_bytes().split(b"\0")
             if any(pair == mark or pair.startswith(mark + b"/") for pair in pairs):
-                found.append(int(environ.parent.name))
-    return [pid for pid in found if pid != os.getpid()]
+                pids.append(int(environ.parent.name))
+    return [pid for pid in pids if pid != os.getpid()]
 
 
 def _signal(pid: int, number: signal.Signals) -> None:

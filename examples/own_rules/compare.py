@@ -32,8 +32,8 @@ def main(arguments=None):
     for rule in server_app.RULES:
         cells = [f"`{rule}`"]
         for plain in (False, True):
-            found = [accuracy(rule, plain, seed, **size) for seed in SEEDS]
-            cells += [f"{mean(found):.1f} %", ", ".join(f"{one:.1f}" for one in found)]
+            scores = [accuracy(rule, plain, seed, **size) for seed in SEEDS]
+            cells += [f"{mean(scores):.1f} %", ", ".join(f"{score:.1f}" for score in scores)]
         print(f"| {' | '.join(cells)} |", flush=True)
 
 

@@ -30,8 +30,8 @@ def load_data(device, size, seed):
     images, labels = load_tensors()
     rng = np.random.default_rng([seed, device])
     weights = rng.dirichlet(np.full(10, 0.5))[labels[NUM_TEST:].numpy()]
-    chosen = NUM_TEST + rng.choice(len(weights), size, p=weights / weights.sum())
-    return images[chosen], labels[chosen]
+    rows = NUM_TEST + rng.choice(len(weights), size, p=weights / weights.sum())
+    return images[rows], labels[rows]
 
 
 def train(net, images, labels, steps, lr):

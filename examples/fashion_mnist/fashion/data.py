@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 URL = "https://raw.githubusercontent.com/zalandoresearch/fashion-mnist/master/data/fashion"
-# Of the unpacked content, since Debian has packed the same data anew.
+# Digests of the unpacked content, since Debian has recompressed the same data.
 SHA256 = {
     "train-images-idx3": "c59f468a2f672dc815687fe0f83887768d799fd8a3f3276145d20f83aa44d888",
     "train-labels-idx1": "bad3541b69d912435c50bb6ba87bec294ff4f6a2e1246121d8633921760443d9",

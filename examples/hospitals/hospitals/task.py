@@ -57,13 +57,13 @@ def load_patients(hospital: int) -> Patients:
     institutions = sorted(table["inst"].dropna().unique())
     if hospital >= len(institutions):
         raise ValueError(f"there are data of {len(institutions)} hospitals: use as many nodes")
-    own = table[table["inst"] == institutions[hospital]]
-    columns = [(own[name] - typical) / spread for name, (typical, spread) in FEATURES.items()]
+    rows = table[table["inst"] == institutions[hospital]]
+    columns = [(rows[name] - typical) / spread for name, (typical, spread) in FEATURES.items()]
     features = np.column_stack(columns)
     return Patients(
         np.nan_to_num(features, nan=0.0),  # what is missing counts as typical
-        own["time"].to_numpy(float),
-        own["status"].to_numpy() == 1,
+        rows["time"].to_numpy(float),
+        rows["status"].to_numpy() == 1,
     )
 
 
@@ -77,7 +77,7 @@ def train(model: Floats, patients: Patients, learning_rate: float) -> tuple[Floa
 
 
 def _folds(patients: Patients) -> NDArray[np.int64]:
-    """Return the fold of each patient. None of them is in fold ``FOLDS``, that of the last row."""
+    """Return the fold of each patient. The model's last row has fold ``FOLDS``, which is empty."""
     return np.arange(len(patients)) % FOLDS
 
 
@@ -106,6 +106,6 @@ def test(model: Floats, patients: Patients) -> dict[str, float]:
     """
     scores = (patients.features * model[_folds(patients)]).sum(axis=1)
     # First index: the patient who died first, and should have the higher score.
-    known = (patients.days[:, None] < patients.days) & patients.died[:, None]
-    right = 0.5 + 0.5 * np.sign(scores[:, None] - scores)
-    return {"c-index": float(right[known].mean())} if known.any() else {}
+    comparable = (patients.days[:, None] < patients.days) & patients.died[:, None]
+    concordant = 0.5 + 0.5 * np.sign(scores[:, None] - scores)
+    return {"c-index": float(concordant[comparable].mean())} if comparable.any() else {}

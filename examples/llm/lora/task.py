@@ -85,8 +85,8 @@ def to_blocks(name, text):
 @lru_cache(maxsize=64)
 def load_data(name, partition_id, num_partitions):
     """Return the node's text, which has only a few of the facts."""
-    own = FACTS[partition_id % len(FACTS) :: num_partitions]
-    return to_blocks(name, random.Random(partition_id).choices(own, k=500))
+    node_facts = FACTS[partition_id % len(FACTS) :: num_partitions]
+    return to_blocks(name, random.Random(partition_id).choices(node_facts, k=500))
 
 
 @lru_cache(maxsize=1)
@@ -122,6 +122,6 @@ def test(model, blocks):
 
 
 def next_token_loss(model, blocks):
-    """Return the mean cross-entropy of each token, given those before it."""
+    """Return the mean cross-entropy of each token, given the preceding tokens."""
     logits = model(input_ids=blocks[:, :-1]).logits.float()
     return cross_entropy(logits.flatten(0, 1), blocks[:, 1:].flatten())

@@ -14,13 +14,13 @@ app = ClientApp(mods=[gossip_mod])
 def train(msg: Message, context: Context):
     """Train, and report the loss before that and a few numbers that describe the new model."""
     images, labels, _, _ = task.data_of(context)
-    given = {name: array.numpy() for name, array in msg.content["arrays"].items()}
-    model = task.train(given, images, labels)
+    received = {name: array.numpy() for name, array in msg.content["arrays"].items()}
+    model = task.train(received, images, labels)
     if task.is_liar(context):
         model = {name: -10 * array for name, array in model.items()}
     directions = np.random.default_rng(0).normal(size=(16, model["weights"].size))
     metrics = {
-        "loss": task.loss(given, images, labels),
+        "loss": task.loss(received, images, labels),
         "sketch": (directions @ model["weights"].ravel()).tolist(),
         "num-examples": len(labels),
     }

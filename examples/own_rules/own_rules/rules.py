@@ -1,4 +1,4 @@
-"""Five rules: two mixers, two choices of each round, and a topology."""
+"""Five custom rules: two mixers, two overrides of ``configure_round``, and a topology."""
 
 from dataclasses import dataclass
 
@@ -17,7 +17,7 @@ class TrimmedMean(Mixer):
 
     def mix(self, own, others, context):
         """Return the trimmed mean, which is the median if few models have arrived."""
-        models = [one.arrays for one in [own, *others] if one]
+        models = [received.arrays for received in [own, *others] if received]
         trim = min(self.trim, (len(models) - 1) // 2)
         mixed = {}
         for name in models[0]:
@@ -35,7 +35,7 @@ class LossWeighted(Mixer):
     def mix(self, own, others, context):
         """Return the weighted mean, and the weight that the node has given its own model."""
         images, labels, _, _ = task.data_of(context)
-        models = [one.arrays for one in [own, *others] if one]
+        models = [received.arrays for received in [own, *others] if received]
         losses = np.array([task.loss(model, images, labels) for model in models])
         weights = np.exp((losses.min() - losses) / self.temperature)
         weights /= weights.sum()
@@ -69,11 +69,13 @@ class Similar(Gossip):
 
     def configure_round(self, server_round, planned, nodes):
         """Compare the sketches that the nodes have reported; one without any stays alone."""
-        known = {node: one.metrics["sketch"] for node, one in nodes.items() if one.metrics}
+        sketches = {
+            node: status.metrics["sketch"] for node, status in nodes.items() if status.metrics
+        }
         weights = {node: {node: 1.0} for node in nodes}
-        for node, sketch in known.items():
+        for node, sketch in sketches.items():
             distances = {
-                other: np.linalg.norm(np.subtract(sketch, known[other])) for other in known
+                other: np.linalg.norm(np.subtract(sketch, sketches[other])) for other in sketches
             }
             nearest = sorted(distances, key=distances.get)[:3]
             weights[node] = dict.fromkeys(nearest, 1 / len(nearest))
@@ -81,13 +83,13 @@ class Similar(Gossip):
 
 
 def moving_devices(count, seed, reach=0.35):
-    """Return the graph of devices that cross a square, and mix with those within ``reach``."""
+    """Return the graph of devices that cross a square and mix with neighbours within ``reach``."""
     rng = np.random.default_rng(seed)
     starts, speeds = rng.random((count, 2)), rng.normal(scale=0.1, size=(count, 2))
 
     def row(node, phase):
-        places = abs((starts + phase * speeds + 1) % 2 - 1)  # they bounce off the sides
-        is_near = np.linalg.norm(places[:, None] - places, axis=2) < reach
+        positions = abs((starts + phase * speeds + 1) % 2 - 1)  # they bounce off the sides
+        is_near = np.linalg.norm(positions[:, None] - positions, axis=2) < reach
         degrees = is_near.sum(axis=1)
         weights = {
             other: 1 / max(degrees[node], degrees[other])

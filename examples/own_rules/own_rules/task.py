@@ -28,9 +28,9 @@ def loss(model, images, labels):
 
 def train(model, images, labels, steps=5, rate=0.5):
     """Return the model after a few steps of gradient descent."""
-    wanted = np.eye(10, dtype=np.float32)[labels]
+    one_hot = np.eye(10, dtype=np.float32)[labels]
     for _ in range(steps):
-        error = (predict(model, images) - wanted) / len(labels)
+        error = (predict(model, images) - one_hot) / len(labels)
         model = {
             "weights": model["weights"] - rate * images.T @ error,
             "biases": model["biases"] - rate * error.sum(axis=0),
@@ -44,7 +44,7 @@ def is_liar(context):
 
 
 def data_of(context):
-    """Return the node's training images and labels, and then those for its test."""
+    """Return the node's training images and labels, and then its test images and labels."""
     node, count = context.node_config["partition-id"], context.node_config["num-partitions"]
     return _data(node, count, context.run_config["rule"], context.run_config["seed"])
 
@@ -54,10 +54,10 @@ def _data(node, count, rule, seed):
     digits = load_digits()
     order = np.random.default_rng(seed).permutation(len(digits.target))
     images, labels = (digits.data[order] / 16).astype(np.float32), digits.target[order]
-    rest = np.arange(NUM_TESTS, len(labels))
+    train_rows = np.arange(NUM_TESTS, len(labels))
     if rule in ("highest-loss", "moving"):  # each node has only one or two digits
-        rest = rest[np.argsort(labels[rest], kind="stable")]
+        train_rows = train_rows[np.argsort(labels[train_rows], kind="stable")]
     if rule in ("loss-weighted", "similar") and node % 3 == 1:  # it names the digits differently
         labels = (labels + 1) % 10
-    own = np.array_split(rest, count)[node]
-    return images[own], labels[own], images[:NUM_TESTS], labels[:NUM_TESTS]
+    rows = np.array_split(train_rows, count)[node]
+    return images[rows], labels[rows], images[:NUM_TESTS], labels[:NUM_TESTS]

@@ -77,5 +77,5 @@ def choose_strategy(name: str, settings: UserConfig, num_rounds: int) -> Strateg
     if name in ("fedavg", "serverless"):
         strategy = FedAvg(num_nodes, evaluate_every=every, num_rounds=num_rounds)
         return strategy if name == "fedavg" else serverless(strategy)
-    known = "teleportation, gossip, alone, fedavg, serverless"
-    raise ValueError(f"run config strategy: {name!r} is not one of {known}")
+    names = "teleportation, gossip, alone, fedavg, serverless"
+    raise ValueError(f"run config strategy: {name!r} is not one of {names}")

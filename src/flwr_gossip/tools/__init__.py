@@ -1,1 +1,1 @@
-"""The commands, and all that only they need. Gossip and Teleportation train without these."""
+"""The commands, and the code that only they need. Gossip and Teleportation train without them."""

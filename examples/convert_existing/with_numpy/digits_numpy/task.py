@@ -14,10 +14,10 @@ def initial_arrays():
 def train(arrays, images, labels, learning_rate, steps=5):
     """Make a few steps of gradient descent; return new arrays and the loss before the last step."""
     weights, biases = arrays
-    wanted = np.eye(10, dtype=np.float32)[labels]
+    one_hot = np.eye(10, dtype=np.float32)[labels]
     for _ in range(steps):
         probabilities = softmax(images @ weights + biases)
-        error = (probabilities - wanted) / len(labels)
+        error = (probabilities - one_hot) / len(labels)
         weights = weights - learning_rate * images.T @ error
         biases = biases - learning_rate * error.sum(axis=0)
     loss = -np.log(np.maximum(probabilities[np.arange(len(labels)), labels], 1e-12)).mean()
@@ -46,5 +46,5 @@ def load_data(partition_id, num_partitions):
     digits = load_digits()
     images, labels = (digits.data / 16).astype(np.float32), digits.target
     order = 360 + np.argsort(labels[360:], kind="stable")
-    own = np.array_split(order, num_partitions)[partition_id]
-    return images[own], labels[own], images[:360], labels[:360]
+    rows = np.array_split(order, num_partitions)[partition_id]
+    return images[rows], labels[rows], images[:360], labels[:360]

@@ -32,5 +32,5 @@ def load_data(partition_id, num_partitions):
     digits = load_digits()
     images, labels = digits.data / 16, digits.target
     order = 360 + np.argsort(labels[360:], kind="stable")
-    own = np.array_split(order, num_partitions)[partition_id]
-    return images[own], labels[own], images[:360], labels[:360]
+    rows = np.array_split(order, num_partitions)[partition_id]
+    return images[rows], labels[rows], images[:360], labels[:360]

@@ -1,4 +1,8 @@
-"""Describes a contact trace for ``flwr-gossip topology``."""
+"""Prints the statistics of a contact trace for ``flwr-gossip topology``.
+
+A contact trace records when moving devices meet. It is cut into time windows of equal length, and
+each window is the graph of one round.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +39,11 @@ def contact_facts(topology: Topology) -> dict[str, Any]:
 def print_contacts(facts: dict[str, Any]) -> None:
     """Print the result of :func:`contact_facts`."""
     counts, ids = facts["contacts_per_window"], facts["ids"]
-    lonely = [sanitize(ids[node] or f"node {node}") for node in facts["never_meet"]]
+    isolated = [sanitize(ids[node] or f"node {node}") for node in facts["never_meet"]]
     print(f"devices: {facts['num_nodes']:,}. {ids_text(ids)}")
     print(
         f"windows: {len(counts):,} of {time_text(facts['window_s'])} from time "
         f"{facts['start_s']:.15g} on, {counts.count(0):,} without contacts"
     )
     print(f"contacts per window: {np.mean(counts):,.1f} on average, at most {max(counts):,}")
-    print(f"devices that never meet anyone: {format_list(lonely, 20) or 'none'}")
+    print(f"devices that never meet anyone: {format_list(isolated, 20) or 'none'}")

@@ -1,4 +1,7 @@
-"""The options of the larger commands."""
+"""The options of the commands ``peer``, ``supernode`` and ``topology``, and their validation.
+
+:mod:`.app` turns the fields of these dataclasses into the parameters of the commands.
+"""
 
 from __future__ import annotations
 
@@ -155,8 +158,8 @@ class PeerOptions:
     def _models_folder(self) -> str | None:
         if self.save_models is not None or self.group is not None:  # a group cannot write there
             return self.save_models
-        own = default_folder(self.listen, self.advertise, self.local, self.store)
-        return default_models_folder(own.name)
+        key_folder = default_folder(self.listen, self.advertise, self.local, self.store)
+        return default_models_folder(key_folder.name)
 
     def _tls(self) -> TlsFiles | None:
         files = (self.ssl_certfile, self.ssl_keyfile, self.ssl_ca_certfile)
@@ -193,7 +196,7 @@ _OF_ONE_TOPOLOGY = ("spec", "nodes", "gamma", "as_json", "plot", "matrix")
 
 @dataclass(frozen=True, slots=True)
 class TopologyOptions:
-    """The command-line options, None for those that were not given.
+    """The options of ``flwr-gossip topology``. An option that takes a value is None if omitted.
 
     ``spec`` is the topology to describe. Without it, a topology is recommended.
     """

@@ -1,4 +1,4 @@
-"""Warns of an installed Flower that is older than a project, or than the user's earlier runs."""
+"""Warns if the installed Flower is too old for a project, or for the local SuperLink's database."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from flwr_gossip.tools.convert.packaging.poetry import specifier
 
 
 def flower_warnings(pyproject: Path | str) -> list[str]:
-    """Return the warnings for a project, given its pyproject.toml or the text of that."""
+    """Return the warnings for a project, given the path or the content of its pyproject.toml."""
     installed, warnings = flower_version(), []
     # The command itself reports a file that is invalid.
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):

@@ -125,15 +125,17 @@ class NetworkFlags:
             online = "offline at random times"
         else:
             online = "always online"
-        way = f"through a relay of {self.relay_mbits:g} Mbit/s" if self.relay_mbits else "directly"
+        route = (
+            f"through a relay of {self.relay_mbits:g} Mbit/s" if self.relay_mbits else "directly"
+        )
         if self.latencies:
-            way += f", with the latencies of {self.latencies}"
+            route += f", with the latencies of {self.latencies}"
         return (
             f"Simulated network {self.network}: training takes {factor:g} {unit}, "
             f"a Flower message {self.message_seconds or 0:g} s, "
             f"the server has {self.server_mbits or _SERVER_MBITS:g} Mbit/s, "
             f"{100 * (self.drop_probability or 0):g} % of the transfers are lost, "
-            f"and nodes are {online} and reach each other {way}."
+            f"and nodes are {online} and reach each other {route}."
         )
 
     def grid_options(self) -> dict[str, Any]:
@@ -148,13 +150,13 @@ class NetworkFlags:
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def _check(self) -> None:
-        given = self._given()
+        provided = self._given()
         if self.network is None:
-            needing = _flag(next(iter(given))) if given else "simulated time"
+            needing = _flag(next(iter(provided))) if provided else "simulated time"
             raise PlanError(f"{needing} needs --network, such as --network lan.")
         if self.latency_unit and not self.latencies:
             raise PlanError("--latency-unit needs --latencies.")
-        for name, value in given.items():
+        for name, value in provided.items():
             if name in ("max_seconds", "server_mbits", "relay_mbits"):
                 check_number(_flag(name), value, above=0.0, infinite=True)
             elif name == "network_seed":
@@ -164,13 +166,13 @@ class NetworkFlags:
 
     def _training(self) -> tuple[float, str]:
         """Return the factor on the devices' ``compute_s``, and the value of ``compute_per``."""
-        given = self._given()
-        ways = [name for name in _TRAINING if name in given] or ["train_seconds"]
-        if len(ways) > 1:
+        provided = self._given()
+        time_flags = [name for name in _TRAINING if name in provided] or ["train_seconds"]
+        if len(time_flags) > 1:
             raise PlanError(
-                f"{' and '.join(map(_flag, ways))} each set the training time; give one."
+                f"{' and '.join(map(_flag, time_flags))} each set the training time; give one."
             )
-        return given.get(ways[0], 1.0), _TRAINING[ways[0]]
+        return provided.get(time_flags[0], 1.0), _TRAINING[time_flags[0]]
 
     def _devices(self) -> Any:
         """Return the ``Network`` of the preset or the file."""

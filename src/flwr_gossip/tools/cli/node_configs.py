@@ -1,4 +1,4 @@
-"""Flags with the entries of a config, such as those that each node gets in its node config."""
+"""Parses command-line flags that hold ``key=value`` pairs, such as ``--node-config``."""
 
 from __future__ import annotations
 

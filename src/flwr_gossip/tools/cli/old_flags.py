@@ -1,4 +1,8 @@
-"""Flags that have another name now. They keep working, but the help does not show them."""
+"""Aliases for renamed command-line flags. The old names work, but the help does not show them.
+
+:mod:`.app` adds them to the commands as hidden options, and translates their values before a
+command runs.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class _Format(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class OldFlag:
-    """A flag of an earlier release, and the one that replaces it."""
+    """A flag of an earlier release, and its replacement."""
 
     commands: tuple[str, ...]
     old: str
@@ -88,30 +92,30 @@ OLD_FLAGS = (
 )
 
 
-def used_flags(flags: Sequence[OldFlag], given: Mapping[str, Any]) -> list[OldFlag]:
-    """Return those of ``flags`` that the arguments of a command have a value for."""
-    return [flag for flag in flags if given[_parameter_name(flag.old)] != flag.default]
+def used_flags(flags: Sequence[OldFlag], raw_arguments: Mapping[str, Any]) -> list[OldFlag]:
+    """Return the old flags to which a command's arguments give a value other than the default."""
+    return [flag for flag in flags if raw_arguments[_parameter_name(flag.old)] != flag.default]
 
 
-def with_new_names(flags: Sequence[OldFlag], given: Mapping[str, Any]) -> dict[str, Any]:
+def with_new_names(flags: Sequence[OldFlag], raw_arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return the arguments of a command, with the values of old flags under their new names.
 
     Raises ``PlanError`` if both names of a flag are given.
     """
     old_names = {_parameter_name(flag.old) for flag in flags}
-    arguments = {name: value for name, value in given.items() if name not in old_names}
-    for flag in used_flags(flags, given):
+    arguments = {name: value for name, value in raw_arguments.items() if name not in old_names}
+    for flag in used_flags(flags, raw_arguments):
         name = flag.target or _parameter_name(flag.new)
         if arguments[name] is not None and arguments[name] is not False:  # 0 is a value
             raise PlanError(f"{flag.new} and {flag.old} say the same; give one of them.")
-        arguments[name] = flag.convert(given[_parameter_name(flag.old)])
+        arguments[name] = flag.convert(raw_arguments[_parameter_name(flag.old)])
     return arguments
 
 
-def with_old_names(message: str, used: Sequence[OldFlag]) -> str:
+def with_old_names(message: str, used_old_flags: Sequence[OldFlag]) -> str:
     """Return an error message that says which of its flags the user has given by an old name."""
     named = re.findall(r"--[\w-]+", message)
-    for flag in used:
+    for flag in used_old_flags:
         if flag.new in named and flag.old not in named:
             message += f" (You gave it as {flag.old}. {flag.replacement})"
     return message

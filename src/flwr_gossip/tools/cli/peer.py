@@ -1,4 +1,9 @@
-"""``flwr-gossip peer`` and ``flwr-gossip supernode``: run until a signal stops them."""
+"""The commands ``flwr-gossip peer`` and ``flwr-gossip supernode``, which run until a signal.
+
+``peer`` runs a node's peer, the gRPC server from which other nodes fetch its models. ``supernode``
+also starts and supervises a ``flower-supernode`` that uses this peer. Other commands share the
+helpers for signals and child processes.
+"""
 
 from __future__ import annotations
 
@@ -71,19 +76,19 @@ def add_to_node_config(options: Sequence[str], address: str, folder: Path) -> li
         raise ValueError(f"{FIELD} must not contain quotes or backslashes, got {address!r}")
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument(OPTION, default="", dest="config")
-    given, others = parser.parse_known_args(options)
-    merged = f'{given.config} {FIELD}="{address}"'.strip()
-    known = [key for key, _ in CONFIG_PAIR.findall(given.config)]
-    if given.config.endswith(".toml"):
-        text = Path(given.config).expanduser().read_text("utf-8-sig")
-        known, merged = [*tomllib.loads(text)], str(folder / "node-config.toml")
+    parsed, other_options = parser.parse_known_args(options)
+    merged = f'{parsed.config} {FIELD}="{address}"'.strip()
+    keys = [key for key, _ in CONFIG_PAIR.findall(parsed.config)]
+    if parsed.config.endswith(".toml"):
+        text = Path(parsed.config).expanduser().read_text("utf-8-sig")
+        keys, merged = [*tomllib.loads(text)], str(folder / "node-config.toml")
         Path(merged).write_text(f'{FIELD}="{address}"\n{text}', "utf-8")
-    if FIELD in known:
+    if FIELD in keys:
         raise ValueError(
             f"the node-config has {FIELD} already, but flwr-gossip supernode starts its own peer. "
             f"Remove {FIELD}, or run flower-supernode and flwr-gossip peer separately"
         )
-    return [*others, OPTION, merged]
+    return [*other_options, OPTION, merged]
 
 
 def run_peer(options: PeerOptions) -> None:
@@ -97,8 +102,8 @@ def run_peer(options: PeerOptions) -> None:
     stop = threading.Event()
     with on_stop_signal(lambda number: stop.set()), without_repeats(), host:
         _print_ready(host)
-        # Not without a limit: if the system delivers the signal to another thread, it does not wake
-        # this one, which alone runs the handler.
+        # Wait with a timeout: a signal that the system delivers to another thread does not wake the
+        # main thread, which alone runs the handler.
         while not stop.wait(HEALTH_CHECK_S):
             pass
 
@@ -143,12 +148,12 @@ def run_supernode(
 
 
 def find_program(name: str) -> str:
-    """Return the path of a program, preferring the one installed with this Python."""
-    beside = Path(sys.executable).parent / name
-    found = str(beside) if beside.exists() else shutil.which(name)
-    if found is None:
-        raise FileNotFoundError(f"{beside} does not exist; install Flower: pip install flwr")
-    return found
+    """Return the path of a program, looking first in the folder of this Python's executable."""
+    sibling = Path(sys.executable).parent / name
+    path = str(sibling) if sibling.exists() else shutil.which(name)
+    if path is None:
+        raise FileNotFoundError(f"{sibling} does not exist; install Flower: pip install flwr")
+    return path
 
 
 def _print_ready(host: PeerHost) -> None:
@@ -184,11 +189,11 @@ def on_stop_signal(
     handle: Callable[[int], None], numbers: Sequence[int] = STOP_SIGNALS
 ) -> Iterator[None]:
     """Call ``handle`` with the signal's number on SIGTERM and SIGINT, instead of exiting."""
-    before = {n: signal.signal(n, lambda number, _frame: handle(number)) for n in numbers}
+    old_handlers = {n: signal.signal(n, lambda number, _frame: handle(number)) for n in numbers}
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 

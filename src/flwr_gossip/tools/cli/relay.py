@@ -1,4 +1,7 @@
-"""``flwr-gossip relay``: runs until a signal stops it."""
+"""The command ``flwr-gossip relay``: forwards traffic between sites without open ports.
+
+It sets up a ``RelayServer`` within the process's limit on open files, and runs until a signal.
+"""
 
 from __future__ import annotations
 

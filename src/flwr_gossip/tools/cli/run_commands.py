@@ -1,4 +1,7 @@
-"""``flwr-gossip watch``, ``stop``, ``remove``, ``report`` and ``models``.
+"""The commands ``flwr-gossip watch``, ``stop``, ``remove``, ``report`` and ``models``.
+
+They work on run folders and saved models. ``stop`` and ``remove`` reach a running ServerApp through
+files that they write into its run folder.
 
 The public functions with Typer's annotations are the commands; see :mod:`.app`.
 """
@@ -44,6 +47,7 @@ from flwr_gossip.tools.deploy.sites import has_coordinator
 POLL_S = 0.5
 
 NOTE_S = 30.0
+"""The interval between two lines of estimated progress, if the output is not a terminal."""
 SILENCE_S = 300.0
 """The user is told when a run has written nothing for this long."""
 
@@ -77,30 +81,30 @@ def watch_run(
         return 0
     folder = (_await_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
-    _say(f"{folder}, started {_age(config.started)}")
+    _echo(f"{folder}, started {_age(config.started)}")
     is_live = sys.stdout.isatty()
     live = run_display(config, True, sys.stdout, lambda: _in_progress(folder))
     try:
         with live if is_live else nullcontext(line_printer(config)) as show:
-            end = _follow(folder, show, prints_notes=not is_live)
+            end = _follow(folder, show, prints_progress=not is_live)
     except KeyboardInterrupt:
         print("Stopped watching; the run continues.")
         return 0
     if end.status == "finished":
         print("Finished.")
         return 0
-    _say(_KILLED if end.status == "running" else f"Failed: {end.error}")
+    _echo(_KILLED if end.status == "running" else f"Failed: {end.error}")
     return 1
 
 
-def _say(line: str) -> None:
+def _echo(line: str) -> None:
     """Print a line that quotes a run or a saved model, which may contain anything a site sent."""
     print(printable(line), flush=True)
 
 
 def _newest_run() -> Path:
     """Return the most recently written run in ``$FLWR_GOSSIP_RUNS``, or else in ``./runs``."""
-    parent = _parent()
+    parent = _runs_folder()
     newest = _newest(parent)
     if newest is None:
         raise RunError(
@@ -110,23 +114,23 @@ def _newest_run() -> Path:
     return newest
 
 
-def _parent() -> Path:
+def _runs_folder() -> Path:
     return Path(os.environ.get(RUNS_VARIABLE) or "runs").expanduser().absolute()
 
 
 def _newest(parent: Path) -> Path | None:
-    newest = max(parent.glob(f"*/{CONFIG}"), key=_written, default=None)
+    newest = max(parent.glob(f"*/{CONFIG}"), key=_modified_at, default=None)
     return newest.parent if newest else None
 
 
 def _await_run() -> Path:
-    """Return the newest run if it is active; otherwise tell its age and wait for the next one."""
-    parent = _parent()
+    """Return the newest run if it is active; otherwise print its age and wait for the next run."""
+    parent = _runs_folder()
     last = _newest(parent)
     if last and is_held(last) is not False and read_config(last).status == "running":
         return last
     if last:
-        _say(f"The last run started {_age(read_config(last).started)} and has ended: {last}")
+        _echo(f"The last run started {_age(read_config(last).started)} and has ended: {last}")
     print(f"Waiting for a new run in {parent}", flush=True)
     while (newest := _newest(parent)) is None or newest == last:
         time.sleep(POLL_S)
@@ -142,7 +146,7 @@ def _age(start: str) -> str:
     return f"{time_text(max(0, round(seconds)))} ago"
 
 
-def _written(config: Path) -> float:
+def _modified_at(config: Path) -> float:
     metrics = config.with_name(METRICS)
     return max(path.stat().st_mtime for path in (config, metrics) if path.exists())
 
@@ -153,15 +157,15 @@ def _in_progress(folder: Path) -> str:
     return pending.describe(time.time()) if pending else ""
 
 
-def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
+def _follow(folder: Path, show: Show, prints_progress: bool) -> EndRow | RunConfig:
     """Pass new rows to ``show`` until the run ends; return its last row or else its config."""
     tail = Tail(folder / METRICS)
     last_change, has_warned = time.monotonic(), False
-    next_note = 0.0
+    next_print_at = 0.0
     while True:
         # Check the lock before reading: once it is free, all rows have been written. The other way
         # round, rows written between the two steps would be missed.
-        held = is_held(folder)
+        is_locked = is_held(folder)
         rows = tail.read()
         if rows:
             last_change, has_warned = time.monotonic(), False
@@ -169,13 +173,13 @@ def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
         for row in rows:
             if isinstance(row, EndRow):
                 return row
-        if held is False:  # None: the file system cannot tell, so keep watching
+        if is_locked is False:  # None: the file system cannot tell, so keep watching
             return read_config(folder)
-        if note := _in_progress(folder):
+        if progress := _in_progress(folder):
             last_change = time.monotonic()
-            if prints_notes and last_change >= next_note:
-                next_note = last_change + NOTE_S
-                _say(note)
+            if prints_progress and last_change >= next_print_at:
+                next_print_at = last_change + NOTE_S
+                _echo(progress)
         if not has_warned and time.monotonic() - last_change > SILENCE_S:
             has_warned = True
             print(f"Nothing new for {time_text(SILENCE_S)}; still watching.", flush=True)
@@ -210,17 +214,17 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     (folder / STOP).touch()
     when = "the rounds in progress, usually within a minute or two"
     if pending := read_pending(folder):
-        left_s = pending.seconds_left(time.time())
-        expected = f"in about {time_text(left_s)}" if left_s > 0 else "which is overdue"
+        remaining_s = pending.seconds_left(time.time())
+        expected = f"in about {time_text(remaining_s)}" if remaining_s > 0 else "which is overdue"
         when = f"round {pending.last}, {expected}"
     if config.runtime == "deployment":
         when = (
             f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
         )
-    _say(
+    _echo(
         f"The run in {folder} ends after {when}. The final model is then evaluated and saved there."
     )
-    _say(f"To wait for it: {shell_line(['flwr-gossip', 'watch', folder])}")
+    _echo(f"To wait for it: {shell_line(['flwr-gossip', 'watch', folder])}")
 
 
 def remove_node(
@@ -257,7 +261,7 @@ def remove_node(
     with (folder / REMOVED).open("a", encoding="utf-8") as file:
         file.write(f"{min(named)}\n")
     who = name_in(min(named)) or f"The site with {min(named)}"
-    _say(
+    _echo(
         f"{who} leaves the run in {folder} after the rounds in progress. The run's log confirms it."
     )
 
@@ -273,9 +277,9 @@ def _active_run(run: Path | None) -> tuple[Path, RunConfig]:
 def _only_active_run() -> Path:
     if is_windows():  # no lock shows which run is active
         raise RunError("on Windows, give the folder that the run printed when it started.")
-    parent = _parent()
-    found = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
-    active = sorted(str(p.parent.relative_to(parent)) for p in found if is_held(p.parent))
+    parent = _runs_folder()
+    configs = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
+    active = sorted(str(p.parent.relative_to(parent)) for p in configs if is_held(p.parent))
     if len(active) != 1:
         which = (
             f"{len(active)} runs are active, {format_list(active)}"
@@ -325,21 +329,21 @@ def make_report(
     from flwr_gossip.tools.report.race import race_of
 
     runs = [run.expanduser() for run in runs or [_newest_run()]]
-    beside = len(runs) == 1 and runs[0].is_dir()
-    page = (out or (runs[0] if beside else Path()) / "report.html").expanduser()
+    is_single_run = len(runs) == 1 and runs[0].is_dir()
+    page = (out or (runs[0] if is_single_run else Path()) / "report.html").expanduser()
     early = [run for run in runs if _ended_early(run)]
     if 0 < len(early) < len(runs):
         names = format_list([printable(run.name) for run in early])
         print(f"skipped, since no round was finished there: {names}", file=sys.stderr)
         runs = [run for run in runs if run not in early]
-    readings = read_all(runs)
-    write_report(readings, page, target)
-    if race := race_of(readings, target):
+    run_data = read_all(runs)
+    write_report(run_data, page, target)
+    if race := race_of(run_data, target):
         for line in (race.answer, *race.warnings, *race.remarks):
-            _say(line)
-    _say(f"report: {page.resolve()}")
+            _echo(line)
+    _echo(f"report: {page.resolve()}")
     if png is not None:
-        written = write_pngs(readings, png.expanduser(), target)
+        written = write_pngs(run_data, png.expanduser(), target)
         print(f"{len(written)} pictures: {png.expanduser().resolve()}")
     if browser and not webbrowser.open(page.resolve().as_uri()):
         print("No browser was found: open the file yourself.", file=sys.stderr)
@@ -354,16 +358,16 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
     """
     folders = [folder.expanduser().absolute()]
     if folder == Path():
-        folders += [_parent(), sites_folder()]
-        folders = [one for one in folders if os.access(one, os.R_OK | os.X_OK)] or folders[-1:]
-    found = {path: info for one in folders for path, info in list_models(one).items()}
-    if not found:
-        places = " or ".join(dict.fromkeys(map(str, folders)))
+        folders += [_runs_folder(), sites_folder()]
+        folders = [f for f in folders if os.access(f, os.R_OK | os.X_OK)] or folders[-1:]
+    models = {path: info for f in folders for path, info in list_models(f).items()}
+    if not models:
+        searched = " or ".join(dict.fromkeys(map(str, folders)))
         raise RunError(
-            f"there is no saved model in {places}. Give the folder of --save-models, or one that "
+            f"there is no saved model in {searched}. Give the folder of --save-models, or one that "
             "contains run folders."
         )
-    for path, info in sorted(found.items(), key=lambda item: item[1].saved):
+    for path, info in sorted(models.items(), key=lambda pair: pair[1].saved):
         metrics = ", ".join(
             f"{name} {value:.4g}"
             for name, value in info.metrics.items()
@@ -371,8 +375,8 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
         )
         when = f"{info.saved.astimezone():%Y-%m-%d %H:%M}"
         run = f"{info.strategy}, run {info.run}" if info.run else info.strategy
-        _say(f"{when}  digest {short(info.digest)}  {sanitize(run)}, round {info.round}")
-        _say(f"    {path}{metrics and f': {metrics}'}")
+        _echo(f"{when}  digest {short(info.digest)}  {sanitize(run)}, round {info.round}")
+        _echo(f"    {path}{metrics and f': {metrics}'}")
 
 
 def _ended_early(folder: Path) -> bool:

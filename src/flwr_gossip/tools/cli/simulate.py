@@ -137,8 +137,10 @@ def missing_source(file: Path) -> str:
         return ""
     table = "[tool.uv.sources]"
     has_table = "sources" in project.get("tool", {}).get("uv", {})
-    where, head = (f"{table} in {file}", "") if has_table else (str(file), f"{table}\n")
-    return f"`flwr run` needs to know where flwr-gossip is. Add this to {where}:\n\n{head}{source}"
+    where, header = (f"{table} in {file}", "") if has_table else (str(file), f"{table}\n")
+    return (
+        f"`flwr run` needs to know where flwr-gossip is. Add this to {where}:\n\n{header}{source}"
+    )
 
 
 def package_source(project: Mapping[str, Any]) -> str:
@@ -149,11 +151,13 @@ def package_source(project: Mapping[str, Any]) -> str:
     """
     origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
     dependencies = project.get("project", {}).get("dependencies", [])
-    ours = [text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text)]
+    requirements = [
+        text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text)
+    ]
     if (
         not origin
-        or not ours
-        or "@" in ours[0]
+        or not requirements
+        or "@" in requirements[0]
         or "flwr-gossip" in project.get("tool", {}).get("uv", {}).get("sources", {})
         or os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") == "1"
     ):

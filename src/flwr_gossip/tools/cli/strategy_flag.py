@@ -7,7 +7,7 @@ from enum import StrEnum
 
 
 class StrategyChoice(StrEnum):
-    """A member's name is that in Python, and its value that on the command line."""
+    """The strategies to choose from: the name is as in Python, the value as on the command line."""
 
     Gossip = "gossip"
     Teleportation = "teleportation"
@@ -16,5 +16,5 @@ class StrategyChoice(StrEnum):
 
 def choice_line(names: Sequence[str]) -> str:
     """Return the line that names a project's strategies, and the flag for the others."""
-    others = " or ".join(f"--strategy {one}" for one in StrategyChoice if [one.name] != list(names))
-    return f"The strategy is {' or '.join(f'{one}(...)' for one in names)}. For another: {others}"
+    others = " or ".join(f"--strategy {s}" for s in StrategyChoice if [s.name] != list(names))
+    return f"The strategy is {' or '.join(f'{name}(...)' for name in names)}. For another: {others}"

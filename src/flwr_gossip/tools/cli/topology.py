@@ -85,11 +85,11 @@ def _show(options: TopologyOptions, spec: str, console: Console) -> Callable[[],
     if options.plot is not None:
         check_drawable(topology)
     gamma = DEFAULT_GAMMA if options.gamma is None else options.gamma
-    known = facts(topology, sorted({*GAMMAS, gamma}))
+    properties = facts(topology, sorted({*GAMMAS, gamma}))
     if options.as_json:
-        print(json.dumps(known, indent=2))
+        print(json.dumps(properties, indent=2))
     else:
-        print_topology(console, topology, known, options.matrix)
+        print_topology(console, topology, properties, options.matrix)
     return partial(draw_topology, topology, gamma=gamma)
 
 
@@ -114,7 +114,7 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
     limit, size, mbits = options.max_bytes, options.model_bytes, options.node_mbits
     try:
         with Console(stderr=True).status("Comparing topologies ..."):
-            found = recommend(
+            advice = recommend(
                 options.nodes,
                 gamma=options.gamma,
                 complete_losses=complete,
@@ -129,16 +129,16 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
                 num_active=options.active or _at_most_half(options.nodes),
             )
     except PlanError as error:
-        named = re.sub(r"\w+", lambda word: _OPTIONS.get(word[0], word[0]), str(error))
-        raise PlanError(named) from None
+        message = re.sub(r"\w+", lambda word: _OPTIONS.get(word[0], word[0]), str(error))
+        raise PlanError(message) from None
     if options.as_json:
-        print(json.dumps(advice_facts(found, options.top), indent=2))
+        print(json.dumps(advice_facts(advice, options.top), indent=2))
     else:
-        print_advice(console, found, options.top or DEFAULT_TOP, options.explain)
-    drawn = list(dict.fromkeys((one.spec, one.num_active) for one in found.candidates))
+        print_advice(console, advice, options.top or DEFAULT_TOP, options.explain)
+    drawn = list(dict.fromkeys((c.spec, c.num_active) for c in advice.candidates))
     curves = [(f"{spec}, {k} nodes", from_spec(spec, k)) for spec, k in drawn[:MOST_CURVES]]
-    title = f"{found.num_nodes} nodes: the topologies of the first candidates"
-    return partial(draw_curves, curves, gamma=found.gamma, title=title)
+    title = f"{advice.num_nodes} nodes: the topologies of the first candidates"
+    return partial(draw_curves, curves, gamma=advice.gamma, title=title)
 
 
 def _at_most_half(num_nodes: int) -> list[int]:

@@ -1,4 +1,8 @@
-"""Input and output of ``flwr-gossip topology``: the file of losses, and the printed tables."""
+"""Input and output of ``flwr-gossip topology``: the file of losses, and the printed tables.
+
+W is a topology's mixing matrix. The decay gamma says how long SGD remembers gradient noise; the
+predictions depend on it, and it can be fitted to measured losses.
+"""
 
 from __future__ import annotations
 
@@ -128,8 +132,8 @@ def facts(topology: Topology, gammas: Sequence[float]) -> dict[str, Any]:
     rounds = range(1, min(topology.period or 1, _MOST_PHASES) + 1)
     if num_nodes * len(rounds) > _MOST_LINES:  # the rows of all nodes do not fit on a screen
         num_nodes = min(num_nodes, _FEW_ROWS)
-    mean = _known(lambda: noise_variance(topology, "mean"))
-    worst = _known(lambda: noise_variance(topology, "worst"))
+    mean = _if_known(lambda: noise_variance(topology, "mean"))
+    worst = _if_known(lambda: noise_variance(topology, "worst"))
     return {
         "spec": topology.spec,
         "num_nodes": topology.num_nodes,
@@ -137,8 +141,8 @@ def facts(topology: Topology, gammas: Sequence[float]) -> dict[str, Any]:
         "period": topology.period,
         "symmetric": topology.symmetric,
         "algorithms": [name for name, kind in ALGORITHMS.items() if kind().works_with(topology)],
-        "spectral_gap": _known(lambda: spectral_gap(topology)),
-        "consensus_rate": _known(lambda: consensus_rate(topology)),
+        "spectral_gap": _if_known(lambda: spectral_gap(topology)),
+        "consensus_rate": _if_known(lambda: consensus_rate(topology)),
         "effective_neighbors": [
             {
                 "gamma": gamma,
@@ -157,7 +161,7 @@ def facts(topology: Topology, gammas: Sequence[float]) -> dict[str, Any]:
     }
 
 
-def _known(compute: Callable[[], T]) -> T | None:
+def _if_known(compute: Callable[[], T]) -> T | None:
     """Return the result, or None if theory has no answer for this topology or size."""
     try:
         return compute()
@@ -166,10 +170,10 @@ def _known(compute: Callable[[], T]) -> T | None:
 
 
 def print_topology(
-    console: Console, topology: Topology, known: dict[str, Any], matrix: bool = False
+    console: Console, topology: Topology, properties: dict[str, Any], matrix: bool = False
 ) -> None:
     """Print the first rows of W, on request a picture of W, and last the properties."""
-    console.print(_row_table(topology, known["rows"]))
+    console.print(_row_table(topology, properties["rows"]))
     console.print()
     if matrix and topology.num_nodes > MOST_BLOCKS:
         console.print(
@@ -177,7 +181,7 @@ def print_topology(
             "a plot with --plot FILE.png.\n"
         )
     elif matrix:
-        console.print(_pictures(console, topology, len(known["rows"])))
+        console.print(_pictures(console, topology, len(properties["rows"])))
         console.print()
     console.print(
         Text(f"{topology.spec}, {format_count(topology.num_nodes, 'node')}", style="bold")
@@ -190,11 +194,11 @@ def print_topology(
     summary.add_row("period", rounds)
     summary.add_row("W symmetric", "yes" if topology.symmetric else "no")
     for name in ("spectral_gap", "consensus_rate"):
-        summary.add_row(name.replace("_", " "), _number(known[name], ".4g"))
+        summary.add_row(name.replace("_", " "), _number(properties[name], ".4g"))
     print_whole(console, summary)
-    console.print(Text(f"algorithms: {', '.join(known['algorithms'])}"))
+    console.print(Text(f"algorithms: {', '.join(properties['algorithms'])}"))
     console.print()
-    entries = known["effective_neighbors"]
+    entries = properties["effective_neighbors"]
     neighbors = table("effective neighbours, gamma", *(f"{entry['gamma']:g}" for entry in entries))
     for mode, name in (("mean", "mean over the nodes"), ("worst", "worst node")):
         neighbors.add_row(f"  {name}", *(_number(entry[mode], ".3f") for entry in entries))
@@ -205,18 +209,20 @@ def _number(value: float | None, form: str) -> str:
     return "not known" if value is None else format(value, form)
 
 
-def print_whole(console: Console, shown: Table) -> None:
+def print_whole(console: Console, rich_table: Table) -> None:
     """Print a table at its full width, so that a narrow terminal wraps lines but cuts no number."""
-    shown.width = Measurement.get(console, console.options.update_width(_ANY_WIDTH), shown).maximum
-    console.print(shown, crop=False)
+    rich_table.width = Measurement.get(
+        console, console.options.update_width(_ANY_WIDTH), rich_table
+    ).maximum
+    console.print(rich_table, crop=False)
 
 
 def table(*names: str) -> Table:
     """Return an empty table in the style of this command; its first column is left-aligned."""
-    made = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 2, 0, 0))
-    for place, name in enumerate(names):
-        made.add_column(name, justify="right" if place else "left", no_wrap=True)
-    return made
+    rich_table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, 2, 0, 0))
+    for index, name in enumerate(names):
+        rich_table.add_column(name, justify="right" if index else "left", no_wrap=True)
+    return rich_table
 
 
 def blocks(topology: Topology, round: int, shades: str = _SHADES) -> str:
@@ -231,31 +237,31 @@ def blocks(topology: Topology, round: int, shades: str = _SHADES) -> str:
 
 def _row_table(topology: Topology, rounds: dict[str, Any]) -> Table:
     """Return the rows of W by node and round, with the first few senders of each."""
-    shown = table("node", "round", "receives from (weight)")
-    for column in shown.columns:
+    rich_table = table("node", "round", "receives from (weight)")
+    for column in rich_table.columns:
         column.justify = "left"
-    shown.columns[2].no_wrap = False
+    rich_table.columns[2].no_wrap = False
     nodes = list(rounds["1"])
     for node in nodes:
         for round, rows in rounds.items():
             row = list(rows[node].items())
             senders = ", ".join(f"{j} ({weight:.3g})" for j, weight in row[:_MOST_SENDERS])
             hidden = len(row) - _MOST_SENDERS
-            shown.add_row(
+            rich_table.add_row(
                 node if round == "1" else "",
                 "each" if topology.period == 1 else round,
                 senders + (f" and {hidden} more" if hidden > 0 else ""),
             )
     if len(nodes) < topology.num_nodes:
-        shown.add_row("...", "", f"{topology.num_nodes - len(nodes)} more nodes")
-    return shown
+        rich_table.add_row("...", "", f"{topology.num_nodes - len(nodes)} more nodes")
+    return rich_table
 
 
-def _pictures(console: Console, topology: Topology, shown: int) -> Columns:
-    """Return pictures of W for the first ``shown`` rounds, side by side as far as they fit."""
+def _pictures(console: Console, topology: Topology, num_rounds: int) -> Columns:
+    """Return pictures of W for the first ``num_rounds`` rounds, side by side as far as they fit."""
     shades = _SHADES if "utf" in console.encoding.lower() else _PLAIN_SHADES
     pictures = []
-    for round in range(1, shown + 1):
+    for round in range(1, num_rounds + 1):
         name = "W, each round" if topology.period == 1 else f"W, round {round}"
         picture = Text(f"{name}\n", style="bold", no_wrap=True, overflow="crop")
         picture.append(blocks(topology, round, shades), style="not bold blue")
@@ -263,40 +269,40 @@ def _pictures(console: Console, topology: Topology, shown: int) -> Columns:
     return Columns(pictures, padding=(1, 3, 0, 0))
 
 
-def advice_facts(found: Recommendation, top: int | None) -> dict[str, Any]:
+def advice_facts(advice: Recommendation, top: int | None) -> dict[str, Any]:
     """Return the recommendation as a JSON object, with the best ``top`` candidates or all."""
-    listed = [
+    candidates = [
         {
-            **asdict(one),
-            "total_models": one.total_models,
-            "seconds": one.seconds,
-            "code": one.code,
+            **asdict(candidate),
+            "total_models": candidate.total_models,
+            "seconds": candidate.seconds,
+            "code": candidate.code,
         }
-        for one in found.candidates[:top]
+        for candidate in advice.candidates[:top]
     ]
-    return {**asdict(found), "code": found.code, "best": listed[0], "candidates": listed}
+    return {**asdict(advice), "code": advice.code, "best": candidates[0], "candidates": candidates}
 
 
-def print_advice(console: Console, found: Recommendation, top: int, explain: bool = False) -> None:
+def print_advice(console: Console, advice: Recommendation, top: int, explain: bool = False) -> None:
     """Print the code to copy, a reason, and the best candidates; on request explain all that."""
-    console.print(Text(f"strategy = {found.code}", style="bold green"), soft_wrap=True)
+    console.print(Text(f"strategy = {advice.code}", style="bold green"), soft_wrap=True)
     if explain:
-        console.print(Text(f"\n{found.why}"))
+        console.print(Text(f"\n{advice.why}"))
     else:  # the first statement, without the comparisons that follow
-        reason = re.split(r"[;.] ", found.why.partition(" needs ")[2])[0].rstrip(".")
+        reason = re.split(r"[;.] ", advice.why.partition(" needs ")[2])[0].rstrip(".")
         console.print(Text(f"It needs {reason}."))
     console.print()
-    unit = "models" if found.best.bytes_per_round is None else "bytes"
+    unit = "models" if advice.best.bytes_per_round is None else "bytes"
     names = ["strategy", "topology", "active", "lr", "rounds"]
-    names += ["time"] * (found.best.seconds is not None)
-    shown = table(*names, f"{unit}\nper node", f"{unit}\nin total")
-    shown.columns[1].justify = "left"
-    for one in found.candidates[:top]:
-        shown.add_row(*map(Text, _cells(one)))
-    print_whole(console, shown)
-    hidden = len(found.candidates) - top
+    names += ["time"] * (advice.best.seconds is not None)
+    ranking = table(*names, f"{unit}\nper node", f"{unit}\nin total")
+    ranking.columns[1].justify = "left"
+    for candidate in advice.candidates[:top]:
+        ranking.add_row(*map(Text, _cells(candidate)))
+    print_whole(console, ranking)
+    hidden = len(advice.candidates) - top
     if hidden > 0:
-        console.print(f"... and {hidden} more: --top {len(found.candidates)}", highlight=False)
+        console.print(f"... and {hidden} more: --top {len(advice.candidates)}", highlight=False)
     if not explain:
         console.print("\nFor the assumptions and the meaning of the columns, add --explain.")
         return
@@ -304,29 +310,31 @@ def print_advice(console: Console, found: Recommendation, top: int, explain: boo
     notes = [
         f"lr: best learning rate, relative to training alone. {unit.capitalize()}: received by one "
         "node per round, and by all nodes in all rounds.",
-        f"The ranking is for gamma {found.gamma:.4g} and heterogeneity {found.heterogeneity:g}.",
-        *found.notes,
+        f"The ranking is for gamma {advice.gamma:.4g} and heterogeneity {advice.heterogeneity:g}.",
+        *advice.notes,
     ]
-    if over := sum(not one.is_skipped for one in found.excluded):
+    if over := sum(not candidate.is_skipped for candidate in advice.excluded):
         notes.append(f"{over} candidates are above the limits; --json lists them.")
-    listed = Table.grid(padding=(0, 1, 0, 0))
+    bullets = Table.grid(padding=(0, 1, 0, 0))
     for note in notes:
-        listed.add_row("-", Text(note))
-    console.print(listed)
+        bullets.add_row("-", Text(note))
+    console.print(bullets)
 
 
-def _cells(one: Candidate) -> list[str]:
-    head = [
-        one.strategy,
-        one.spec,
-        str(one.num_active),
-        f"x{one.learning_rate_multiplier:.1f}",
-        "never" if one.rounds is None else f"{one.rounds:,}",
+def _cells(candidate: Candidate) -> list[str]:
+    cells = [
+        candidate.strategy,
+        candidate.spec,
+        str(candidate.num_active),
+        f"x{candidate.learning_rate_multiplier:.1f}",
+        "never" if candidate.rounds is None else f"{candidate.rounds:,}",
     ]
-    if one.round_s is not None:
-        head.append("never" if one.seconds is None else time_text(one.seconds))
-    if one.bytes_received is None or one.bytes_per_round is None:
-        total = "-" if one.total_models is None else f"{one.total_models:,.0f}"
-        return [*head, f"{one.models_received:,}", total]
-    spent = "-" if one.rounds is None else size_text(one.rounds * one.bytes_per_round)
-    return [*head, size_text(one.bytes_received), spent]
+    if candidate.round_s is not None:
+        cells.append("never" if candidate.seconds is None else time_text(candidate.seconds))
+    if candidate.bytes_received is None or candidate.bytes_per_round is None:
+        total = "-" if candidate.total_models is None else f"{candidate.total_models:,.0f}"
+        return [*cells, f"{candidate.models_received:,}", total]
+    spent = (
+        "-" if candidate.rounds is None else size_text(candidate.rounds * candidate.bytes_per_round)
+    )
+    return [*cells, size_text(candidate.bytes_received), spent]

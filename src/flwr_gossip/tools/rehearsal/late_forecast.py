@@ -1,4 +1,9 @@
-"""The effect of ``wait_for`` on a forecast, and the value that a rehearsal recommends."""
+"""Forecasts the effect of ``wait_for``, and chooses the value that a rehearsal recommends.
+
+``wait_for`` mitigates stragglers: a round ends once that share of the nodes is ready, plus a grace
+period. Rounds get shorter, but updates arrive stale, so more rounds are needed. :mod:`.rehearsal`
+weighs the two, with the speeds that it has measured in a few trial rounds.
+"""
 
 from __future__ import annotations
 
@@ -16,24 +21,27 @@ from flwr_gossip.server_free.run_forecast import STANDS_OUT
 from .measured_clock import MeasuredSpeed
 
 MORE_ROUNDS = 1.3
-"""Rounds with late updates that count as one without: a margin over benchmarks/README.md."""
+"""How many rounds with stale updates equal one without: a margin over benchmarks/README.md."""
 
 
 def without_waiting(speed: MeasuredSpeed, share: float) -> MeasuredSpeed:
     """Return the speed at which rounds go if they wait only for that share of the nodes."""
     return replace(
         speed,
-        first_s=_closed(speed.first_s, share),
-        round_s=_closed(speed.round_s, share),
-        evaluation_s=_closed(speed.evaluation_s, share),
+        first_s=_with_cutoff(speed.first_s, share),
+        round_s=_with_cutoff(speed.round_s, share),
+        evaluation_s=_with_cutoff(speed.evaluation_s, share),
     )
 
 
 def more_rounds(speed: MeasuredSpeed, share: float, examples: Mapping[int, float]) -> float:
-    """Return how many rounds count as much as one that waits, for nodes of these sizes."""
-    closed_s = max(_closed(speed.round_s, share))
+    """Return how many rounds with ``wait_for=share`` equal one round that waits for all nodes.
+
+    ``examples`` maps each node to its number of examples, which weights its delay.
+    """
+    cutoff_s = max(_with_cutoff(speed.round_s, share))
     delays = [
-        max(0.0, speed.round_s[node] / closed_s - 1) * size for node, size in examples.items()
+        max(0.0, speed.round_s[node] / cutoff_s - 1) * size for node, size in examples.items()
     ]
     delay = sum(delays) / (sum(examples.values()) or 1)
     # Late models hold the mean back by their age, which is between one delay and two.
@@ -41,37 +49,35 @@ def more_rounds(speed: MeasuredSpeed, share: float, examples: Mapping[int, float
 
 
 def advised_share(
-    plan: Plan, speed: MeasuredSpeed, chosen: ChosenOptions, places: Sequence[OptionScope]
+    plan: Plan, speed: MeasuredSpeed, options: ChosenOptions, scopes: Sequence[OptionScope]
 ) -> float | None:
-    """Return the value of ``wait_for`` for the slow nodes; None if there are none, or no such run.
+    """Return a ``wait_for`` that skips the stragglers; None if there are none or it cannot apply.
 
     With sampling, the option would drop their data. A simulation has no slow nodes.
     """
     share = share_without_slow_nodes(speed)
-    if share == 1 or "wait_for" in chosen or plan.has_idle_nodes or speed.sequential:
+    if share == 1 or "wait_for" in options or plan.has_idle_nodes or speed.sequential:
         return None
     try:
-        refuse({**chosen, "wait_for": share, "topology": plan.topology}, *places)
+        refuse({**options, "wait_for": share, "topology": plan.topology}, *scopes)
     except PlanError:
         return None
     return share
 
 
 def share_without_slow_nodes(speed: MeasuredSpeed) -> float:
-    """Return the shortest value of ``wait_for`` that waits for all but the nodes that stand out."""
-    usual, count = median(speed.round_s), len(speed.round_s)
-    wanted = sum(seconds <= STANDS_OUT * usual for seconds in speed.round_s)
+    """Return the ``wait_for`` with the fewest digits that waits for all but the stragglers."""
+    median_s, count = median(speed.round_s), len(speed.round_s)
+    num_fast = sum(seconds <= STANDS_OUT * median_s for seconds in speed.round_s)
     scale = 10
-    while num_needed(share := ceil(scale * wanted / count) / scale, count) != wanted:
+    while num_needed(share := ceil(scale * num_fast / count) / scale, count) != num_fast:
         scale *= 10
     return share
 
 
-def _closed(seconds: Sequence[float], share: float) -> list[float]:
+def _with_cutoff(seconds: Sequence[float], share: float) -> list[float]:
     """Return for how long each node holds up an order, on average."""
     ready_s = sorted(seconds)[num_needed(share, len(seconds)) - 1]
     grace_s = GRACE * ready_s
     # A late node gets the grace only in those rounds in which it begins anew.
-    return [
-        one if one <= ready_s + grace_s else ready_s + grace_s * ready_s / one for one in seconds
-    ]
+    return [s if s <= ready_s + grace_s else ready_s + grace_s * ready_s / s for s in seconds]

@@ -1,7 +1,11 @@
-"""Plays a run on the simulated clock, with the times that the nodes have measured in a rehearsal.
+"""Simulates the timing of a run, with the times that the nodes have measured in a rehearsal.
 
-A transfer was timed while all nodes exchanged their models, so its time includes the sharing of the
-lines. On the clock, it is therefore the latency of a link without a limit on the rate.
+A rehearsal (:mod:`.rehearsal`) trains a few real rounds, and uses this discrete-event simulation to
+forecast the duration of the whole run. A node's *turn* is a round in which it trains.
+
+A transfer was timed while all nodes exchanged their models, so its time already includes the
+contention for bandwidth. It is therefore simulated as the latency of a link with unlimited
+bandwidth.
 """
 
 from __future__ import annotations
@@ -22,8 +26,8 @@ from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.simulation.network.replay import affordable_rounds
 from flwr_gossip.server_free.simulation.network.timeline import Timeline
 
-_FEWEST_PLAYED, _MOST_PLAYED = 8, 1000
-"""Limits of the rounds that the clock plays for a forecast."""
+_MIN_SIMULATED, _MOST_PLAYED = 8, 1000
+"""Limits on the number of rounds that are simulated for a forecast."""
 
 _Kind = tuple[bool, bool]
 """Whether a round is the first of its order, and whether its nodes evaluate."""
@@ -68,15 +72,15 @@ class MeasuredSpeed:
         )
 
     def shortened(self, seconds: float) -> MeasuredSpeed:
-        """Return the speed with rounds that are so much shorter."""
+        """Return the speed with each round shorter by ``seconds``."""
         return replace(
             self,
-            first_s=[max(0.0, one - seconds) for one in self.first_s],
-            round_s=[max(0.0, one - seconds) for one in self.round_s],
+            first_s=[max(0.0, s - seconds) for s in self.first_s],
+            round_s=[max(0.0, s - seconds) for s in self.round_s],
         )
 
     def transfer_s(self, holders: Ints, readers: Ints) -> Floats:
-        """Return the seconds of transfers; a pair without a measurement has its slower line's."""
+        """Return the seconds of transfers; an unmeasured pair gets the time of its slower end."""
         reading, sending = self._lines
         seconds = [
             self.links.get((reader, holder), max(reading.get(reader, 0), sending.get(holder, 0)))
@@ -86,7 +90,7 @@ class MeasuredSpeed:
 
     @cached_property
     def _lines(self) -> tuple[dict[int, float], dict[int, float]]:
-        """Each node's fastest transfer as a reader and as a holder, which shows its own line."""
+        """Each node's fastest transfer as a reader and as a holder, which reflects its own link."""
         reading: dict[int, float] = {}
         sending: dict[int, float] = {}
         for (reader, holder), seconds in self.links.items():
@@ -95,8 +99,8 @@ class MeasuredSpeed:
         return reading, sending
 
 
-class PlayedOrder(NamedTuple):
-    """The seconds that each round adds to an order, and those until a first node has finished."""
+class SimulatedOrder(NamedTuple):
+    """The seconds that each round adds to an order, and the time until the first node finishes."""
 
     rounds_s: list[float]
     earliest_s: float
@@ -114,13 +118,13 @@ class MeasuredTimeline(Timeline):
         self._last_turns: set[tuple[int, int]] = set()  # as (node, round)
         self._postponed = RoundJobs(0)  # its jobs are the evaluations that follow a publication
 
-    def play_order(self, last: int, evaluate_every: int | None = None) -> PlayedOrder:
-        """Play the next rounds up to ``last``, for which all nodes begin at once.
+    def play_order(self, last: int, evaluate_every: int | None = None) -> SimulatedOrder:
+        """Simulate the next rounds up to ``last`` as one order, which all nodes begin at once.
 
         With ``evaluate_every``, nodes evaluate the models of its multiples before they train them.
         A node that will be idle at that point evaluates in its last turn.
         """
-        plan, began_s = self._plan, self._clock.now
+        plan, start_s = self._plan, self._clock.now
         self._order = range(self._order.stop, last + 1)
         self._every = evaluate_every
         self._started, self._last_turns = set(), set()
@@ -129,8 +133,8 @@ class MeasuredTimeline(Timeline):
                 self._last_turns.update(plan.last_turns(round, evaluate_every).items())
         if self._speed.sequential:  # no node waits for a model
             rounds_s = [sum(self._turn_s(n, t) for n in holders(plan, t)) for t in self._order]
-            return PlayedOrder(rounds_s, sum(rounds_s))
-        ends = [began_s]
+            return SimulatedOrder(rounds_s, sum(rounds_s))
+        ends = [start_s]
         for round in self._order:
             step = self.play(round)
             ends.append(step.seconds)
@@ -138,7 +142,7 @@ class MeasuredTimeline(Timeline):
             self._clock.advance()
         ends[-1] = self._clock.now
         published = step.finish if step.mixed is None else np.maximum(step.finish, step.mixed)
-        return PlayedOrder(np.diff(ends).tolist(), float(np.nanmin(published)) - began_s)
+        return SimulatedOrder(np.diff(ends).tolist(), float(np.nanmin(published)) - start_s)
 
     def _turn_s(self, node: int, round: int) -> float:
         """Return the seconds for which a node works in a round before others can go on."""
@@ -157,8 +161,8 @@ class MeasuredTimeline(Timeline):
     def _segment_end(self, first: int) -> int:
         return self._order[-1]
 
-    def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
-        return np.array([self._turn_s(node, round) for node in held.values()])
+    def _seconds(self, slot_holders: Mapping[int, int], round: int) -> Floats:
+        return np.array([self._turn_s(node, round) for node in slot_holders.values()])
 
     def _add_inputs(self, round: RoundJobs) -> None:
         super()._add_inputs(round)
@@ -178,12 +182,13 @@ class MeasuredTimeline(Timeline):
 
 
 class OrderTimes:
-    """The durations of a run's orders, of which the clock plays only the first rounds.
+    """Estimates the durations of a run's orders, by simulating only the run's first rounds.
 
-    A later round takes as long as the played ones of its kind did on average: the first round of
-    an order is slower than the others, and so is one with an evaluation. A node's first turn in an
-    order costs extra, and the played rounds have more of these than later ones. So a second
-    timeline plays them without that cost, which is then added to the rounds that have such a turn.
+    A later round takes as long as the simulated rounds of its kind did on average: the first round
+    of an order is slower than the others, and so is a round with an evaluation. A node's first turn
+    in an order costs extra, and the simulated rounds have more first turns than later rounds. So a
+    second, warm timeline simulates them without that cost, which is then added to the rounds that
+    have a first turn.
     """
 
     def __init__(self, plan: Plan, speed: MeasuredSpeed, evaluate_every: int | None) -> None:
@@ -194,22 +199,24 @@ class OrderTimes:
         self._evaluation_s = max(speed.evaluation_s)
         self._num_played = plan.num_rounds
         if not speed.sequential:
-            self._num_played = min(_MOST_PLAYED, max(_FEWEST_PLAYED, 2 * affordable_rounds(plan)))
+            self._num_played = min(_MOST_PLAYED, max(_MIN_SIMULATED, 2 * affordable_rounds(plan)))
         self._sums_s = defaultdict[_Kind, float](float)
         self._counts = Counter[_Kind]()
         self._extra_s = 0.0
-        self._num_cold = 0  # the played rounds with a first turn
+        self._num_cold = 0  # the simulated rounds with a first turn
 
     def order_s(self, first: int, last: int) -> float:
         """Return the seconds of the next order, until all nodes have finished its rounds."""
         end = min(last, self._num_played)
-        played_s = sum(self._timeline.play_order(end, self._every).rounds_s) if first <= end else 0
+        simulated_s = (
+            sum(self._timeline.play_order(end, self._every).rounds_s) if first <= end else 0
+        )
         if self._num_played >= self._plan.num_rounds:
-            return played_s
+            return simulated_s
         cold = _with_first_turns(self._plan, first, last)
         if first <= end:
             warm_s = self._warm.play_order(end, self._every).rounds_s
-            self._extra_s += played_s - sum(warm_s)
+            self._extra_s += simulated_s - sum(warm_s)
             self._num_cold += sum(round <= end for round in cold)
             for round, seconds in enumerate(warm_s, first):
                 if round > 1:  # round 1 has no exchange
@@ -217,7 +224,7 @@ class OrderTimes:
                     self._counts[self._kind(round, first)] += 1
         later = range(max(first, end + 1), last + 1)
         extra_s = self._extra_s / self._num_cold * sum(round > end for round in cold)
-        return played_s + extra_s + sum(self._usual_s(self._kind(t, first)) for t in later)
+        return simulated_s + extra_s + sum(self._usual_s(self._kind(t, first)) for t in later)
 
     def _kind(self, round: int, first: int) -> _Kind:
         return round == first, _evaluates(round, self._every)

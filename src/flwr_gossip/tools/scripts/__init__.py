@@ -1,9 +1,9 @@
 """Runs scripts that call ``start_server``, ``start_client``, or one of Flower's two simulations.
 
-The app runs each script as ``__main__`` and takes over Flower's call. The server's script gets its
-``History`` and goes on. ``working-dir`` in the run config is the working directory, relative to the
-project, or "" for each script's own folder. A SuperNode's node config may set its own
-``client-command``.
+:class:`Scripts` turns a project of such scripts into a Flower app. The app runs each script as
+``__main__`` and intercepts its call of Flower. The server's script gets its ``History`` and goes
+on. ``working-dir`` in the run config is the working directory, relative to the project, or "" for
+each script's own folder. A SuperNode's node config may set its own ``client-command``.
 
 With ``flwr-gossip simulate`` in one process:
 

@@ -1,6 +1,8 @@
-"""The arguments of a script's call of Flower, in the forms of Flower 0.19 to 1.x.
+"""Validates and normalizes the arguments of a script's call of Flower, from Flower 0.19 to 1.x.
 
-Each argument is applied, refused, or named in the log as one that is not used.
+When a script runs inside an app (:mod:`.apps`), its call of ``start_server``, ``start_client`` or a
+simulation is intercepted and becomes a :class:`StartCall`. Each argument is applied, refused, or
+logged as unused.
 
 - Applied: ``server``, ``config``, ``strategy``, ``client_manager``, ``client``, ``client_fn``,
   ``num_clients``, ``clients_ids``, and ``on_actor_init_fn`` in ``actor_kwargs``. Of
@@ -77,7 +79,7 @@ _STRATEGY_CALLS = {
 
 @dataclass(frozen=True)
 class StartCall:
-    """A call of the function ``name``; ``arguments`` has its arguments that are not None."""
+    """An intercepted call of Flower's function ``name``, with the arguments that are not None."""
 
     name: str
     arguments: Mapping[str, Any]
@@ -86,13 +88,15 @@ class StartCall:
     def of(name: str, in_order: Sequence[Any], by_name: Mapping[str, Any]) -> StartCall:
         """Return the call; raise ``PlanError`` for arguments that cannot be applied."""
         names = _IN_ORDER[name]
-        given = dict(zip(names, in_order, strict=False))
-        if len(in_order) > len(names) or given.keys() & by_name.keys():
+        arguments = dict(zip(names, in_order, strict=False))
+        if len(in_order) > len(names) or arguments.keys() & by_name.keys():
             raise PlanError(f"{name} got too many arguments by position; write their names.")
         for key in by_name:
             check_argument(name, key)
-        given.update(by_name)
-        call = StartCall(name, {key: value for key, value in given.items() if value is not None})
+        arguments.update(by_name)
+        call = StartCall(
+            name, {key: value for key, value in arguments.items() if value is not None}
+        )
         call._check()
         return call
 
@@ -149,7 +153,7 @@ class StartCall:
         return is_old or first.annotation in (str, "str") or first.name == "cid"
 
     def client(self, client_fn: Callable[[Any], Any] | None, context: Context) -> Any:
-        """Return the script's ``Client``; ``client_fn`` is that of the call, or a copy of it."""
+        """Return the script's ``Client``; ``client_fn`` is the call's argument, or a copy of it."""
         if client_fn is None:
             client = self.arguments["client"]
         elif self.takes_cid:
@@ -191,32 +195,34 @@ class StartCall:
             log(WARNING, text, self.name, " and ".join(names))
 
     def _check(self) -> None:
-        given = self.arguments
+        arguments = self.arguments
         if self.name == "run_simulation":
             for key, kind in (("server_app", ServerApp), ("client_app", ClientApp)):
-                if not isinstance(given.get(key), kind):
+                if not isinstance(arguments.get(key), kind):
                     raise PlanError(f"run_simulation needs a {kind.__name__} as {key}.")
         elif self.name != "start_server":
-            if ("client" in given) == ("client_fn" in given):
+            if ("client" in arguments) == ("client_fn" in arguments):
                 either = "" if self.name == "start_simulation" else "either client or "
                 raise PlanError(f"{self.name} needs {either}client_fn.")
-            if "client_fn" in given and not _accepts(given["client_fn"], None):
+            if "client_fn" in arguments and not _accepts(arguments["client_fn"], None):
                 raise PlanError("client_fn must be a function with one argument, the context.")
         # If all clients evaluate in each round, the last round has the evaluation that it asks for.
-        is_forced = given.get("force_final_distributed_eval")
+        is_forced = arguments.get("force_final_distributed_eval")
         if is_forced and getattr(self.strategy, "fraction_evaluate", 0) < 1:
             raise PlanError(
                 "Flower 1.0 has removed force_final_distributed_eval. Remove it, or let all "
                 "clients evaluate with the strategy's fraction_evaluate=1."
             )
-        if "actor_type" in given and not _is_flowers_actor(given["actor_type"]):
+        if "actor_type" in arguments and not _is_flowers_actor(arguments["actor_type"]):
             raise PlanError(
                 "actor_type is a class of the project, but the clients do not run in it. Move its "
                 'code into client_fn, or into actor_kwargs={"on_actor_init_fn": ...}.'
             )
-        if unknown := sorted(given.get("actor_kwargs", {}).keys() - {"on_actor_init_fn"}):
+        if unknown := sorted(arguments.get("actor_kwargs", {}).keys() - {"on_actor_init_fn"}):
             raise PlanError(f"actor_kwargs may only contain on_actor_init_fn, got {unknown[0]}.")
-        if ("server" in given or "strategy" in given) and not needs_no_server(self.strategy):
+        if ("server" in arguments or "strategy" in arguments) and not needs_no_server(
+            self.strategy
+        ):
             _check_strategy(self.strategy)
 
 
@@ -233,12 +239,12 @@ def needs_no_server(strategy: Any) -> bool:
 
 
 def choices_of(strategy: Any) -> list[str]:
-    """Return all that was put around a strategy beyond a plain ``serverless(...)``."""
+    """Return the names of the strategy's settings beyond a plain ``serverless(...)``."""
     return list(getattr(strategy, "_choices", ()))
 
 
 def _check_strategy(strategy: Any) -> None:
-    """Raise ``PlanError`` if Flower could not call a method, as with those of Flower 0.x."""
+    """Raise ``PlanError`` if Flower could not call a method, as in a strategy for Flower 0.x."""
     for name, (by_position, names) in _STRATEGY_CALLS.items():
         method = getattr(strategy, name, None)
         if not _accepts(method, *names[:by_position], **dict.fromkeys(names[by_position:])):

@@ -1,12 +1,13 @@
 """Runs a script that starts its clients, and perhaps its server, in processes or threads.
 
-The run config names the functions that are their targets. Each copy of the script runs only the
-child that is its own part, in its own thread, and leaves out the others.
+The server and each node run a copy of the script, with ``Process.start`` and ``Thread.start``
+patched. Each copy runs only its own child, in the script's thread, and skips the other children.
 
-They are ``client-target`` and ``server-target``, for ``Process(target=...)`` or
-``Thread(target=...)``. Node 0 runs the first client that the script starts, node 1 the second, and
-so on, so use as many nodes as the script has clients. Pools and executors are refused. A script
-that starts clients for several runs, such as a loop over experiments, ends with an error.
+The run config names the children's functions as ``client-target`` and ``server-target``, for
+``Process(target=...)`` or ``Thread(target=...)``. Node 0 runs the first client that the script
+starts, node 1 the second, and so on, so use as many nodes as the script has clients. Pools and
+executors are refused. A script that starts clients for several runs, such as a loop over
+experiments, ends with an error.
 
 Each node runs the script up to its own client, with the side effects. The random numbers until then
 are the same everywhere, so that all nodes split the data alike, and the server knows them. The
@@ -54,7 +55,7 @@ class Targets:
 
 
 class Children:
-    """The children of one copy of a script: that of the ``node``, or with None the server's.
+    """Selects which child a copy of a script runs: the client of ``node``, or with None the server.
 
     A node's client is the child with its number, counted from 0 in the order of their starts.
     ``on_entry`` is called just before that child runs.

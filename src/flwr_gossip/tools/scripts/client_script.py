@@ -1,4 +1,11 @@
-"""A node's script, which serves its client in its own thread as it would under Flower."""
+"""Runs a node's client script in a thread, and executes the node's work in that thread.
+
+The ClientApp of :mod:`.apps` starts the script, which blocks in its intercepted call of
+``start_client`` or a simulation and serves jobs from a queue. So the client runs in the thread that
+created it, as it would under Flower. A *turn* is one job for the node, such as a call of its
+client. The states of seeded random generators can be saved after each turn, so that a new process
+continues from them.
+"""
 
 from __future__ import annotations
 
@@ -101,10 +108,10 @@ class ClientScript:
         streams = self._streams
         try:
             if streams is None:
-                own = self.run(
+                objects = self.run(
                     lambda: generators_in(self.call.arguments.values(), self.process.own())
                 )
-                streams = self._streams = Streams(self.process.generators, own)
+                streams = self._streams = Streams(self.process.generators, objects)
                 if turn == 0:
                     self.process.generators.renew()
             if turn != self._turn:
@@ -112,8 +119,8 @@ class ClientScript:
             yield
         finally:
             self._turn = turn + 1
-            kept = {"run": record["run"], "secret": record["secret"], "turn": self._turn}
-            context.state[_RECORD] = ConfigRecord(kept | (streams.saved() if streams else {}))
+            header = {"run": record["run"], "secret": record["secret"], "turn": self._turn}
+            context.state[_RECORD] = ConfigRecord(header | (streams.saved() if streams else {}))
 
     def _enter_child(self) -> None:
         self.process.generators.renew(secret=self._secret)

@@ -1,4 +1,4 @@
-"""Lets a script's code come from the app, and its files from ``project-dir``.
+"""Lets a script that runs as a Flower app load code from the app, and data from ``project-dir``.
 
 ``flwr run`` installs a bundle of the project's code on each machine. The data stay where they are.
 
@@ -50,8 +50,8 @@ class Folders:
         The folder with the code.
     project : Path
         The folder from which working directories start.
-    shown : Path
-        The folder in which ``__file__`` lies, one of the two.
+    visible_root : Path
+        The folder in which ``__file__`` lies, either ``app`` or ``project``.
     is_bundle : bool
         Whether Flower has installed the app.
     warning : str
@@ -69,14 +69,14 @@ class Folders:
         """Return the folders that a context names; raise ``PlanError`` for a wrong project-dir."""
         _, table = _tables(app)
         is_bundle = is_installed_app(app)
-        is_nodes = _KEY in context.node_config
-        value = str((context.node_config if is_nodes else context.run_config).get(_KEY, ""))
+        is_per_node = _KEY in context.node_config
+        value = str((context.node_config if is_per_node else context.run_config).get(_KEY, ""))
         project = Path(value).expanduser()
         # Earlier conversions wrote the path of the project, which may have been copied since.
-        is_written = not is_nodes and value == table.get("config", {}).get(_KEY)
+        is_written = not is_per_node and value == table.get("config", {}).get(_KEY)
         if not is_bundle and is_written and project.is_absolute():
             return Folders(app, app, app)
-        if is_bundle and not is_nodes and not (project.is_absolute() and project.is_dir()):
+        if is_bundle and not is_per_node and not (project.is_absolute() and project.is_dir()):
             # A relative path would start wherever the SuperLink or the SuperNode was started.
             state = f"{value!r}, which is no absolute path of a folder here" if value else "empty"
             text = f"project-dir is {state}, so the scripts see only the files of the bundle."
@@ -98,7 +98,7 @@ class Folders:
         return self.visible_root / path.relative_to(self.app)
 
     def source_path(self, path: Path) -> Path:
-        """Return the app's file or folder for a shown one, if it has one."""
+        """Map a path under ``visible_root`` to the app's file or folder, if the app has it."""
         if self.visible_root == self.app or path.is_relative_to(self.app):
             return path
         normal = Path(os.path.abspath(path))
@@ -111,7 +111,7 @@ class Folders:
         """Return an error with the remedy if files may be missing from a bundle, else None."""
         if not self.is_bundle or isinstance(error, ImportError | SyntaxError):
             return None
-        is_missing = any(isinstance(one, FileNotFoundError) for one in causes(error))
+        is_missing = any(isinstance(cause, FileNotFoundError) for cause in causes(error))
         if self.project == self.app:
             # Libraries report a missing file with any exception, such as "Dataset not found".
             advice = f"The bundle has no data. {'Give' if is_missing else 'For data, give'} "
@@ -132,22 +132,22 @@ class Folders:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: Any = None
     ) -> ModuleSpec | None:
-        """Return the spec of a module of the app, with its paths in the shown folder."""
+        """Return the spec of a module of the app, with its paths under ``visible_root``."""
         if self.visible_root == self.app:
             return None
         # A script may have extended sys.path from its __file__, where the code need not be.
         entries = [self.source_path(Path(entry)) for entry in (sys.path if path is None else path)]
         if not any(entry.is_relative_to(self.app) for entry in entries):
             return None
-        found = PathFinder.find_spec(name, [str(entry) for entry in entries])
-        if found is None:
+        spec = PathFinder.find_spec(name, [str(entry) for entry in entries])
+        if spec is None:
             return None
-        if found.origin is None:  # a package without __init__.py
-            places = [Path(place) for place in found.submodule_search_locations or ()]
-            shown = [self.visible_path(p) if p.is_relative_to(self.app) else p for p in places]
-            found.submodule_search_locations = [str(place) for place in shown]
-            return found if shown != places else None
-        origin = Path(found.origin)
+        if spec.origin is None:  # a package without __init__.py
+            sources = [Path(location) for location in spec.submodule_search_locations or ()]
+            visible = [self.visible_path(p) if p.is_relative_to(self.app) else p for p in sources]
+            spec.submodule_search_locations = [str(location) for location in visible]
+            return spec if visible != sources else None
+        origin = Path(spec.origin)
         if origin.suffix != ".py" or not is_own(origin, self.app):
             return None
         file = str(self.visible_path(origin))
@@ -155,7 +155,7 @@ class Folders:
 
 
 class _Loader(SourceFileLoader):
-    """Loads a module from the app under its shown path."""
+    """Loads a module's source from the app, but gives it the path that the script should see."""
 
     def __init__(self, name: str, path: str, folders: Folders) -> None:
         super().__init__(name, path)
@@ -170,11 +170,11 @@ class _Loader(SourceFileLoader):
         return compiled(self.get_data(self.path), Path(self.path))
 
 
-def compiled(source: bytes, shown: Path) -> CodeType:
+def compiled(source: bytes, visible_path: Path) -> CodeType:
     """Return the code of a module. Tracebacks show ``source``, whatever the file has."""
-    code = compile(source, shown, "exec", dont_inherit=True)
+    code = compile(source, visible_path, "exec", dont_inherit=True)
     lines = decode_source(source).splitlines(keepends=True)
-    linecache.cache[str(shown)] = (len(source), None, lines, str(shown))
+    linecache.cache[str(visible_path)] = (len(source), None, lines, str(visible_path))
     return code
 
 
@@ -202,8 +202,8 @@ def _tables(app: Path) -> tuple[dict[str, Any], dict[str, Any]]:
 def _differing(app: Path, project: Path, table: dict[str, Any]) -> Iterator[Path]:
     """Yield the bundle's configuration files of which the project has no copy."""
     for pattern in table.get("fab-include", ["*"]):
-        for found in app.rglob(pattern.strip("/!") or "*"):
-            for file in found.rglob("*") if found.is_dir() else [found]:
+        for match in app.rglob(pattern.strip("/!") or "*"):
+            for file in match.rglob("*") if match.is_dir() else [match]:
                 name = file.relative_to(app)
                 is_hidden = any(part.startswith(".") for part in name.parts)  # as Hydra's output
                 if file.suffix not in _CONFIGURATION or is_hidden or name == Path("pyproject.toml"):

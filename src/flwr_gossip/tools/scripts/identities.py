@@ -1,4 +1,7 @@
-"""The contexts and the ids that Flower would give a script's clients and its strategy.
+"""Emulates the contexts and ids that Flower would give a script's clients and its strategy.
+
+:mod:`.apps` runs the script inside an app, whose own contexts and node ids differ from what the
+script expects:
 
 - With ``start_client``, ``context.node_config`` is empty and ``context.node_id`` is -1.
 - With ``start_simulation``, the node config has ``partition-id`` and ``num-partitions`` as text,
@@ -51,8 +54,8 @@ def context_for(call: StartCall, context: Context) -> Context:
 
 def answer(question: Message, context: Context) -> Message:
     """Return a node's reply to the ``QUESTION``."""
-    known = {key: value for key, value in context.node_config.items() if key == _PARTITION}
-    return Message(RecordDict({"node": ConfigRecord(dict(known))}), reply_to=question)
+    partition = {key: value for key, value in context.node_config.items() if key == _PARTITION}
+    return Message(RecordDict({"node": ConfigRecord(dict(partition))}), reply_to=question)
 
 
 @contextmanager
@@ -94,7 +97,7 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
     questions = [Message(RecordDict(), node_id, QUESTION) for node_id in node_ids]
     replies = grid.send_and_receive(questions, timeout=_ANSWER_S)
     by_node = {reply.metadata.src_node_id: reply for reply in replies}
-    found = {}
+    partitions = {}
     for node_id in node_ids:
         reply = by_node.get(node_id)
         if reply and refuses_app(reply):
@@ -103,8 +106,8 @@ def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
             reason = sanitize(reply.error.reason or "", 300) if reply else "no reply came"
             raise PlanError(f"node {node_id} has not told its partition-id: {reason}")
         value = reply.content.config_records.get("node", ConfigRecord()).get(_PARTITION)
-        found[node_id] = _checked(value, count, f"node {node_id}")
-    return found
+        partitions[node_id] = _checked(value, count, f"node {node_id}")
+    return partitions
 
 
 def _checked(partition: object, count: int, node: str) -> int:

@@ -1,4 +1,8 @@
-"""Recognise converted scripts whose bundle takes data files along, as before release 0.9."""
+"""Detects converted script projects whose app bundle includes data files.
+
+Before release 0.9, the bundle that ``flwr run`` sends to every site could include a project's JSON,
+YAML and TOML files. The ServerApp warns of this, and ``convert`` repairs ``fab-include``.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def old_code_patterns(included: Sequence[str]) -> list[str]:
 
 
 def old_data_patterns(included: Sequence[str]) -> list[str]:
-    """Return the patterns of fab-include for other files than code that no user has chosen."""
+    """Return the patterns for data files that an earlier conversion has added to fab-include."""
     starts = [pattern.removesuffix("py") for pattern in old_code_patterns(included)]
     return [start + kind for start in starts for kind in _KINDS if start + kind in included]
 
@@ -41,8 +45,8 @@ def warn_of_old_bundle(root: Path) -> None:
             text = "`flwr run` would send this project's JSON, YAML and TOML files to every site."
             log(WARNING, "%s %s", text, _REPAIR)
         return
-    found = [path.relative_to(root) for kind in _KINDS for path in root.rglob(f"*.{kind}")]
-    names = sorted(path.as_posix() for path in found if path.name != "pyproject.toml")
+    paths = [path.relative_to(root) for kind in _KINDS for path in root.rglob(f"*.{kind}")]
+    names = sorted(path.as_posix() for path in paths if path.name != "pyproject.toml")
     if names:
         listed = ", ".join(names[:_MAX_LISTED]) + (", ..." if names[_MAX_LISTED:] else "")
         text = "`flwr run` has sent files that may hold data to the SuperLink and every site"

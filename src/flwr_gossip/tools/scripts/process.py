@@ -1,4 +1,10 @@
-"""Lets scripts that were written for a process of their own take turns in one process."""
+"""Emulates a separate process for each Flower script, so that several can share one interpreter.
+
+A :class:`Process` stores a script's global state, such as its modules, ``sys.argv``, environment
+and working directory, and swaps it in while the script runs, like a context switch. It also
+replaces Flower's ``start_server`` and the like, so that the apps of :mod:`.apps` can intercept the
+script's call.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +143,7 @@ class Process:
         # Hydra, like many scripts, prints an exception and then exits.
         cause = ended.__context__
         if isinstance(cause, Exception) and ended.code != _MISUSE:
-            return next((one for one in causes(cause) if isinstance(one, GossipError)), cause)
+            return next((e for e in causes(cause) if isinstance(e, GossipError)), cause)
         error = PlanError(
             f"{self.command!r} exited with {ended.code!r}. Correct its arguments in "
             "[tool.flwr.app.config], or use fewer nodes if it has no data for this one."
@@ -151,9 +157,9 @@ class Process:
         """Give the interpreter the script's state for the block."""
         finders: list[Any] = [self.generators, self.folders]
         # A client's finders must come before those of a server's script that is active too.
-        later = [one is PathFinder or isinstance(one, GlobalGenerators) for one in sys.meta_path]
-        place = [*later, True].index(True)
-        sys.meta_path[place:place] = finders
+        is_later = [f is PathFinder or isinstance(f, GlobalGenerators) for f in sys.meta_path]
+        index = [*is_later, True].index(True)
+        sys.meta_path[index:index] = finders
         self._swap()
         try:
             yield
@@ -222,8 +228,10 @@ def _libraries(folders: Folders) -> set[str]:
 def _project_modules(folders: Folders) -> Iterator[str]:
     libraries = _libraries(folders)
     for name in set(sys.modules) - libraries:
-        found = getattr(sys.modules.get(name), "__dict__", {})  # a lazy module would load itself
-        file = str(found.get("__file__") or next(iter(found.get("__path__", ())), ""))
+        namespace = getattr(
+            sys.modules.get(name), "__dict__", {}
+        )  # a lazy module would load itself
+        file = str(namespace.get("__file__") or next(iter(namespace.get("__path__", ())), ""))
         if _is_of_project(file, folders) or name.partition(".")[0] in ("__main__", *_SINGLETONS):
             yield name
         else:
@@ -287,5 +295,5 @@ def copied(function: Any) -> Iterator[Any]:
 
 
 def _names(code: CodeType) -> set[str]:
-    inner = (_names(one) for one in code.co_consts if isinstance(one, CodeType))
+    inner = (_names(const) for const in code.co_consts if isinstance(const, CodeType))
     return set(code.co_names).union(*inner)

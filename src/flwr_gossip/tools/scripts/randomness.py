@@ -1,8 +1,9 @@
-"""The random generators of a script, which must survive restarts and stay unknown to the server.
+"""Seeds, saves and restores the random generators of a Flower script that runs inside an app.
 
-A client may draw the noise that protects its data from any generator. So nothing here is seeded
-from what the server knows, except the part of a ``start_simulation`` script that the server runs
-too, and no generator repeats its numbers when the script runs again.
+The generators must survive restarts of the script and stay unknown to the server, since a client
+may draw the noise that protects its data from any of them. So nothing here is seeded from what the
+server knows, except the part of a ``start_simulation`` script that the server runs too, and no
+generator repeats its numbers when the script runs again.
 
 With ``start_client``, the server cannot compute a client's random numbers unless the script sets a
 seed. This holds for ``random``, NumPy, PyTorch, TensorFlow and Keras. When a script runs again in a
@@ -100,16 +101,18 @@ class GlobalGenerators:
 
         Seeded ones begin in the server's state, which keeps a simulation reproducible.
         """
-        other = GlobalGenerators(self._secret, self._seeded)
-        with other.active():
-            other.renew()
+        client_generators = GlobalGenerators(self._secret, self._seeded)
+        with client_generators.active():
+            client_generators.renew()
         seeded = {name: global_generators()[name] for name in self.seeded_names()}
-        before = {name: digest_of(generator) for name, generator in seeded.items()}
-        yield other
-        with other.active():
+        old_digests = {name: digest_of(generator) for name, generator in seeded.items()}
+        yield client_generators
+        with client_generators.active():
             states = {name: state_of(generator) for name, generator in seeded.items()}
         for name, generator in seeded.items():
-            if digest_of(generator) == before[name]:  # or a second simulation would repeat this one
+            if (
+                digest_of(generator) == old_digests[name]
+            ):  # or a second simulation would repeat this one
                 set_state(generator, states[name])
 
     def seed(self, secret: bytes | None = None) -> None:
@@ -141,20 +144,20 @@ class GlobalGenerators:
         Without ``keep_devices``, those of GPUs get new states even if the script has seeded them.
         The states follow from ``secret``, if there is one.
         """
-        chosen = self.seeded_names()
+        seeded = self.seeded_names()
         on_gpus = {seed for seed in cuda_seeds() if seed != self._torch_seed()}
         self._secret = secret or secrets.token_bytes(SECRET_BYTES)
-        for name in global_generators().keys() - chosen - {"torch"}:
+        for name in global_generators().keys() - seeded - {"torch"}:
             self._seed_one(name)
         torch = sys.modules.get("torch")
-        if torch is None or ("torch" in chosen and keep_devices):
+        if torch is None or ("torch" in seeded and keep_devices):
             return
         state = torch.get_rng_state()
         if keep_devices and on_gpus:
             reseed(torch.default_generator, self._secret + b"torch")
         else:
             self._seed_one("torch")
-        if "torch" in chosen:
+        if "torch" in seeded:
             torch.set_rng_state(state)
 
     def replacements(self) -> dict[tuple[Any, str], Any]:
@@ -169,10 +172,10 @@ class GlobalGenerators:
         """Return PyTorch's spec, with a loader that seeds it after the import."""
         return ImportHook("torch", partial(self._seed_one, "torch")).find_spec(name, path)
 
-    def _note_seed(self, name: str, seed: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        is_fixed = next(iter([*given, *named.values()]), None) is not None
+    def _note_seed(self, name: str, seed: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        is_fixed = next(iter([*arguments, *named.values()]), None) is not None
         (self._seeded.add if is_fixed else self._seeded.discard)(name)
-        return seed(*given, **named)
+        return seed(*arguments, **named)
 
     def _seed_one(self, name: str) -> None:
         generator = global_generators().get(name)
@@ -188,7 +191,7 @@ class GlobalGenerators:
 
 
 class Streams:
-    """Carries a client's generators from one process to the next.
+    """Saves and restores a client's generators, so that they continue in the next process.
 
     It is made when the script has reached Flower's call. A generator that the script has seeded is
     then in the same state as in all earlier processes, so that state identifies it.
@@ -197,11 +200,11 @@ class Streams:
     ----------
     generators : GlobalGenerators
         The script's global generators, not yet renewed.
-    own : list
+    objects : list
         The generator objects that the script has made.
     """
 
-    def __init__(self, generators: GlobalGenerators, own: list[Any]) -> None:
+    def __init__(self, generators: GlobalGenerators, objects: list[Any]) -> None:
         self._generators = generators
         self._globals = {
             name: (f"{name}-{digest_of(generator)}", generator)
@@ -209,16 +212,16 @@ class Streams:
         }
         # The script may have seeded its objects from a global generator. They must then not go on
         # from a saved state, since the noise of a process that was killed would be drawn again.
-        self._derived = own if generators.has_drawn() else []
-        self._own = {} if self._derived else _by_digest(own)
+        self._derived = objects if generators.has_drawn() else []
+        self._own = {} if self._derived else _by_digest(objects)
 
     def saved(self) -> dict[str, str]:
         """Return the states of the generators that the script has seeded, as text."""
-        chosen = self._generators.seeded_names()
-        kept = dict(pair for name, pair in self._globals.items() if name in chosen) | self._own
+        seeded = self._generators.seeded_names()
+        by_key = dict(pair for name, pair in self._globals.items() if name in seeded) | self._own
         return {
             key: json.dumps(state_of(generator), default=lambda array: array.tolist())
-            for key, generator in kept.items()
+            for key, generator in by_key.items()
         }
 
     def resume(self, saved: Mapping[str, Any]) -> None:
@@ -245,12 +248,12 @@ def _renew_tensorflow() -> None:
 
 def _by_digest(generators: Iterable[Any]) -> dict[str, Any]:
     counts: Counter[str] = Counter()  # two generators may have the same seed
-    found = {}
+    by_key = {}
     for generator in generators:
         digest = digest_of(generator)
         counts[digest] += 1
-        found[f"{digest}-{counts[digest]}"] = generator
-    return found
+        by_key[f"{digest}-{counts[digest]}"] = generator
+    return by_key
 
 
 def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> list[Any]:
@@ -270,7 +273,7 @@ def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> li
     keras = getattr(sys.modules.get(_KERAS_STATE), "GLOBAL_STATE_TRACKER", None)
     waiting = [getattr(keras, "global_seed_generator", None), *roots]
     waiting += [modules[name] for name in sorted(modules)]
-    found = []
+    generators = []
     while waiting:
         value = waiting.pop()
         kind = type(value)
@@ -279,13 +282,13 @@ def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> li
         seen.add(id(value))
         if issubclass(kind, kinds):
             if not issubclass(kind, random.SystemRandom):  # it has no state
-                found.append(value)
+                generators.append(value)
         elif issubclass(kind, type):
             if value.__module__ in modules:
                 waiting += gc.get_referents(value)
         elif kind is not FrameType and not str(kind.__module__).startswith("flwr_gossip."):
             waiting += gc.get_referents(value)
-    return found
+    return generators
 
 
 def reseed(generator: Any, secret: bytes) -> None:
@@ -308,7 +311,7 @@ def reseed(generator: Any, secret: bytes) -> None:
 
 
 def digest_of(generator: Any) -> str:
-    """Return a name for a generator's state."""
+    """Return a hash of a generator's state."""
     text = json.dumps(state_of(generator), default=lambda array: array.tobytes().hex())
     return hashlib.sha256(text.encode()).hexdigest()
 
