@@ -1,1 +1,1 @@
-"""Checkpoints, and runs that go on from one: by ``resume=``, or under ``flwr-gossip run``."""
+"""Checkpointing, and resuming a run with ``resume=`` or under ``flwr-gossip run``."""

@@ -1,4 +1,4 @@
-"""Upgrades of a checkpoint's journal, as a list of its records.
+"""Format migrations for a checkpoint's journal, a list of JSON records that begins with a header.
 
 A run that resumes an old checkpoint writes the current formats, one file at a time. If it is killed
 or the checkpoint's disk fills up, resume it again.
@@ -38,26 +38,26 @@ _LATER_SETTINGS: Json = {
 
 def journal_1_to_3(records: list[Json]) -> list[Json]:
     """Add the settings that did not exist yet, and give each segment a type."""
-    head, *segments = map(dict, records)
+    header, *segments = map(dict, records)
     # Its peers have whole models only, where nodes would now ask for parts.
-    head |= {"run": _LATER_SETTINGS | head["run"], "whole_models": True}
+    header |= {"run": _LATER_SETTINGS | header["run"], "whole_models": True}
     for segment in segments:
         segment["type"] = "segment"
         segment["missing_models"] = missing_models(segment.pop("losses"))
         segment["metrics"] = {name: segment.pop(name) for name in _METRICS}
-    return [head, *segments]
+    return [header, *segments]
 
 
 def journal_3_to_4(records: list[Json]) -> list[Json]:
-    """State that models may be exchanged in parts, unless the step before has ruled it out."""
-    head, *others = records
-    return [{"whole_models": False} | head, *others]
+    """Record that models may be exchanged in parts, unless the previous step has ruled it out."""
+    header, *entries = records
+    return [{"whole_models": False} | header, *entries]
 
 
 def journal_4_to_5(records: list[Json]) -> list[Json]:
-    """State that all nodes count alike, as they always did."""
-    head, *others = records
-    return [head | {"run": head["run"] | {"weighting": "equal"}}, *others]
+    """Record that all nodes have equal weight, as they always had in older formats."""
+    header, *entries = records
+    return [header | {"run": header["run"] | {"weighting": "equal"}}, *entries]
 
 
 def journal_6_to_7(records: list[Json]) -> list[Json]:
@@ -65,8 +65,8 @@ def journal_6_to_7(records: list[Json]) -> list[Json]:
 
     If they are in parts, there is one for each slot.
     """
-    head, *others = records
-    return [head | {"as_server": False, "one_part_each": True}, *others]
+    header, *entries = records
+    return [header | {"as_server": False, "one_part_each": True}, *entries]
 
 
 def journal_7_to_8(records: list[Json]) -> list[Json]:
@@ -77,11 +77,11 @@ def journal_7_to_8(records: list[Json]) -> list[Json]:
 
     Also state that the sites have got the nodes of a user's graph by position.
     """
-    head, *others = records
-    keeps = head["one_part_each"] and not any(one.get("names") for one in others)
-    if head["run"]["topology"].startswith(("edges:", "<networkx>")):
-        head = head | {"rows_by_position": head["run"]["rows of the topology"]}
-    return [head | {"unreturned": "keep" if keeps else None}, *others]
+    header, *entries = records
+    keeps = header["one_part_each"] and not any(entry.get("names") for entry in entries)
+    if header["run"]["topology"].startswith(("edges:", "<networkx>")):
+        header = header | {"rows_by_position": header["run"]["rows of the topology"]}
+    return [header | {"unreturned": "keep" if keeps else None}, *entries]
 
 
 CHECKPOINT = Format(

@@ -1,4 +1,7 @@
-"""The part of a node's report that concerns checkpoints."""
+"""The section of a node's report that concerns checkpoints.
+
+A resumed run first *surveys* the nodes: it asks how far they got, to reuse their finished rounds.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +27,19 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     can_replay: bool = True
     """False if it lacks the outcomes of some rounds of that order."""
     needs_all: bool = False
-    """True if it can go on only where all nodes have ended together."""
+    """True if its codec's state is only in memory, so it can go on only where all nodes ended."""
     is_at_end: bool = False
     """True if that order has ended with round ``last``, perhaps early."""
     has_failed: bool = False
     """True if the training of that round has failed."""
     trained: list[int] = []
-    """The rounds of which its peer has the trained model."""
+    """The rounds whose trained model its peer has."""
     ordered: list[tuple[int, int]] = []
     """The round and the number of each model that it keeps for a project's strategy."""
 
 
 class SiteSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The answer to a survey, and the reason why ``Context.state`` was not saved or given back."""
+    """The answer to a survey, and the reason why ``Context.state`` was not saved or restored."""
 
     progress: SiteProgress | None = None
     warning: str = ""

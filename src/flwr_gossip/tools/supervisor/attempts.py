@@ -1,4 +1,7 @@
-"""Tells how a Flower run has ended, from its status and from the folder of its training."""
+"""Determines how a Flower run has ended, so that ``flwr-gossip run`` knows whether to resubmit it.
+
+It uses Flower's status and, if the ServerApp is on this machine, that app's status file and lock.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from flwr_gossip.server_free.runs.writer import is_held
 from .flwr_cli import FlowerRun
 
 _EXCEPTION = "failed with exception"
-"""In the details of a run whose ServerApp has raised one. Flower has other words for the dead."""
+"""Occurs in a run's details if its ServerApp has raised an exception, but not if it has died."""
 
 _UNSEEN = (
     "Its log ends with the stop, so this machine cannot see whether the model was saved. If not, "
@@ -37,21 +40,21 @@ class RunEnd:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """A ServerApp on this machine."""
+    """The observed status of a ServerApp on this machine."""
 
     state: State
     is_alive: bool
 
 
 def look(folder: Path, run_id: str) -> Seen | None:
-    """Return the ServerApp of a run; None if it has not started, or runs elsewhere."""
-    before = read_stored(folder / NOTE, Note)
-    if before is None or str(before.flower_run) != run_id:
+    """Return the status of a run's ServerApp; None if it has not started, or runs elsewhere."""
+    note = read_stored(folder / NOTE, Note)
+    if note is None or str(note.flower_run) != run_id:
         return None
     if is_held(folder) is not False:
-        return Seen(before.state, is_alive=True)
-    after = read_stored(folder / NOTE, Note) or before  # it may have written this in between
-    return Seen(after.state, is_alive=False)
+        return Seen(note.state, is_alive=True)
+    final_note = read_stored(folder / NOTE, Note) or note  # it may have written this in between
+    return Seen(final_note.state, is_alive=False)
 
 
 def ending_of(run: FlowerRun | None, seen: Seen | None, has_progress: bool) -> RunEnd | None:

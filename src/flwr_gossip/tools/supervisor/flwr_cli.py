@@ -43,7 +43,7 @@ class FlowerRun(msgspec.Struct, frozen=True, rename="kebab"):
 
     @property
     def is_live(self) -> bool:
-        """True until Flower takes the run for finished."""
+        """True until Flower considers the run finished."""
         return not self.status.startswith("finished")
 
 
@@ -100,7 +100,7 @@ class LogStream:
 
 @dataclass(frozen=True, slots=True)
 class Flwr:
-    """The calls of ``flwr`` for a connection of its configuration; "" is the default one."""
+    """Runs ``flwr`` against a connection named in Flower's configuration; "" is the default."""
 
     connection: str
 
@@ -126,7 +126,7 @@ class Flwr:
 
     def nodes(self) -> dict[int, _Node]:
         """Return the SuperNodes by their Flower node ids."""
-        return {int(one.node_id): one for one in self._ask(["supernode", "list"]).nodes}
+        return {int(node.node_id): node for node in self._ask(["supernode", "list"]).nodes}
 
     def node_states(self) -> dict[int, str]:
         """Return Flower node id -> "registered", "online", "offline" or "unregistered"."""
@@ -149,7 +149,7 @@ class Flwr:
 
     def _ask(self, words: Sequence[str], options: Sequence[str] = ()) -> _Reply:
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 self._command(words, [*options, "--format", "json"]),
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
@@ -162,26 +162,28 @@ class Flwr:
             )
         except subprocess.TimeoutExpired:
             raise Unavailable(f"flwr {words[0]} got no answer in {_CALL_S:.0f} s.") from None
-        if done.returncode < 0:  # as when the machine shuts down
-            raise Unavailable(f"flwr {words[0]} was ended by signal {-done.returncode}.")
-        _, brace, rest = f"\n{done.stdout}".partition("\n{")  # notices may come first
+        if process.returncode < 0:  # as when the machine shuts down
+            raise Unavailable(f"flwr {words[0]} was ended by signal {-process.returncode}.")
+        _, brace, rest = f"\n{process.stdout}".partition("\n{")  # notices may come first
         try:
             reply = msgspec.json.decode(brace + rest, type=_Reply)
         except msgspec.DecodeError:
-            said = (done.stderr or done.stdout).strip()[-2000:]
-            raise FlwrError(f"flwr {words[0]} failed: {said}") from None
+            message = (process.stderr or process.stdout).strip()[-2000:]
+            raise FlwrError(f"flwr {words[0]} failed: {message}") from None
         if reply.success:
             return reply
         lines = [line.strip() for line in reply.error_message.splitlines()]
-        said = " ".join(one for one in lines if not one.startswith((*_OWN_LINES, "Listing all")))
-        kind = Unavailable if _UNAVAILABLE in said else FlwrError
-        raise kind(f"flwr {words[0]} failed: {said.strip()}")
+        message = " ".join(
+            line for line in lines if not line.startswith((*_OWN_LINES, "Listing all"))
+        )
+        kind = Unavailable if _UNAVAILABLE in message else FlwrError
+        raise kind(f"flwr {words[0]} failed: {message.strip()}")
 
 
 def _environment() -> dict[str, str]:
-    plain = {"NO_COLOR": "1", "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
-    own = {
+    plain_output = {"NO_COLOR": "1", "PYTHONUNBUFFERED": "1", "PYTHONIOENCODING": "utf-8"}
+    env = {
         name: v for name, v in os.environ.items() if name not in ("FORCE_COLOR", "TTY_COMPATIBLE")
     }
-    own |= offline_ray_variables()  # a local SuperLink simulates on Ray
-    return own | plain | {"PATH": own_path(), "FLWR_DISABLE_UPDATE_CHECK": "1"}
+    env |= offline_ray_variables()  # a local SuperLink simulates on Ray
+    return env | plain_output | {"PATH": own_path(), "FLWR_DISABLE_UPDATE_CHECK": "1"}

@@ -1,4 +1,4 @@
-"""The command's record of an unfinished training, with which the same command goes on later."""
+"""Records an unfinished training, so that repeating ``flwr-gossip run`` continues it."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class TrainingKey(msgspec.Struct, frozen=True):
 
 
 class Submission(msgspec.Struct, frozen=True):
-    """The stored record."""
+    """The stored record; ``training`` is the training's id, and ``began`` its start time."""
 
     request: TrainingKey
     training: str
@@ -53,9 +53,9 @@ class SubmissionFile:
 
     def __init__(self, folder: Path, request: TrainingKey) -> None:
         self._folder = folder
-        earlier = read_stored(folder / _FILE, Submission)
-        self.is_new = earlier is None
-        self.content = earlier or Submission(request, secrets.token_hex(8), now())
+        stored = read_stored(folder / _FILE, Submission)
+        self.is_new = stored is None
+        self.content = stored or Submission(request, secrets.token_hex(8), now())
 
     def update(self, **changes: object) -> None:
         """Change fields, and write the record; raises ``OSError``."""
@@ -68,13 +68,13 @@ class SubmissionFile:
 
     def others(self) -> list[Submission]:
         """Return the unfinished trainings of the same app with other files or options."""
-        own, found = self.content.request, []
+        key, submissions = self.content.request, []
         for path in sorted(self._folder.parent.glob(f"*/{_FILE}")):
             with suppress(RunError):  # its own command reports that
                 other = read_stored(path, Submission)
-                if other and other.request != own and other.request.app == own.app:
-                    found.append(other)
-        return found
+                if other and other.request != key and other.request.app == key.app:
+                    submissions.append(other)
+        return submissions
 
 
 @contextmanager

@@ -1,4 +1,8 @@
-"""Follows the runs of one training, and submits the next one when a run has died."""
+"""The supervision loop of ``flwr-gossip run``: submits an app, and resubmits it if its run dies.
+
+It streams each run's log, retries with exponential backoff, and forwards Ctrl-C. All these Flower
+runs form one *training*, and resume from its checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ MAX_DEATHS = 5
 
 _LOOK_S = 0.25
 _ASK_S = 60.0
-"""Seconds between two questions to the SuperLink while the log flows; each starts a process."""
+"""Seconds between two queries to the SuperLink while the log flows; each starts a process."""
 _RETRY_S = 3.0
 _LAST_LINES_S = 10.0
 _REMINDER_S = 30.0
@@ -75,7 +79,7 @@ class Terminal:
 
 
 class _Log:
-    """Shows each line of a run once, although each new stream begins with the first."""
+    """Shows each log line of a run once, although each new stream restarts at the first line."""
 
     def __init__(self, flwr: Flwr, run_id: str, show: Callable[[str], None]) -> None:
         self.has_progress = False
@@ -105,9 +109,9 @@ class _Log:
 
 
 def _plain_end(seen: Seen, stream: LogStream) -> RunEnd | None:
-    """Return the end of a run whose ServerApp and then its log have ended in good order.
+    """Return the end of a run whose ServerApp and then its log have ended cleanly.
 
-    Only the other ends need a question to the SuperLink.
+    Only the other ends need a query to the SuperLink.
     """
     if seen.state not in ("completed", "stopped"):
         return None
@@ -116,7 +120,7 @@ def _plain_end(seen: Seen, stream: LogStream) -> RunEnd | None:
 
 
 class Supervisor:
-    """Works on a training until it has ended. The SuperLink ``is_up`` if it is known to run."""
+    """Supervises a training until it ends. ``is_up`` means that the SuperLink is known to run."""
 
     def __init__(
         self, flwr: Flwr, job: Submitted, record: SubmissionFile, terminal: Terminal, is_up: bool
@@ -168,7 +172,7 @@ class Supervisor:
             runs = self._runs() if self._needs_list else []
             self._needs_list = True
             # The answer to an earlier submission may have been lost.
-            live = [one for one in runs if one.fab_hash == self._job.bundle and one.is_live]
+            live = [run for run in runs if run.fab_hash == self._job.bundle and run.is_live]
             if live:
                 self.run_id = live[0].run_id
                 break
@@ -201,9 +205,9 @@ class Supervisor:
         return True
 
     def _follow(self) -> tuple[RunEnd, bool]:
-        """Show the log of the run; return its end, and whether it has got further."""
+        """Show the run's log; return how the run ended, and whether it checkpointed new rounds."""
         with closing(_Log(self._flwr, self.run_id, self._show)) as log:
-            began = asked_at = time.monotonic()
+            started_at = asked_at = time.monotonic()
             may_end_plainly = True
             while True:
                 time.sleep(_LOOK_S)
@@ -217,7 +221,7 @@ class Supervisor:
                 if time.monotonic() - asked_at < (_RETRY_S if is_over else _ASK_S):
                     continue
                 is_cut = log.stream.has_ended()
-                run = next((one for one in self._runs() if one.run_id == self.run_id), None)
+                run = next((r for r in self._runs() if r.run_id == self.run_id), None)
                 asked_at = time.monotonic()
                 ending = ending_of(run, look(self._folder, self.run_id), log.has_progress)
                 if run and (self._has_waited or (is_cut and run.is_live)):
@@ -230,7 +234,7 @@ class Supervisor:
                     return ending, log.has_progress
                 if not (run and run.is_live):
                     self._wait_for_server_app()
-                elif run.status in ("pending", "starting") and asked_at - began >= _REMINDER_S:
+                elif run.status in ("pending", "starting") and asked_at - started_at >= _REMINDER_S:
                     self._terminal.echo(
                         f"Run {self.run_id} is still {run.status} at the SuperLink."
                     )
@@ -248,12 +252,12 @@ class Supervisor:
             f"Flower has ended run {self.run_id} and its log. Waiting for its ServerApp, which may "
             "be saving the model."
         )
-        began, remind_after_s = time.monotonic(), _REMINDER_S
+        started_at, remind_after_s = time.monotonic(), _REMINDER_S
         while True:
             seen = look(self._folder, self.run_id)
             if seen is None or not seen.is_alive:
                 return
-            waited_s = time.monotonic() - began
+            waited_s = time.monotonic() - started_at
             if waited_s >= outages.OUTAGE_S:
                 raise GaveUp(
                     f"the ServerApp of run {self.run_id} is still there {time_text(waited_s)} "
@@ -311,9 +315,9 @@ class Supervisor:
 
     def _runs(self) -> list[FlowerRun]:
         """Return the SuperLink's runs, once it answers."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         interrupts = self._interrupts
-        said_at = 0.0
+        remind_after_s = 0.0
         self._has_waited = False
         while True:
             try:
@@ -322,12 +326,12 @@ class Supervisor:
             except FlwrError as error:
                 if not (self._has_answered or isinstance(error, Unavailable)):
                     raise  # a mistake in the connection's name or options
-                waited_s = time.monotonic() - began
+                waited_s = time.monotonic() - started_at
                 if waited_s >= outages.OUTAGE_S:
                     text = f"the SuperLink has been away for {time_text(waited_s)}. Start it."
                     raise GaveUp(f"{text} {AGAIN}") from None
-                if waited_s >= said_at:
-                    said_at = max(_REMINDER_S, 2 * waited_s)
+                if waited_s >= remind_after_s:
+                    remind_after_s = max(_REMINDER_S, 2 * waited_s)
                     since = f" since {time_text(waited_s)}" if self._has_waited else ""
                     self._terminal.echo(f"Waiting for the SuperLink{since}: {error}")
                 if not (self._has_answered or self._has_waited):

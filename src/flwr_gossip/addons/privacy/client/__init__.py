@@ -1,1 +1,1 @@
-"""Observes the noise of each training, and counts it."""
+"""Privacy accounting at a node: observes each local update's noise, and counts its epsilon."""

@@ -1,4 +1,4 @@
-"""Counts the privacy that a node uses up, and ends its training at a maximum.
+"""A node's differential-privacy accountant: counts its epsilon, and stops training at a maximum.
 
 Every round in which a node trains releases one noisy model. Flower's ``LocalDpMod`` adds the noise
 to the model, which protects all data of the node together. Opacus adds it to the gradients, which
@@ -106,12 +106,12 @@ class Release(NamedTuple):
 
 
 Rounds = dict[Release, int]
-"""Release -> number of rounds with it; the latest one is last."""
+"""Release -> number of rounds with that noise; the latest release is last."""
 
 
 @dataclass(slots=True)
 class PrivacyBudget(Budget):
-    """The privacy budget of a node during one segment; its own peer stores the count.
+    """The privacy budget of a node during one segment. The local peer stores the count.
 
     Parameters
     ----------
@@ -156,7 +156,7 @@ class PrivacyBudget(Budget):
         return self.max_epsilon is not None and self._rounds_left(self.max_epsilon, 1) == 0
 
     def charge(self, metrics: Mapping[str, Any], noise: Noise) -> bool:
-        """Count a round before its model is published; the arguments are those of its training.
+        """Count a local update, given its metrics and noise, before its model is published.
 
         Returns False if the model must not be published, since it would exceed the maximum. Raises
         ``ModError`` if there is a maximum but no fresh noise.
@@ -229,7 +229,7 @@ class PrivacyBudget(Budget):
     def _releases(
         self, metrics: Mapping[str, Any], noise: Noise
     ) -> dict[Mechanism, Release | None]:
-        """Return the noise of a training, and note what the user should know about it."""
+        """Return the noise of a local update for each mechanism, and record warnings about it."""
         opacus = _opacus_noise(metrics)
         if noise.withheld:
             self.warnings["withheld"] = (
@@ -255,11 +255,11 @@ class PrivacyBudget(Budget):
         return {LOCAL_DP: local_noise(self.mod) if noise.is_perturbed else None, OPACUS: opacus}
 
     def add_to(self, work: Work) -> Work:
-        """Return the work with the privacy that is used up."""
+        """Return ``work`` with the report on the spent privacy budget."""
         return replace(work, privacy=self.report(work.remaining))
 
     def report(self, remaining: int) -> PrivacySpent | None:
-        """Return the privacy that is used up; the training has so many ``remaining`` rounds.
+        """Return the spent privacy budget; ``remaining`` is the number of rounds still planned.
 
         It is None if the node has trained without noise. Without an accountant, it has no epsilon.
         """
@@ -279,40 +279,42 @@ class PrivacyBudget(Budget):
             warnings=tuple(self.warnings.values()),
         )
 
-    def _rounds_left(self, max_epsilon: float, most: int) -> int:
-        """Return how many more rounds like the last one are allowed, up to ``most``."""
+    def _rounds_left(self, max_epsilon: float, max_rounds: int) -> int:
+        """Return how many more rounds like the last one are allowed, up to ``max_rounds``."""
         if self.is_exceeded:
             return 0
         spent = self._load()
 
-        def epsilon_after(more: int) -> float:
+        def epsilon_after(extra_rounds: int) -> float:
             last = {name: next(reversed(rounds)) for name, rounds in spent.items()}
             return _largest_epsilon(
-                {name: r | {last[name]: r[last[name]] + more} for name, r in spent.items()}
+                {name: r | {last[name]: r[last[name]] + extra_rounds} for name, r in spent.items()}
             )
 
-        return bisect_right(range(1, most + 1), max_epsilon, key=epsilon_after)
+        return bisect_right(range(1, max_rounds + 1), max_epsilon, key=epsilon_after)
 
     def _load(self) -> dict[Mechanism, Rounds]:
-        """Return the rounds so far, from the own peer."""
+        """Return the rounds counted so far, fetching them from the local peer on first use."""
         if self.spent is None:
-            found = self.peer_client.fetch(
+            account = self.peer_client.fetch(
                 [ModelId.account(self.peer_client.context.node)], self.timeouts
             )[0]
-            if isinstance(found, Missing):
-                if found.kind != "dropped":  # it answers, but has no count
-                    raise PeerError(f"the privacy budget cannot be read: {found.reason}")
+            if isinstance(account, Missing):
+                if account.kind != "dropped":  # it answers, but has no count
+                    raise PeerError(f"the privacy budget cannot be read: {account.reason}")
                 record = self.state.get(self.key)
-                found = from_record(record) if isinstance(record, ArrayRecord) else {}
+                account = from_record(record) if isinstance(record, ArrayRecord) else {}
             else:
                 where = f"the privacy count of node {self.peer_client.context.node}"
-                found = PRIVACY_COUNT.upgrade(found, raw_metadata_of(found).get("format"), where)
-                lacking = raw_metadata_of(found).get("unbounded", "").split()
-                self.unbounded |= {name for name in _INSTALL if name in lacking}
+                account = PRIVACY_COUNT.upgrade(
+                    account, raw_metadata_of(account).get("format"), where
+                )
+                unbounded = raw_metadata_of(account).get("unbounded", "").split()
+                self.unbounded |= {name for name in _INSTALL if name in unbounded}
             self.spent = {
-                name: {Release(*row[:-1]): int(row[-1]) for row in found[name].tolist()}
+                name: {Release(*row[:-1]): int(row[-1]) for row in account[name].tolist()}
                 for name in MECHANISMS
-                if name in found
+                if name in account
             }
         return self.spent
 
@@ -333,10 +335,10 @@ def _opacus_noise(metrics: Mapping[str, Any]) -> Release | None:
     """Return the noise that the train metrics describe; raise ``PlanError`` if one is invalid."""
     if not _OPACUS_METRICS.keys() & metrics.keys():
         return None
-    found = {"dp-delta": _DELTA, **metrics}
-    for name, most in _OPACUS_METRICS.items():
-        check_number(f"the train metric {name}", found.get(name), 1e-15, most)
-    return Release(*(float(found[name]) for name in _OPACUS_METRICS))
+    with_default = {"dp-delta": _DELTA, **metrics}
+    for name, maximum in _OPACUS_METRICS.items():
+        check_number(f"the train metric {name}", with_default.get(name), 1e-15, maximum)
+    return Release(*(float(with_default[name]) for name in _OPACUS_METRICS))
 
 
 def _with_round(
@@ -360,15 +362,17 @@ def total_epsilon(mechanism: Mechanism, rounds: Rounds) -> float:
     """Return the epsilon of all rounds together, at the delta of the last one."""
     delta = next(reversed(rounds)).delta
     if mechanism in (ADD_OR_REMOVE, REPLACE):
-        return epsilon_of({one.noise_multiplier: count for one, count in rounds.items()})
+        return epsilon_of({release.noise_multiplier: count for release, count in rounds.items()})
     try:
         if mechanism == OPACUS:
             from opacus.accountants import RDPAccountant
             from opacus.accountants.analysis import rdp
 
             total = sum(
-                one.steps * count * _cost_of_a_step(one.noise_multiplier, one.sample_rate)
-                for one, count in rounds.items()
+                release.steps
+                * count
+                * _cost_of_a_step(release.noise_multiplier, release.sample_rate)
+                for release, count in rounds.items()
             )
             orders = RDPAccountant.DEFAULT_ALPHAS
             return float(rdp.get_privacy_spent(orders=orders, rdp=total, delta=delta)[0])
@@ -395,7 +399,7 @@ def total_epsilon(mechanism: Mechanism, rounds: Rounds) -> float:
 
 @lru_cache(maxsize=4096)
 def _cost_of_a_step(noise_multiplier: float, sample_rate: float) -> np.ndarray:
-    """Return what Opacus's ``RDPAccountant`` adds up for each step; it takes it up to 0.2 s."""
+    """Return Opacus's Rényi-DP cost of one step. It is cached, since it takes up to 0.2 s."""
     from opacus.accountants import RDPAccountant
     from opacus.accountants.analysis import rdp
 

@@ -1,4 +1,4 @@
-"""Makes sure that a trained model gets the noise that its epsilon assumes.
+"""Wraps a node's train function, so that its model gets the DP noise that its epsilon assumes.
 
 Flower's ``LocalDpMod`` draws from numpy's global generator, which train functions often seed. It
 also changes arrays in place, which misses scalars, integers and imaginary parts. So its result is
@@ -119,21 +119,21 @@ class NoisyTraining:
 
     def __call__(self, msg: Message, ctxt: Context) -> TrainReply:
         """Return the reply of the train function; raise ``ModError`` if it is an error."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         self._added = Noise()
-        before = _global_generators()
+        generators = _global_generators()
         observed = _Observed()
         with _observing(observed):
             reply = checked_reply(self._train(msg, ctxt), "train")
-        drew_seeded, is_predictable = _seeds(before, observed, bool(self._run.local))
+        drew_seeded, is_predictable = _seeds(generators, observed, bool(self._run.local))
         content = trained_content(reply)
         # An outer mod may have added a record.
         is_perturbed = self._added.is_perturbed and len(records_of(content, ArrayRecord)) == 1
         noise = Noise(is_perturbed, self._added.withheld, drew_seeded, is_predictable)
-        return TrainReply(content, time.perf_counter() - began, noise)
+        return TrainReply(content, time.perf_counter() - started_at, noise)
 
     def _local_dp(self, msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
-        """Run the mod, and replace its noisy model by one that has the noise that is counted."""
+        """Run the mod, and replace its noisy model with one that has the noise that is counted."""
         # Views of the arrays as they came, in case the train function changes its record.
         inputs = {key: from_record(r) for key, r in records_of(msg.content, ArrayRecord).items()}
         returned: list[ArrayRecord] = []
@@ -152,44 +152,52 @@ class NoisyTraining:
         reply = checked_reply(self.mod(msg, ctxt, train), "train")
         outputs = records_of(reply.content, ArrayRecord) if reply.has_content() else {}
         if self.mod.sensitivity and len(inputs) == len(returned) == len(outputs) == 1:
-            ((key, given),), ((place, output),) = inputs.items(), outputs.items()
+            ((key, input_model),), ((output_key, output),) = inputs.items(), outputs.items()
             if output is not returned[0]:  # a subclass may leave out a round
-                trained = _like(from_record(returned[0]), given)
-                model = {**given, **{name: trained[name] for name in self._private(key, given)}}
-                noisy = _gaussian_mechanism(self.mod, given, trained)
-                others = (name for name in given if name not in noisy)
-                withheld = [n for n in others if not np.array_equal(trained[n], model[n])]
-                reply.content[place] = to_record(model | noisy)
+                trained = _like(from_record(returned[0]), input_model)
+                model = {
+                    **input_model,
+                    **{name: trained[name] for name in self._private(key, input_model)},
+                }
+                noisy = _gaussian_mechanism(self.mod, input_model, trained)
+                skipped = (name for name in input_model if name not in noisy)
+                withheld = [n for n in skipped if not np.array_equal(trained[n], model[n])]
+                reply.content[output_key] = to_record(model | noisy)
                 self._added = Noise(is_perturbed=True, withheld=withheld)
         return reply
 
-    def _private(self, key: str, given: Model) -> set[str]:
+    def _private(self, key: str, model: Model) -> set[str]:
         """Return the names of the arrays that stay at this node: they are empty in the signature.
 
-        ``given`` is the record ``key``. That of a ``client_fn`` names its arrays by their position.
+        ``model`` is the input record ``key``. A ``client_fn``'s record names its arrays by
+        position.
         """
         by_name = key == self._run.arrays_key
         specs = enumerate(self._run.signature)
-        return given.keys() & {s.name if by_name else str(i) for i, s in specs if 0 in s.shape}
+        return model.keys() & {s.name if by_name else str(i) for i, s in specs if 0 in s.shape}
 
 
-def _seeds(before: dict[str, _Generator], observed: _Observed, is_local: bool) -> tuple[bool, bool]:
-    """Return ``drew_seeded`` and ``is_predictable`` of a training that has ended just now.
+def _seeds(
+    at_start: dict[str, _Generator], observed: _Observed, is_local: bool
+) -> tuple[bool, bool]:
+    """Return ``drew_seeded`` and ``is_predictable`` for the local update that has just ended.
 
-    ``before`` are the global generators at its start. They matter only if Opacus may have drawn.
+    The first means that it drew from a seeded global generator, and the second that a seed will
+    determine later noise too. The global generators ``at_start`` matter only if Opacus may have
+    drawn.
     """
     drew_seeded = is_predictable = False
     if "opacus" in sys.modules and observed.script_seeds is not None:
         # A script keeps its generators to itself, so its seed is never replaced.
         is_predictable = any(seed < _SEEDS_BY_HAND for seed in observed.script_seeds)
     elif "opacus" in sys.modules:
-        for device, after in _global_generators().items():
+        for device, current in _global_generators().items():
             # The training may have initialized CUDA, which applies the seed that was waiting.
-            earlier = before.get(device) or before.get(_WAITING) or _Generator()
-            if after.seed < _SEEDS_BY_HAND and after != earlier:
+            previous = at_start.get(device) or at_start.get(_WAITING) or _Generator()
+            if current.seed < _SEEDS_BY_HAND and current != previous:
                 drew_seeded = True
                 # In a deployment each message has its own process, which sets the seed again.
-                is_predictable |= after.seed != earlier.seed or not is_local
+                is_predictable |= current.seed != previous.seed or not is_local
     for generator, first in observed.first_steps.items():
         if _is_fixed(first.seed, generator) or hash(first) in _SEEN:
             is_predictable = True
@@ -209,7 +217,7 @@ def as_script(function: Callable[[], Message]) -> Callable[[], Message]:
     def call() -> Message:
         with _observing(observed):
             reply = function()
-        observed.script_seeds = [one.seed for one in _global_generators().values()]
+        observed.script_seeds = [generator.seed for generator in _global_generators().values()]
         return reply
 
     return call
@@ -232,7 +240,7 @@ class _Generator(NamedTuple):
 
 def cuda_seeds() -> list[int]:
     """Return the seeds that CUDA's generators have or will get, without initializing CUDA."""
-    return [one.seed for device, one in _global_generators().items() if device != "cpu"]
+    return [generator.seed for device, generator in _global_generators().items() if device != "cpu"]
 
 
 def _global_generators() -> dict[str, _Generator]:
@@ -241,17 +249,17 @@ def _global_generators() -> dict[str, _Generator]:
         return {}
     import torch  # waits if another thread is still importing it
 
-    found = {"cpu": _torch_generator(torch.default_generator)}
+    by_device = {"cpu": _torch_generator(torch.default_generator)}
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         generators = enumerate(torch.cuda.default_generators)
-        return found | {f"cuda:{index}": _torch_generator(one) for index, one in generators}
+        return by_device | {f"cuda:{index}": _torch_generator(g) for index, g in generators}
     # Until then, PyTorch keeps the latest seed in a callback. Each call makes a new one.
     tracker = getattr(torch.cuda, "_lazy_seed_tracker", None)
     callbacks = [call[0] for call in tracker.get_calls() if call] if tracker else []
     seed = getclosurevars(callbacks[-1]).nonlocals.get("seed") if callbacks else None
     if seed is not None:
-        found[_WAITING] = _Generator(seed % 2**64, callbacks[-1])
-    return found
+        by_device[_WAITING] = _Generator(seed % 2**64, callbacks[-1])
+    return by_device
 
 
 def _torch_generator(generator: Any) -> _Generator:
@@ -290,21 +298,21 @@ def _patch_opacus() -> None:
 
 def _before_draw(owner: Any) -> Any:
     """Return the generator of an optimizer or a sampler, after making its next numbers secret."""
-    own = vars(owner).get("generator")
-    generator = own or sys.modules["torch"].default_generator
+    custom = vars(owner).get("generator")
+    generator = custom or sys.modules["torch"].default_generator
     observed = _OBSERVED.get()
-    with suppress(RuntimeError):  # that of secure_mode has neither a seed nor a state
-        if own and observed and hasattr(owner, "secure_mode") and not owner.secure_mode:
-            observed.first_steps.setdefault(own, _torch_generator(own))
+    with suppress(RuntimeError):  # secure_mode's generator has neither a seed nor a state
+        if custom and observed and hasattr(owner, "secure_mode") and not owner.secure_mode:
+            observed.first_steps.setdefault(custom, _torch_generator(custom))
         if not _is_fixed(generator.initial_seed(), generator):
             fill_torch_state(generator)
-    return own
+    return custom
 
 
-def _like(trained: Model, given: Model) -> Model:
-    """Return ``trained``; raise ``ModError`` unless it has the names and shapes of ``given``."""
-    for name in {**given, **trained}:
-        shapes = [model[name].shape if name in model else None for model in (trained, given)]
+def _like(trained: Model, input_model: Model) -> Model:
+    """Return ``trained``; raise ``ModError`` if its names or shapes differ from the input's."""
+    for name in {**input_model, **trained}:
+        shapes = [model[name].shape if name in model else None for model in (trained, input_model)]
         if shapes[0] != shapes[1]:
             raise ModError(
                 f"the train function returned the array {name!r} with the shape {shapes[0]}, and "
@@ -318,11 +326,11 @@ def deviation_of(mod: Any) -> float:
     return float(mod.sensitivity * math.sqrt(2 * math.log(1.25 / mod.delta)) / mod.epsilon)
 
 
-def _gaussian_mechanism(mod: Any, given: Model, trained: Model) -> dict[str, np.ndarray]:
-    """Return the arrays that can take noise, after their update is clipped and has got it."""
+def _gaussian_mechanism(mod: Any, input_model: Model, trained: Model) -> dict[str, np.ndarray]:
+    """Clip the update and add Gaussian noise; return only the arrays that can take noise."""
     updates = {  # in double precision, so that the norm does not overflow
         name: np.subtract(trained[name], array, dtype=np.promote_types(array.dtype, "f8")).ravel()
-        for name, array in given.items()
+        for name, array in input_model.items()
         if array.dtype.kind in "fc" and np.isfinite(array).all()
     }
     norm = math.hypot(*(np.linalg.norm(update) for update in updates.values()))
@@ -332,6 +340,6 @@ def _gaussian_mechanism(mod: Any, given: Model, trained: Model) -> dict[str, np.
         numbers = update.view(update.real.dtype)  # with the imaginary parts, if there are any
         numbers *= mod.clipping_norm / max(norm, mod.clipping_norm)
         numbers += generator.normal(0.0, deviation_of(mod), numbers.shape)
-        start = given[name]
+        start = input_model[name]
         noisy[name] = np.asarray(start + update.reshape(start.shape), start.dtype)
     return noisy

@@ -1,1 +1,1 @@
-"""The ServerApp's ledger, and its part in shared noise."""
+"""Privacy at the ServerApp: upper bounds on epsilon, and the setup of noise in secure sums."""

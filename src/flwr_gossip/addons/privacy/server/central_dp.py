@@ -32,16 +32,16 @@ class CentralDp:
     noise: SharedNoise
 
     @staticmethod
-    def of(wrapper: Any, traits: StrategyInfo) -> CentralDp:
-        """Read a wrapper; raise ``PlanError`` if the nodes cannot do what it would."""
+    def of(wrapper: Any, info: StrategyInfo) -> CentralDp:
+        """Read a wrapper's settings; raise ``PlanError`` if the nodes cannot reproduce it."""
         name = type(wrapper).__name__
-        if is_central_dp(traits.strategy):
-            raise PlanError(f"{name} wraps {traits.name}: use one of them, with all the noise.")
+        if is_central_dp(info.strategy):
+            raise PlanError(f"{name} wraps {info.name}: use one of them, with all the noise.")
         for method in vars(wrapper).keys() & dir(type(wrapper)):
             raise PlanError(f"{name} has its own {method}. {NOT_EXTENDED}")
-        if "start" in traits.overridden:
+        if "start" in info.overridden:
             raise PlanError(
-                f"{traits.name} overrides start(), which {name} would never call: remove it."
+                f"{info.name} overrides start(), which {name} would never call: remove it."
             )
         if getattr(wrapper, "accountant", None) is not None:
             raise PlanError(
@@ -55,43 +55,43 @@ class CentralDp:
             multiplier=float(wrapper.noise_multiplier),
             clipping_norm=float(wrapper.clipping_norm),
             tells_norm="ClientSide" in name,
-            sums_metrics=traits.aggregates_train_metrics,
+            sums_metrics=info.aggregates_train_metrics,
         )
-        return CentralDp(wrapper, traits, noise)
+        return CentralDp(wrapper, info, noise)
 
     @property
     def has_changed(self) -> bool:
-        """True if code of the project has changed the wrapper since."""
+        """True if the project's code has changed the wrapper since the run began."""
         wrapper, noise = self.wrapper, self.noise
         numbers = wrapper.noise_multiplier, wrapper.clipping_norm
         is_same = numbers == (noise.multiplier, noise.clipping_norm)
         return not is_same or wrapper.strategy is not self.strategy_info.strategy
 
-    def options(self, given: Options) -> Options:
-        """Return the options with ``secure``; raise ``PlanError`` for those that rule that out."""
+    def options(self, provided: Options) -> Options:
+        """Return the options with ``secure=True``; raise ``PlanError`` for conflicting options."""
         name = type(self.wrapper).__name__
-        if given.get("secure", True) is False:
+        if provided.get("secure", True) is False:
             raise PlanError(
                 f"secure is False, but {name} needs secure sums, since a site adds only its share "
                 "of the noise: leave secure out."
             )
-        if given.get("codec", NONE) != NONE:
+        if provided.get("codec", NONE) != NONE:
             raise PlanError(
-                f"codec is {given['codec']!r}, but the noise of {name} needs all 32 bits of a "
+                f"codec is {provided['codec']!r}, but the noise of {name} needs all 32 bits of a "
                 "secure sum: leave codec out."
             )
-        options: Options = {"secure": True, **given}
+        options: Options = {"secure": True, **provided}
         try:
             Settings.of(options)
         except PlanError as error:
-            if "secure" in given or "secure" not in str(error):
+            if "secure" in provided or "secure" not in str(error):
                 raise
             raise PlanError(f"{name} implies secure=True. {error}") from None
         return options
 
     def log(self, num_sites: int, settings: Settings) -> None:
-        """Say what the nodes do if ``num_sites`` train in a round, and how Flower differs."""
-        noise, traits = self.noise, self.strategy_info
+        """Log what the nodes do if ``num_sites`` train in a round, and how Flower differs."""
+        noise, info = self.noise, self.strategy_info
         in_sum = noise.multiplier * noise.clipping_norm
         sampled = self.wrapper.num_sampled_clients
         log(
@@ -110,9 +110,9 @@ class CentralDp:
             f"{in_sum / sampled:.3g} for num_sampled_clients={sampled}.",
             "A round goes on without a site that fails; Flower discards it.",
         ]
-        if traits.may_change_mean:
+        if info.may_change_mean:
             differences.append(
-                f"{traits.name} gets a mean that has the noise already; Flower adds it to that "
+                f"{info.name} gets a mean that has the noise already; Flower adds it to that "
                 "strategy's result, after any step of an optimizer."
             )
         has_metrics = noise.sums_metrics or settings.site_metrics
@@ -121,8 +121,8 @@ class CentralDp:
                 "Train metrics stay at the sites, and each reports 1 example. To get them without "
                 "noise, give the strategy a function to aggregate them, or set site_metrics=True."
             )
-        log(WARNING, "This differs from Flower:%s", "".join(f"\n- {one}" for one in differences))
-        uncovered = ["training"] * has_metrics + ["evaluation"] * traits.evaluates
+        log(WARNING, "This differs from Flower:%s", "".join(f"\n- {text}" for text in differences))
+        uncovered = ["training"] * has_metrics + ["evaluation"] * info.evaluates
         if uncovered:
             text = (
                 "The metrics and counts of the sites' %s get no noise, so epsilon leaves them out."

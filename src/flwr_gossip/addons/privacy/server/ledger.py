@@ -1,7 +1,8 @@
-"""Privacy budgets at the ServerApp: its ledger, and when the budgets end a segment or a run.
+"""The ServerApp's privacy ledger: bounds each node's epsilon, and ends a run when budgets run out.
 
-Each node counts for itself (:mod:`..client.budget`), and only the rounds with noise. The ServerApp
-knows which rounds a node has trained, so it can tell whether a count covers all of them.
+Each node counts its own epsilon (:mod:`..client.budget`), and only for the rounds with noise. The
+ServerApp knows which rounds a node has trained, so it can tell whether a count covers all of them
+or has a *gap*.
 
 A run ends when fewer than 75 % of the nodes have a budget left; otherwise the last ones would
 overwrite the model. So one small site cannot end the training for all, and no node gets more than
@@ -86,7 +87,7 @@ class PrivacyLedger(AddOn):
     settings: Settings
     roster: Roster
     bounds: Bounds
-    """The current ones; a resumed run begins with those of its checkpoint."""
+    """The current bounds; a resumed run begins with the bounds in its checkpoint."""
     is_partial: bool
     """True while further trainings of the same ``start`` are not counted: the other passes of a
     search, or that of ``compare="cross-site"``. No epsilon is finite then."""
@@ -97,7 +98,7 @@ class PrivacyLedger(AddOn):
     logged: set[str]
     """The warnings so far, without their numbers."""
     noise: SharedNoise | None = None
-    """The shared noise; None in a resumed run, which does not know all earlier orders."""
+    """The noise in secure sums; None in a resumed run, which does not know all earlier orders."""
     unreported: Counter[int] = field(default_factory=Counter)
     """Node -> the rounds that it was asked to train since its newest count."""
     counts: dict[int, PrivacySpent] = field(default_factory=dict)
@@ -116,10 +117,10 @@ class PrivacyLedger(AddOn):
         return self.read_discarded(order, answers)
 
     def read_discarded(self, order: Order, answers: Answers) -> Outcome:
-        """Do the same: models that were published cost privacy even if they are not used."""
+        """Return the new bounds: published models cost privacy even if they are discarded."""
         num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
-        asked = set(answers.recipients if num_rounds > 0 else ())
-        return [PrivacyChange(self.add(asked, num_rounds, answers.reports))]
+        trainers = set(answers.recipients if num_rounds > 0 else ())
+        return [PrivacyChange(self.add(trainers, num_rounds, answers.reports))]
 
     def last_round(self, state: RunState, rounds: range) -> int:
         """Return the round after which the budgets are expected to end the segment."""
@@ -139,7 +140,7 @@ class PrivacyLedger(AddOn):
         return True
 
     def resume(self, num_nodes: int, live: Set[int], resumed: int) -> None:
-        """Enter what is known of the rounds up to ``resumed``, before the first segment."""
+        """Record what is known of the rounds up to ``resumed``, before the first segment."""
         nodes, settings = range(num_nodes), self.settings
         self.counts = dict(self.bounds)
         self.silent = set(nodes) - live
@@ -154,48 +155,48 @@ class PrivacyLedger(AddOn):
                 self._add_gap([node], "the checkpoint has none", unbounded)
 
     def add_silent(self, nodes: Set[int]) -> None:
-        """Enter nodes that may have trained for the earlier run, and now report nothing on that."""
+        """Record nodes that may have trained for the earlier run, and report nothing about it."""
         self.silent |= nodes
 
     def add_interrupted(self, nodes: Set[int]) -> None:
-        """Enter the nodes of an unfinished order, which report on it only if they train again."""
+        """Record the nodes of an unfinished order, which report on it only if they train again."""
         self.interrupted = nodes
 
     def add_mixer(self, num_nodes: int) -> None:
-        """Enter that code of the user, which can read the nodes' data, makes their models."""
+        """Record that the user's mixer, which can read the nodes' data, computes their models."""
         self._add_gap(range(num_nodes), "the noise covers neither the mixer nor its shared metrics")
 
     def forget_earlier_run(self, state: RunState) -> None:
-        """Enter that the nodes count from zero, although they may have trained for this run."""
+        """Record that the nodes count from zero, although they may have trained for this run."""
         nodes = range(state.plan.num_nodes)
         self._add_gap(nodes, "the local updates of an earlier attempt are not counted")
 
     def add_uncounted(self, nodes: Iterable[int]) -> None:
-        """Enter nodes whose peers may have lost a count that the checkpoint does not have."""
+        """Record nodes whose peers may have lost a count that the checkpoint does not have."""
         self._add_gap(nodes, _LOST_COUNT)
 
-    def add(self, asked: Set[int], num_rounds: int, replies: Mapping[int, Reported]) -> Bounds:
-        """Return the bounds after an order, in which the nodes ``asked`` were to train."""
-        self.unreported.update(dict.fromkeys(asked, num_rounds))
-        had_none = without_budget(self.bounds)
-        self.silent |= asked - replies.keys()
-        if asked:
-            self.silent |= self.interrupted - asked
+    def add(self, trainers: Set[int], num_rounds: int, replies: Mapping[int, Reported]) -> Bounds:
+        """Return the bounds after an order that asked ``trainers`` to train ``num_rounds``."""
+        self.unreported.update(dict.fromkeys(trainers, num_rounds))
+        exhausted = without_budget(self.bounds)
+        self.silent |= trainers - replies.keys()
+        if trainers:
+            self.silent |= self.interrupted - trainers
             self.interrupted = frozenset()
         if self.settings.max_epsilon is None:
             # Until it has a count, a node does not store that a round lacked the noise of Opacus.
             reason = "a report was lost before the first count. Set max_epsilon to rule out rounds"
             self._add_gap(
-                asked - replies.keys() - self.reported, f"{reason} without noise", [OPACUS]
+                trainers - replies.keys() - self.reported, f"{reason} without noise", [OPACUS]
             )
         for node in sorted(replies):
             report = replies[node].report
             count = report.privacy or _NOTHING
             published = len(report.rounds) - report.trainings.unpublished
             if published > 0:
-                lacking = [m for m in MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
+                unbounded = [m for m in MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
                 reason = "models were published without fresh noise that could be counted"
-                self._add_gap([node], reason, lacking)
+                self._add_gap([node], reason, unbounded)
             if report.privacy is None:
                 continue
             if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
@@ -207,13 +208,13 @@ class PrivacyLedger(AddOn):
             self.silent.discard(node)
             self.reported.add(node)
         self._enter()
-        if stopped := without_budget(self.bounds) - had_none:
+        if stopped := without_budget(self.bounds) - exhausted:
             text = (
                 "%s: no more training, since another round would exceed max_epsilon=%s. A global "
                 "model is trained only while %.0f %% of the nodes have a budget."
             )
             log(INFO, text, node_list(stopped), self.settings.max_epsilon, 100 * QUORUM)
-        self._warn_if_left_behind({node: one.report.rounds for node, one in replies.items()})
+        self._warn_if_left_behind({node: r.report.rounds for node, r in replies.items()})
         return dict(self.bounds)
 
     def _warn_if_left_behind(self, trained: Mapping[int, list[int]]) -> None:
@@ -232,10 +233,10 @@ class PrivacyLedger(AddOn):
         if self.is_partial or alone.traffic.bytes_between_clients:
             self.is_partial = False
             self._enter()
-            for node, more in alone.privacy.items():
-                own = self.bounds.get(node, _NOTHING)
-                epsilon, delta = _sum(own.epsilon, more.epsilon), _sum(own.delta, more.delta)
-                self.bounds[node] = replace(own, epsilon=epsilon, delta=delta)
+            for node, spent in alone.privacy.items():
+                bound = self.bounds.get(node, _NOTHING)
+                epsilon, delta = _sum(bound.epsilon, spent.epsilon), _sum(bound.delta, spent.delta)
+                self.bounds[node] = replace(bound, epsilon=epsilon, delta=delta)
         return dict(self.bounds)
 
     def _add_gap(
@@ -246,29 +247,29 @@ class PrivacyLedger(AddOn):
                 self.gaps.setdefault((node, mechanism), reason)
 
     def _enter(self) -> None:
-        """Compute the upper bounds, and warn of those that are infinite."""
+        """Compute the upper bounds, and warn about infinite epsilons."""
         if not self.counts:
             return
-        used = [m for m in MECHANISMS if any(m in one.epsilon for one in self.counts.values())]
-        if used and self.settings.rehearsal:
+        mechanisms = [m for m in MECHANISMS if any(m in c.epsilon for c in self.counts.values())]
+        if mechanisms and self.settings.rehearsal:
             self._warn("The rehearsal", "its epsilon is not part of the real run's; add the two")
-        elif used and self.settings.compare == "cross-site":
+        elif mechanisms and self.settings.compare == "cross-site":
             text = "epsilon is infinite until it is over, and then only result.epsilon has it"
             self._warn("The comparison hands out a second model of each node", text)
         unbounded: dict[str, set[int]] = {}
         for node in sorted(self.counts.keys() | self.silent | {node for node, _ in self.gaps}):
             count = self.counts.get(node, _NOTHING)
             epsilon = dict(count.epsilon)
-            gaps = {m: self.gaps[node, m] for m in used if (node, m) in self.gaps}
-            if node in self.silent:  # it keeps to the maximum, also if nobody hears of it
-                most = self.settings.max_epsilon or math.inf
-                epsilon = {m: min(most, self._if_all_were_summed(node, m)) for m in used}
+            gaps = {m: self.gaps[node, m] for m in mechanisms if (node, m) in self.gaps}
+            if node in self.silent:  # it obeys the maximum even if its reports are lost
+                limit = self.settings.max_epsilon or math.inf
+                epsilon = {m: min(limit, self._if_all_were_summed(node, m)) for m in mechanisms}
                 if math.inf in epsilon.values():
                     reason = "models may have been published after the last report"
                     unbounded.setdefault(f"{reason}. A new one may correct this", set()).add(node)
             for reason in gaps.values():
                 unbounded.setdefault(reason, set()).add(node)
-            epsilon |= dict.fromkeys(used if self.is_partial else gaps, math.inf)
+            epsilon |= dict.fromkeys(mechanisms if self.is_partial else gaps, math.inf)
             is_silent = node in self.silent and not gaps
             self.bounds[node] = replace(count, epsilon=epsilon, warnings=(), is_silent=is_silent)
         for reason, nodes in unbounded.items():
@@ -287,8 +288,8 @@ class PrivacyLedger(AddOn):
         warn_once(self.logged, re.sub(r"[\d.]+", "", text), "%s: %s.", who, text)
 
 
-def _sum(one: dict[Mechanism, float], other: dict[Mechanism, float]) -> dict[Mechanism, float]:
-    return {name: one.get(name, 0.0) + other.get(name, 0.0) for name in one | other}
+def _sum(first: dict[Mechanism, float], second: dict[Mechanism, float]) -> dict[Mechanism, float]:
+    return {name: first.get(name, 0.0) + second.get(name, 0.0) for name in first | second}
 
 
 def lacks_quorum(live: Set[int], exhausted: Set[int], quorum: float = QUORUM) -> bool:
@@ -302,21 +303,21 @@ def last_affordable(
 ) -> int:
     """Return the round of ``rounds`` after which the budgets are expected to end the segment.
 
-    That is when the quorum is lost, or when no active node has a budget. Until then, nodes without
-    one pass on the mixed models.
+    That is when too few nodes have a budget (``quorum``), or when no active node has one. Until
+    then, nodes without a budget pass on the mixed models.
     """
-    left = rounds_left(spent)
-    if not left:
+    remaining = rounds_left(spent)
+    if not remaining:
         return rounds[:2][-1]  # a short segment shows what a round costs
     # Until a node has trained, the smallest budget of the others stands for its own.
-    left = dict.fromkeys(live, min(filter(None, left.values()), default=1)) | left
-    exhausted = {node for node in left if not left[node]}
+    remaining = dict.fromkeys(live, min(filter(None, remaining.values()), default=1)) | remaining
+    exhausted = {node for node in remaining if not remaining[node]}
     for round in rounds:
-        training = [n for n in plan.active(round) if n != VACANT and left.get(n)]
+        training = [n for n in plan.active(round) if n != VACANT and remaining.get(n)]
         if not training:
             return max(rounds[0], round - 1)
-        left |= {node: left[node] - 1 for node in training}
-        exhausted |= {node for node in training if not left[node]}
+        remaining |= {node: remaining[node] - 1 for node in training}
+        exhausted |= {node for node in training if not remaining[node]}
         if lacks_quorum(live, exhausted, quorum):
             return round
     return rounds[-1]

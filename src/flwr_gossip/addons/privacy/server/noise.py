@@ -1,4 +1,4 @@
-"""Prepares a run with shared noise: finds the arrays that need a rule.
+"""Finds the arrays that need special handling when the sites add DP noise inside a secure sum.
 
 Frozen arrays get noise too, since it depends on the data whether a local update changes an array.
 """
@@ -42,7 +42,7 @@ def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -
     if unchanged:
         text = "These arrays get no noise, and so keep their initial values: %s."
         log(INFO, text, format_list(unchanged))
-    guessed = [one for one in unchanged if one in doubted or roles.found[one] == Role.WEIGHTS]
+    guessed = [name for name in unchanged if name in doubted or roles.found[name] == Role.WEIGHTS]
     if guessed:
         text = (
             "With shared noise, %s will never change, unlike with Flower. To train an array, make "

@@ -1,4 +1,8 @@
-"""Saves each round of a segment, and replays them if a resumed run gives the same order again."""
+"""Logs each round's outcome in the node's peer, and replays the log for a resumed run.
+
+If that run repeats the order, the client reports the logged rounds instead of training them again.
+The log's tail is in the index of the saved states, and older rounds are on separate *pages*.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ _Encoded = tuple[tuple[int, bytes], ...]
 class _SavedRound(msgspec.Struct, frozen=True):
     outcome: RoundOutcome
     missing: list[MissingModel]
-    """Those that were found since the round before."""
+    """The models found missing since the previous round."""
     traffic: Traffic
-    """Of the whole order so far."""
+    """The traffic of the whole order so far."""
     is_last: bool
 
 
 class SavedRounds(RoundSaver):
-    """Keeps the work on one request. Making it gives the node the state to go on from.
+    """Checkpoints the rounds of one request. The constructor restores ``Context.state``.
 
     A simulation ends together with its ServerApp, so only the state after the order is saved there.
     """
@@ -54,33 +58,33 @@ class SavedRounds(RoundSaver):
         session: Session,
         request: SegmentRequest,
         state: RecordDict,
-        bookmark: CheckpointRef | None,
+        ref: CheckpointRef | None,
     ) -> None:
         self._session = session
         self._request = request
-        self._keeper = keeper = StateKeeper(session.peer_client, state, bookmark)
+        self._keeper = keeper = StateKeeper(session.peer_client, state, ref)
         self._trains = request.first <= request.last
         self._log = RoundLog(request.train.order, request.first, _release())
         self._earlier: list[_SavedRound] = []
-        self._num_missing = 0  # those of this client that earlier rounds have
+        self._num_missing = 0  # this client's missing models that are logged already
         self._unpublished: RoundOutcome | None = None
         stored = keeper.index.log
         if request.train.order and request.train.order == stored.order:
             self._earlier = self._read(stored) or []
         if self._earlier:
             last = self._earlier[-1].outcome.round
-            self._log = replace(stored, tail=tuple(one for one in stored.tail if one[0] <= last))
+            self._log = replace(stored, tail=tuple(pair for pair in stored.tail if pair[0] <= last))
         entry = keeper.newest() if self._trains else keeper.after(request.last)
         keeper.go_on_from(entry, request.first - 1)
 
     @property
     def replayed(self) -> list[RoundOutcome]:
         """The rounds of this order that the node has finished for an earlier run."""
-        return [one.outcome for one in self._earlier]
+        return [saved.outcome for saved in self._earlier]
 
     @property
     def warning(self) -> str:
-        """The reason why a state was not saved or not given back, if there is one."""
+        """The reason why a state was not saved or not restored, if there is one."""
         return self._keeper.warning
 
     def before_publishing(self, outcome: RoundOutcome, slot: int) -> None:
@@ -94,18 +98,18 @@ class SavedRounds(RoundSaver):
 
     def after_publishing(self, outcome: RoundOutcome) -> None:
         """Complete the saved round, for instance by an evaluation that was postponed."""
-        before, self._unpublished = self._unpublished, None
-        if before is None:
+        pending, self._unpublished = self._unpublished, None
+        if pending is None:
             return
         self._log = self._with(outcome)
         self._num_missing = len(self._session.exchange.missing)
-        has_evaluated = outcome.evaluation is not before.evaluation
+        has_evaluated = outcome.evaluation is not pending.evaluation
         self._keeper.confirm(self._log)
         if has_evaluated:
             self._keeper.save_round(outcome.round, (), self._log)
 
     def close(self, has_failed: bool) -> CheckpointRef | None:
-        """Save what is left, and return the bookmark; a failed session has no link any more."""
+        """Finish saving, and return the checkpoint reference; a failed session is disconnected."""
         keeper, request = self._keeper, self._request
         last = self._session.peer_client.context.last or request.last
         if self._trains and not (request.train.order or has_failed):
@@ -116,26 +120,26 @@ class SavedRounds(RoundSaver):
                 keeper.check_held()
         if self._unpublished is not None:
             return None  # the next order goes back to the state of the last published model
-        bookmark = keeper.checkpoint_ref(self._session.peer, last)
-        if request.run.local and not (bookmark.entry or keeper.has_index):
+        ref = keeper.checkpoint_ref(self._session.peer, last)
+        if request.run.local and not (ref.entry or keeper.has_index):
             return None  # a simulated node without a state then needs no context
-        return replace(bookmark, warning="")  # the report on this request has it
+        return replace(ref, warning="")  # the report on this request has it
 
     def added_to(self, usage: Usage, last: float = inf) -> Usage:
-        """Return the usage of this message, with that of the replayed rounds up to ``last``."""
-        earlier = self._earlier[: bisect_right(self._earlier, last, key=_round_of)]
-        if not earlier:
+        """Return ``usage`` plus the usage of the replayed rounds up to ``last``."""
+        replayed = self._earlier[: bisect_right(self._earlier, last, key=_round_of)]
+        if not replayed:
             return usage
-        missing = [one for saved in earlier for one in saved.missing]
-        traffic = _with_earlier(usage.traffic, earlier)
+        missing = [model for saved in replayed for model in saved.missing]
+        traffic = _with_earlier(usage.traffic, replayed)
         return with_fields(usage, traffic=traffic, missing=[*missing, *usage.missing])
 
     def progress(self) -> SiteProgress | None:
-        """Return how far the node has come and which models its peer has, if that is asked."""
+        """Return the node's progress and its peer's models, if the request is a survey."""
         if not self._request.survey:
             return None
         keeper = self._keeper
-        stored, held = keeper.index.log, keeper.state_store.inventory()
+        stored, inventory = keeper.index.log, keeper.state_store.inventory()
         rounds = self._read(stored)
         latest = rounds[-1] if rounds else None
         # The public copies of such a codec are only in the memory of the clients.
@@ -149,8 +153,10 @@ class SavedRounds(RoundSaver):
             needs_all=feeds_back,
             is_at_end=latest is not None and latest.is_last,
             has_failed=latest is not None and latest.outcome.training.fault is not None,
-            trained=sorted({id.round for id in held if id.kind in (Kind.HALF_STEP, Kind.PART)}),
-            ordered=sorted((id.round, id.slot) for id in held if id.kind == Kind.ORDERED),
+            trained=sorted(
+                {id.round for id in inventory if id.kind in (Kind.HALF_STEP, Kind.PART)}
+            ),
+            ordered=sorted((id.round, id.slot) for id in inventory if id.kind == Kind.ORDERED),
         )
 
     def _read(self, stored: RoundLog) -> list[_SavedRound] | None:
@@ -167,7 +173,7 @@ class SavedRounds(RoundSaver):
                 if data is None:
                     return None
                 encoded += msgspec.msgpack.decode(data, type=_Encoded)
-            encoded += [one for one in stored.tail if one[0] <= last]
+            encoded += [pair for pair in stored.tail if pair[0] <= last]
             rounds = [msgspec.msgpack.decode(data, type=_SavedRound) for _, data in encoded]
         except (msgspec.MsgspecError, ValueError):
             return None
@@ -182,13 +188,13 @@ class SavedRounds(RoundSaver):
         )
         if training.shapes or training.awaits_shapes:  # the segment begins again
             return replace(self._log, release="")
-        plain = replace(
+        storable = replace(
             outcome,
             training=replace(training, reply=None),
             evaluation=evaluation and with_fields(evaluation, error=None),
         )
         saved = _SavedRound(
-            outcome=plain,
+            outcome=storable,
             missing=exchange.missing[self._num_missing :],
             traffic=_with_earlier(exchange.traffic, self._earlier),
             is_last=outcome.round == self._session.peer_client.context.last,
@@ -211,11 +217,11 @@ class SavedRounds(RoundSaver):
             self._log = replace(log, release="", tail=())
 
     def _ids(self, slot: int, round: int) -> list[ModelId]:
-        """Return the messages in which the node publishes its model of a round."""
+        """Return the ids under which the node publishes its model of a round."""
         run = self._request.run
-        own = ModelId(round, slot, self._request.node)
-        ids = ModelParts.of(run.plan, run.signature, run.options).ids(own)
-        return [*ids, with_fields(own, kind=Kind.PRIVATE)] if run.plan.algorithm.own else ids
+        model_id = ModelId(round, slot, self._request.node)
+        ids = ModelParts.of(run.plan, run.signature, run.options).ids(model_id)
+        return [*ids, with_fields(model_id, kind=Kind.PRIVATE)] if run.plan.algorithm.own else ids
 
 
 def _round_of(saved: _SavedRound) -> int:
@@ -225,13 +231,13 @@ def _round_of(saved: _SavedRound) -> int:
 def _with_earlier(traffic: Traffic, rounds: list[_SavedRound]) -> Traffic:
     if not rounds:
         return traffic
-    earlier = rounds[-1].traffic
-    holders = traffic.relayed.keys() | earlier.relayed.keys()
+    previous = rounds[-1].traffic
+    holders = traffic.relayed.keys() | previous.relayed.keys()
     return with_fields(
         traffic,
-        bytes_fetched=traffic.bytes_fetched + earlier.bytes_fetched,
-        bytes_published=traffic.bytes_published + earlier.bytes_published,
-        relayed={n: traffic.relayed.get(n, 0) + earlier.relayed.get(n, 0) for n in holders},
+        bytes_fetched=traffic.bytes_fetched + previous.bytes_fetched,
+        bytes_published=traffic.bytes_published + previous.bytes_published,
+        relayed={n: traffic.relayed.get(n, 0) + previous.relayed.get(n, 0) for n in holders},
     )
 
 

@@ -1,7 +1,7 @@
-"""Fills the client's seam for checkpoints during one message.
+"""Restores ``Context.state`` from the node's peer before a message, and checkpoints it afterwards.
 
-An evaluation or a message of the project connects to the peer only in a new process, or if it has
-changed the state.
+``gossip_mod`` uses this module in runs with a checkpoint. An evaluation or a message that the
+project's code sends connects to the peer only in a new process, or if it has changed the state.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .state_keeper import StateKeeper
 
 
 class SavedState(StateSaver):
-    """Has the context's bookmark while code of the user runs, which must not see it."""
+    """Holds the context's checkpoint reference during a message, so user code cannot see it."""
 
     def __init__(self, ctxt: Context) -> None:
         self._ctxt = ctxt
@@ -41,10 +41,10 @@ class SavedState(StateSaver):
         self._rounds: SavedRounds | None = None
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
-        """Give the state back for an evaluation, or for a message of the project.
+        """Restore the state for an evaluation, or for a message of the project.
 
-        The latter is answered even if the peer is away. Without a stamp it is outside a run, and
-        nothing is saved.
+        The latter is answered even if the peer is unreachable. If ``point`` is None, the message is
+        outside a run, and nothing is saved.
         """
         if isinstance(point, EvaluationRequest):
             peer = local_peer_address(point, self._ctxt)
@@ -60,7 +60,7 @@ class SavedState(StateSaver):
 
     @contextmanager
     def saving_changes(self) -> Iterator[None]:
-        """Save the state if the block changes it, and put the bookmark back."""
+        """Save the state if the block changes it, and put the checkpoint reference back."""
         try:
             yield
         except Exception:  # anything else ends the process, and the state may be half changed
@@ -69,12 +69,12 @@ class SavedState(StateSaver):
         self._save_changes()
 
     def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
-        """Give the state back for a segment, and return what saves its rounds."""
+        """Restore the state for a segment, and return the saver for its rounds."""
         self._rounds = SavedRounds(session, request, self._ctxt.state, self._bookmark)
         return self._rounds
 
     def add_to(self, work: Work) -> Work:
-        """Save what is left; return the work with the answer to a survey, and with a warning."""
+        """Finish saving; return ``work`` with the answer to a survey, and with any warning."""
         if self._rounds is None:
             return work
         progress = self._rounds.progress()
@@ -83,27 +83,27 @@ class SavedState(StateSaver):
         return structs.replace(work, sections={**work.sections, NAME: section})
 
     def end_segment(self) -> None:
-        """Put the bookmark back."""
+        """Put the checkpoint reference back into the context."""
         put_checkpoint_ref(self._ctxt.state, self._bookmark)
 
     def _restore(self, peer: str, context: RunContext, round: int, return_s: float = 10.0) -> None:
-        bookmark = self._bookmark
-        if bookmark and bookmark.is_of(context) and bookmark.process == this_process():
-            self._bookmark = structs.replace(bookmark, round=round, context=context, peer=peer)
+        ref = self._bookmark
+        if ref and ref.is_of(context) and ref.process == this_process():
+            self._bookmark = structs.replace(ref, round=round, context=context, peer=peer)
             return
-        with connect(peer, context, return_s=return_s) as link:
-            keeper = StateKeeper(link, self._ctxt.state, bookmark)
+        with connect(peer, context, return_s=return_s) as peer_client:
+            keeper = StateKeeper(peer_client, self._ctxt.state, ref)
             keeper.go_on_from(keeper.after(round), round)
             self._bookmark = keeper.checkpoint_ref(peer, round)
 
     def _save_changes(self) -> None:
-        bookmark, state = self._bookmark, self._ctxt.state
-        if bookmark and bookmark.peer and _has_changed(state, bookmark):
+        ref, state = self._bookmark, self._ctxt.state
+        if ref and ref.peer and _has_changed(state, ref):
             try:
-                with connect(bookmark.peer, bookmark.context) as link:
-                    keeper = StateKeeper(link, state, bookmark)
-                    keeper.save(bookmark.round)
-                    self._bookmark = keeper.checkpoint_ref(bookmark.peer, bookmark.round)
+                with connect(ref.peer, ref.context) as peer_client:
+                    keeper = StateKeeper(peer_client, state, ref)
+                    keeper.save(ref.round)
+                    self._bookmark = keeper.checkpoint_ref(ref.peer, ref.round)
             except GossipError as error:
                 self._do_without_peer(error)
         put_checkpoint_ref(state, self._bookmark)
@@ -113,12 +113,12 @@ class SavedState(StateSaver):
             f"its Context.state is not saved, so a resumed run may lack changes: {one_line(error)}"
         )
         log(WARNING, "gossip: %s", text)
-        if bookmark := self._bookmark:
-            self._bookmark = structs.replace(bookmark, peer="", warning=bookmark.warning or text)
+        if ref := self._bookmark:
+            self._bookmark = structs.replace(ref, peer="", warning=ref.warning or text)
 
 
-def _context_of(stamp: Stamp, bookmark: CheckpointRef | None) -> RunContext:
-    """Return the node's role during a message of the project."""
+def _context_of(stamp: Stamp, ref: CheckpointRef | None) -> RunContext:
+    """Return the run context with which to call the peer during a message of the project."""
     context = RunContext(
         stamp.training,
         stamp.key,
@@ -128,12 +128,12 @@ def _context_of(stamp: Stamp, bookmark: CheckpointRef | None) -> RunContext:
         resumed=stamp.resumed,
         run_no=stamp.run_no,
     )
-    if bookmark and bookmark.is_of(context):  # the peer keeps what the last order has told it
-        context = bookmark.context
+    if ref and ref.is_of(context):  # the peer keeps the context of the last order
+        context = ref.context
     return replace(context, checkpoint=stamp.checkpoint, adopted=stamp.adopted)
 
 
-def _has_changed(state: RecordDict, bookmark: CheckpointRef) -> bool:
+def _has_changed(state: RecordDict, ref: CheckpointRef) -> bool:
     with suppress(TypeError, OverflowError, UnicodeError):  # the next round warns of it
-        return Snapshot.of(state).digest != bookmark.digest
+        return Snapshot.of(state).digest != ref.digest
     return False

@@ -1,4 +1,4 @@
-"""``Context.state`` as bytes, without pickle."""
+"""Serializes a client's ``Context.state`` for its checkpoint, without pickle."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Portion:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A state. Each large record is a portion of its own, so that it is saved only if it changes.
+    """A serialized state. Each large record is its own portion, which is saved only if it changes.
 
     Apps keep their whole dataset in the state, beside an optimizer that changes in each round.
     """
@@ -41,15 +41,15 @@ class Snapshot:
 
     @staticmethod
     def of(state: RecordDict) -> Snapshot:
-        """Return the state without the copy of the privacy count, which must never go back."""
-        records = [(key, one) for key, one in state.items() if not key.startswith(BUDGET_RECORD)]
+        """Serialize the state, except for the privacy count, which must never be rolled back."""
+        records = [(key, r) for key, r in state.items() if not key.startswith(BUDGET_RECORD)]
         groups = groupby(records, lambda pair: pair[0] if _is_large(pair[1]) else None)
         return Snapshot([Portion.of(dict(group)) for _, group in groups])
 
     @property
     def digest(self) -> str:
-        """Tells whether the state has changed."""
-        return "".join(one.digest for one in self.portions)
+        """A checksum that shows whether the state has changed."""
+        return "".join(portion.digest for portion in self.portions)
 
 
 def _is_large(record: object) -> bool:

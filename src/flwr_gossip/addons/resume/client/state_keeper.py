@@ -1,8 +1,9 @@
-"""Saves a node's ``Context.state`` and gives it back.
+"""Saves versions of a node's ``Context.state`` in its local peer, and restores the right one.
 
-A state is saved before the model of its round is published, and counts only if that model is in the
-peer. So both belong to the same round, whenever the process dies. A resumed run either adopts the
-later rounds or goes back to its checkpoint, so the states for both are kept.
+Each version is an *entry* of an index. A state is saved before the model of its round is published,
+and counts only if that model is in the peer. So both belong to the same round, whenever the process
+dies. A resumed run either adopts (reuses) the rounds after its checkpoint or rolls them back, so
+the states for both cases are kept.
 """
 
 from __future__ import annotations
@@ -38,62 +39,63 @@ _BEGINS_ANEW = "so Context.state and the private layers do not go on from where 
 
 
 class StateKeeper:
-    """The saved states of one node during one message; ``state`` is that of Flower's context.
+    """The saved states of one node during one message; ``state`` is the live ``Context.state``.
 
     Attributes
     ----------
     index : Index
-        As the peer has it, without the entries that no longer count.
+        The peer's index, without the entries that no longer count.
     has_index : bool
         False if the peer had nothing of this node.
     warning : str
-        The first reason why a state was not saved or not given back.
+        The first reason why a state was not saved or not restored.
     """
 
     def __init__(
-        self, link: PeerClient, state: RecordDict, checkpoint_ref: CheckpointRef | None
+        self, peer_client: PeerClient, state: RecordDict, checkpoint_ref: CheckpointRef | None
     ) -> None:
-        self.state_store = StateStore(link)
-        self._link = link
+        self.state_store = StateStore(peer_client)
+        self._link = peer_client
         self._state = state
-        is_own = (
-            checkpoint_ref is not None and checkpoint_ref.context.training == link.context.training
+        same_training = (
+            checkpoint_ref is not None
+            and checkpoint_ref.context.training == peer_client.context.training
         )
-        self._bookmark = checkpoint_ref if is_own else None
+        self._bookmark = checkpoint_ref if same_training else None
         self.warning = self._bookmark.warning if self._bookmark else ""
         stored = self._read_index()
         self.has_index = stored is not None
         self.index = stored or Index()
-        valid = valid_entries(self.index, link.context, self._bookmark, self.state_store)
-        is_renumbered = has_gone_back(self.index, link.context, self._bookmark)
+        valid = valid_entries(self.index, peer_client.context, self._bookmark, self.state_store)
+        is_renumbered = has_gone_back(self.index, peer_client.context, self._bookmark)
         if len(valid) < len(self.index.entries) or is_renumbered:
             self._write_index(valid, self.index.log)
         self.index = replace(self.index, entries=valid)
         self._current = self.newest()  # the entry from which the state descends
         if self._bookmark:
-            self._current = _newest(one for one in valid if one.number == self._bookmark.entry)
+            self._current = _newest(e for e in valid if e.number == self._bookmark.entry)
 
     def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
-        """Return the latest state, or that up to round ``last``, or that after a training."""
-        entries = [one for one in self.index.entries if last is None or one.round <= last]
-        return _newest(one for one in entries if one.is_trained or not is_trained)
+        """Return the newest entry, optionally only up to round ``last`` or after a local update."""
+        entries = [e for e in self.index.entries if last is None or e.round <= last]
+        return _newest(entry for entry in entries if entry.is_trained or not is_trained)
 
     def after(self, round: int) -> Entry:
         """Return the state for an order after ``round`` that has no rounds of its own.
 
-        Rounds that a resumed run has yet to adopt do not count. Those that a node has trained
-        because it has missed a stop do, as they would without a checkpoint.
+        Rounds that a resumed run has yet to adopt do not count. Rounds that a node has trained
+        because it missed a stop do count, as they would without a checkpoint.
         """
         context = self._link.context
         return self.newest(round if round <= context.resumed < context.adopted else None)
 
     def go_on_from(self, entry: Entry, round: int) -> None:
-        """Give the state of ``entry`` back after ``round``, unless the context has it already."""
-        bookmark = self._bookmark
+        """Restore the state of ``entry`` after ``round``, unless the context has it already."""
+        ref = self._bookmark
         self._current = entry
         if self._is_ahead():  # of unknown age, so every resumed run may go on from it
-            self._save(round if bookmark else 0, is_trained=False, checkpoint=-1)
-        elif bookmark is None or bookmark.entry != entry.number:
+            self._save(round if ref else 0, is_trained=False, checkpoint=-1)
+        elif ref is None or ref.entry != entry.number:
             self._restore(entry)
 
     def save(self, round: int, *, is_trained: bool = False) -> None:
@@ -108,12 +110,12 @@ class StateKeeper:
         self._add(self._snapshot(), round, True, tuple(awaited), rounds)
 
     def confirm(self, rounds: RoundLog) -> None:
-        """Take note that the model is published. The next entry writes that, to save time now."""
-        entries = tuple(replace(one, awaited=()) for one in self.index.entries)
+        """Mark the model as published. To save time, this is only written with the next entry."""
+        entries = tuple(replace(entry, awaited=()) for entry in self.index.entries)
         self.index = replace(self.index, entries=entries, log=rounds)
 
     def checkpoint_ref(self, peer: str, round: int) -> CheckpointRef:
-        """Return the bookmark after an order up to ``round``, for the own ``peer``."""
+        """Return the reference after an order up to ``round``; ``peer`` is the local address."""
         context = with_fields(self._link.context, segment="", first=0, last=0, readers=frozenset())
         current = self._current
         process = this_process()
@@ -124,7 +126,7 @@ class StateKeeper:
     def check_held(self) -> None:
         """Warn if the peer has dropped saved states, and let the next save write them again."""
         entries = self.index.entries
-        slots = {slot for one in entries for _, slot in one.portions} - {NOWHERE}
+        slots = {slot for entry in entries for _, slot in entry.portions} - {NOWHERE}
         if not slots:
             return
         lost = slots - {id.slot for id in self.state_store.inventory() if id.kind == Kind.STATE}
@@ -134,7 +136,7 @@ class StateKeeper:
             "its peer has dropped its saved Context.state, so a resumed run may lack it. If the "
             "peer has too little memory, its log says how to raise the limit."
         )
-        self._write_index(tuple(_without(one, lost) for one in entries), self.index.log)
+        self._write_index(tuple(_without(entry, lost) for entry in entries), self.index.log)
 
     def warn(self, text: str) -> None:
         """Log the first problem, and keep it for the ServerApp."""
@@ -151,11 +153,11 @@ class StateKeeper:
             return None
 
     def _is_ahead(self) -> bool:
-        """Return whether the context is newer than all in the peer, which may have restarted."""
-        bookmark = self._bookmark
-        if bookmark is None or not bookmark.is_of(self._link.context):
+        """Return whether the context is newer than all entries, as after a restart of the peer."""
+        ref = self._bookmark
+        if ref is None or not ref.is_of(self._link.context):
             return not self.has_index
-        return bookmark.entry > self.index.num_entries
+        return ref.entry > self.index.num_entries
 
     def _restore(self, entry: Entry) -> None:
         saved = RecordDict()
@@ -192,19 +194,19 @@ class StateKeeper:
         made_after: int = -1,
     ) -> None:
         checkpoint = self._link.context.checkpoint
-        before = _needed(self.index.entries, checkpoint)
-        portions = self._stored(snapshot, before) if snapshot else (("unknown", NOWHERE),)
+        retained = _needed(self.index.entries, checkpoint)
+        portions = self._stored(snapshot, retained) if snapshot else (("unknown", NOWHERE),)
         if is_trained:  # a node that has missed a stop has trained rounds that do not count
-            before = tuple(one for one in before if one.round <= round)
+            retained = tuple(entry for entry in retained if entry.round <= round)
         # The numbers go on even if the peer has lost the index.
         number = max(self.index.num_entries, self._bookmark.entry if self._bookmark else 0) + 1
         self._current = Entry(number, round, is_trained, portions, awaited, made_after)
         self.index = replace(self.index, num_entries=number)
-        self._write_index(_needed([*before, self._current], checkpoint), rounds)
+        self._write_index(_needed([*retained, self._current], checkpoint), rounds)
 
     def _stored(self, snapshot: Snapshot, needed: Sequence[Entry]) -> tuple[tuple[str, int], ...]:
         """Write the portions that the ``needed`` entries lack; return ``Entry.portions``."""
-        slots = {digest: slot for one in needed for digest, slot in one.portions if slot != NOWHERE}
+        slots = {digest: slot for e in needed for digest, slot in e.portions if slot != NOWHERE}
         for portion in snapshot.portions:
             if portion.digest in slots:
                 continue
@@ -215,7 +217,7 @@ class StateKeeper:
                 self._warn_of_room(error)
                 break
             slots[portion.digest] = slot
-        return tuple((one.digest, slots.get(one.digest, NOWHERE)) for one in snapshot.portions)
+        return tuple((p.digest, slots.get(p.digest, NOWHERE)) for p in snapshot.portions)
 
     def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
         self.index = Index(self._link.context.run_no, self.index.num_entries, entries, rounds)
@@ -231,7 +233,7 @@ class StateKeeper:
 
 
 def _newest(entries: Iterable[Entry]) -> Entry:
-    return max(entries, key=lambda one: (one.round, one.number), default=_NO_ENTRY)
+    return max(entries, key=lambda entry: (entry.round, entry.number), default=_NO_ENTRY)
 
 
 def _without(entry: Entry, slots: set[int]) -> Entry:
@@ -240,12 +242,12 @@ def _without(entry: Entry, slots: set[int]) -> Entry:
 
 
 def _needed(entries: Sequence[Entry], checkpoint: int) -> tuple[Entry, ...]:
-    """Return the entries that a client may still have to go on from."""
-    certain = [one for one in entries if not one.awaited]
+    """Return the entries that a client may still have to restore."""
+    certain = [entry for entry in entries if not entry.awaited]
     needed = {
-        _newest(one for one in certain if one.is_before(checkpoint)),
-        _newest(one for one in certain if one.round <= checkpoint),
-        _newest(one for one in certain if one.is_trained),
+        _newest(entry for entry in certain if entry.is_before(checkpoint)),
+        _newest(entry for entry in certain if entry.round <= checkpoint),
+        _newest(entry for entry in certain if entry.is_trained),
         _newest(certain),
     }
-    return tuple(one for one in entries if one.awaited or one in needed)
+    return tuple(entry for entry in entries if entry.awaited or entry in needed)

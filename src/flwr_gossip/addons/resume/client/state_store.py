@@ -1,9 +1,9 @@
-"""The stored form of a client's saves: an index, portions of states, and pages of rounds.
+"""The storage of a client's checkpoints: an index, portions of states, and pages of the round log.
 
-Each is one message of ``Kind.STATE`` in the own peer, which serves it to nobody else. So it needs
-no folder that the ClientApp's user can write in, and it is deleted with the training. The peer
-replaces a message atomically. The index is written last, and never names one that is being
-replaced.
+Each is one message of ``Kind.STATE`` in the local peer, which serves it to nobody else. So it needs
+no folder that the ClientApp's user can write in, and it is deleted with the training. A *slot* here
+is just the number of such a message. The peer replaces a message atomically. The index is written
+last, and never names a message that is being replaced.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def free_slot(taken: Collection[int]) -> int:
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A state of the node."""
+    """One saved version of the node's ``Context.state``."""
 
     number: int
     """Counts the entries of a training from 1."""
@@ -49,19 +49,19 @@ class Entry(msgspec.Struct, frozen=True):
     is_trained: bool
     """True if it is the state after the training of ``round``, and not after a later order."""
     portions: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=0)]], ...]
-    """The digest and the slot of each."""
+    """The digest and the slot of each portion."""
     awaited: tuple[ModelId, ...] = ()
     """The messages of the round's model, while it is not certain that they were published."""
     checkpoint: int = -1
     """The round of the run's checkpoint when a message without rounds made this state."""
 
     def is_before(self, checkpoint: int) -> bool:
-        """Return whether a run that is resumed from ``checkpoint`` leaves its message unsent."""
+        """Return whether a run resumed from ``checkpoint`` does not repeat this state's message."""
         return self.round <= checkpoint and self.checkpoint < checkpoint
 
     @property
     def digest(self) -> str:
-        """That of its :class:`.Snapshot`."""
+        """The digest of the state's :class:`.Snapshot`."""
         return "".join(digest for digest, _ in self.portions)
 
 
@@ -72,7 +72,7 @@ class RoundLog(msgspec.Struct, frozen=True):
     first: int = 0
     """The first round of that order."""
     release: str = ""
-    """That of the client, since no other one can read the rounds; "" if some are lacking."""
+    """The client's release, since no other release can read the rounds; "" if some are missing."""
     num_pages: int = 0
     tail: tuple[tuple[int, bytes], ...] = ()
     """The latest rounds with their outcomes. The earlier ones are on pages."""
@@ -83,7 +83,7 @@ class Index(msgspec.Struct, frozen=True):
 
     run_no: int = 0
     num_entries: int = 0
-    """Of all that were ever made."""
+    """The number of entries ever made."""
     entries: tuple[Entry, ...] = ()
     log: RoundLog = RoundLog()
 
@@ -97,16 +97,18 @@ class StateStore:
     def read(self, slot: int, label: str = "") -> memoryview | None:
         """Return the content of a slot; None if it has none, or one with another ``label``."""
         node = self.peer_client.context.node
-        (found,) = self.peer_client.fetch([ModelId(0, slot, node, Kind.STATE)], FetchTimeouts())
-        if isinstance(found, Missing):
-            if found.kind == "dropped":
+        (message,) = self.peer_client.fetch([ModelId(0, slot, node, Kind.STATE)], FetchTimeouts())
+        if isinstance(message, Missing):
+            if message.kind == "dropped":
                 return None
-            raise PeerError(f"the saved state of node {node} cannot be read: {found.reason}")
-        about = raw_metadata_of(found)
-        found = SAVED_STATE.upgrade(found, about.get("format"), f"the saved state of node {node}")
-        if about.get("label") != label or "data" not in found:
+            raise PeerError(f"the saved state of node {node} cannot be read: {message.reason}")
+        metadata = raw_metadata_of(message)
+        message = SAVED_STATE.upgrade(
+            message, metadata.get("format"), f"the saved state of node {node}"
+        )
+        if metadata.get("label") != label or "data" not in message:
             return None
-        return np.ascontiguousarray(found["data"]).data
+        return np.ascontiguousarray(message["data"]).data
 
     def write(self, slot: int, pieces: Sequence[bytes], label: str = "") -> None:
         """Replace the content of a slot; raises ``MailboxFull`` if the peer has no room."""
@@ -119,7 +121,7 @@ class StateStore:
     def inventory(self) -> set[ModelId]:
         """Return the ids of the node's models and saved states that the peer has."""
         node = self.peer_client.context.node
-        (found,) = self.peer_client.fetch([inventory_id(node)], FetchTimeouts())
-        if isinstance(found, Missing):
-            raise PeerError(f"the peer of node {node} does not list its models: {found.reason}")
-        return from_inventory(found, node)
+        (listing,) = self.peer_client.fetch([inventory_id(node)], FetchTimeouts())
+        if isinstance(listing, Missing):
+            raise PeerError(f"the peer of node {node} does not list its models: {listing.reason}")
+        return from_inventory(listing, node)

@@ -1,4 +1,4 @@
-"""The state that the project's code keeps at the ServerApp, as part of a checkpoint.
+"""Checkpoints the Python state of the project's (the user's) code at the ServerApp.
 
 A resumed run gets back what this code had changed: attributes of the strategy, closures and globals
 of callbacks, configs, random generators, and objects with a ``state_dict``. A warning lists them.

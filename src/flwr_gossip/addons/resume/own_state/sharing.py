@@ -1,15 +1,16 @@
-"""Keeps an object that has several names one object over a resume.
+"""Preserves aliasing in the user's checkpointed state: a shared object stays one after a resume.
 
 A list may be in a dict that a callback changes, and have a name in the app's ``main`` as well. So
-the tree of a mutable object says which object it is, by a *label*:
+the *tree* (serialized form) of a mutable object identifies the object by a *label*:
 
 - ``["part", label, tree]``: a resume fills the object with that label, or makes it once.
 - ``["kept", label, tree]``: it is as when the run began. A resume takes the app's own object,
   or a copy of the stored one if their arrays differ.
 - ``["loaded", label, tree]``: it has a ``state_dict`` or is a generator, so it can only be filled.
 
-An object that was there when the run began always has a label, and an :class:`.Origin` by which the
-resumed app finds its own. A later one gets a label only if it is met twice.
+An *original*, an object that existed when the run began, always has a label, and an
+:class:`.Origin` by which the resumed app finds its counterpart. A later object gets a label only if
+it is met twice.
 
 A *path* leads from a variable to an object, through attributes and keys. An item of a sequence or a
 set is identified by its first value, not its index: a list that is made from a set or from the
@@ -41,7 +42,7 @@ _SEQUENCES = ("list", "tuple", "deque")
 
 
 class FirstReading(NamedTuple):
-    """A variable's tree without labels, and its mutable objects with theirs, inner ones first."""
+    """A variable's unlabelled tree, and its mutable objects with their trees, innermost first."""
 
     tree: Tree
     parts: Sequence[tuple[Any, Tree]]
@@ -51,16 +52,16 @@ class FirstReading(NamedTuple):
 class Originals:
     """The mutable objects in some variables when a run began.
 
-    ``readings`` are those of the variables that can be stored. Their trees get the labels.
+    ``readings`` covers the variables that can be stored. Their trees are labelled in place.
     """
 
     def __init__(self, variables: Mapping[str, Any], readings: Mapping[str, FirstReading]) -> None:
         self._variables = set(variables)
         self._labels: dict[int, str] = {}
-        self._objects: dict[str, Any] = {}  # by label, as all that follows
+        self._objects: dict[str, Any] = {}  # by label, like the next three
         self._paths: dict[str, dict[str, int]] = {}
         self._firsts: dict[str, str] = {}
-        self._digests: dict[str, str] = {}  # of those that have not changed so far
+        self._digests: dict[str, str] = {}  # of the objects that have not changed so far
         self._at_path: dict[str, list[str]] = defaultdict(list)
         for name, value in variables.items():
             if is_mutable(value) or is_loaded(value):
@@ -95,37 +96,37 @@ class Originals:
     def origins_in(self, tree: Tree) -> dict[str, Origin]:
         """Return label -> origin for the originals in a tree."""
         labels = (label for _, label, _ in labelled_in(tree) if label in self._objects)
-        return {one: Origin(self._paths[one], self._firsts.get(one, "")) for one in labels}
+        return {label: Origin(self._paths[label], self._firsts.get(label, "")) for label in labels}
 
     def match(self, origins: Mapping[str, Origin]) -> dict[str, Match | None]:
-        """Return label -> the object of this app, for the originals of the run to resume."""
+        """Return stored label -> the matching object of this app, or None if there is none."""
         matches: dict[str, Match | None] = {}
         firsts = set(self._firsts.values())
         taken: set[str] = set()
         # Variables choose first, since the attributes of their objects are restored by name.
         for stored in sorted(origins, key=lambda label: label not in self._variables):
             origin = origins[stored]
-            only, ranked = self._candidates(origin)
-            label = next((one for one in only + ranked if one not in taken), None)
+            unique, ranked = self._candidates(origin)
+            label = next((c for c in unique + ranked if c not in taken), None)
             if label is None:
                 matches[stored] = None
                 continue
             taken.add(label)
             is_equal = bool(origin.first) and self._firsts.get(label) == origin.first
             has_moved = not is_equal and origin.first in firsts
-            is_certain = set(only) == {label} and not has_moved
+            is_certain = set(unique) == {label} and not has_moved
             matches[stored] = Match(label, self._objects[label], is_equal, is_certain)
         return matches
 
     def _candidates(self, origin: Origin) -> tuple[list[str], list[str]]:
-        """Return the objects that are alone at one of the paths, and those of the same rank."""
-        only: list[str] = []
+        """Return the labels that are alone at one of the paths, and the labels of equal rank."""
+        unique: list[str] = []
         ranked: list[str] = []
         for path, rank in origin.paths.items():
             labels = self._at_path.get(path, [])
             if rank < len(labels):
-                (only if len(labels) == 1 else ranked).append(labels[rank])
-        return only, ranked
+                (unique if len(labels) == 1 else ranked).append(labels[rank])
+        return unique, ranked
 
     def _add(self, value: object, name: str, path: str) -> str:
         """Note a path to an object, and return its label: the first ``name`` that it has got."""
@@ -154,13 +155,13 @@ class Labeller:
         """Return the tree of a mutable object, with a label if it needs one."""
         if marked := self._originals.marked(value, tree):
             return marked
-        _, earlier = self._met.setdefault(id(value), (value, tree))
-        if earlier is tree:
+        _, first_tree = self._met.setdefault(id(value), (value, tree))
+        if first_tree is tree:
             return tree
-        if earlier[0] != "part":
+        if first_tree[0] != "part":
             self._num_shared += 1
-            earlier[:] = ["part", f"#{self._num_shared}", list(earlier)]
-        return ["part", earlier[1], tree]
+            first_tree[:] = ["part", f"#{self._num_shared}", list(first_tree)]
+        return ["part", first_tree[1], tree]
 
 
 class Match(NamedTuple):
@@ -182,7 +183,7 @@ class SharedObjects:
     copied : list of str
         The labels of originals for which a copy had to take the place of the app's object.
     uncertain : list of str
-        Those whose values may have gone into the wrong object.
+        The labels whose values may have been restored into the wrong object.
     """
 
     matches: Mapping[str, Match | None]
@@ -216,7 +217,7 @@ class SharedObjects:
 
 
 def _branches(name: str, path: str, tree: Tree) -> Iterator[tuple[str, str, Tree]]:
-    """Yield a tree without labels and those in it, each with a name for the log and its path."""
+    """Yield an unlabelled tree and its subtrees, each with a name for the log and its path."""
     if not isinstance(tree, list):
         return
     yield name, path, tree
@@ -242,7 +243,7 @@ def value_digest(tree: Tree) -> str:
 
 def _in_order(tree: Tree) -> Tree:
     def pairs_in_order(pairs: Tree) -> Tree:
-        return sorted(([_in_order(key), _in_order(one)] for key, one in pairs), key=json.dumps)
+        return sorted(([_in_order(key), _in_order(v)] for key, v in pairs), key=json.dumps)
 
     match tree:
         case ["part" | "kept", _, content]:
@@ -262,11 +263,11 @@ def _in_order(tree: Tree) -> Tree:
 
 def labelled_in(tree: Tree) -> Iterator[Tree]:
     """Yield the trees with a label, outer ones first."""
-    found = [tree] if isinstance(tree, list) else []
-    for one in found:  # it grows meanwhile; recursion is slow for a long history
-        match one:
+    queue = [tree] if isinstance(tree, list) else []
+    for subtree in queue:  # it grows meanwhile; recursion is slow for a long history
+        match subtree:
             case ["part" | "kept" | "loaded", str(), [str(), *_]]:
-                yield one
-        for inner in one:
+                yield subtree
+        for inner in subtree:
             if isinstance(inner, list):
-                found.append(inner)
+                queue.append(inner)

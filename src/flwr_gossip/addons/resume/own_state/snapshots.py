@@ -1,7 +1,8 @@
-"""Saves the project's own state with each round of a checkpoint, and restores it in a resume.
+"""Checkpoints the variables of the user's ServerApp code, and restores them when a run resumes.
 
-Only what has changed since the training began is stored. All else is as the app's code makes it,
-so a resumed run can be given another learning rate; see :mod:`.start_values`.
+Each variable is serialized to a JSON *tree* (:mod:`.values`). Only what has changed since the
+training began is stored. All else is as the app's code makes it, so a resumed run can be given
+another learning rate; see :mod:`.start_values`.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ FIRST_ITEMS = 5_000
 """Limits for a variable when the run begins, or as many bytes as ``MODELS`` models. Each variable
 is read in every round, and one that is larger from the start is usually data."""
 GROWTH = 20
-"""A variable may grow to so many times these limits."""
+"""The factor by which a variable may exceed these limits later in the run."""
 
 _ENDED: dict[Path, tuple[Digests, Digests]] = {}
 """Checkpoint -> the digests at the start and at the end of its latest run in this process."""
@@ -94,7 +95,7 @@ class _First:
 
     value: Any
     digest: str
-    """That of its tree, if it has one."""
+    """The digest of its tree, if it has one."""
     too_large: str
 
 
@@ -106,17 +107,21 @@ class _Change(NamedTuple):
 
 
 class OwnState:
-    """The state of ``strategy``, of the values ``given`` to ``start``, and of global generators."""
+    """The state of ``strategy``, of the ``arguments`` of ``start``, and of global generators."""
 
     def __init__(
-        self, checkpoint: Checkpoint, strategy: object, given: Mapping[str, Any], model_bytes: int
+        self,
+        checkpoint: Checkpoint,
+        strategy: object,
+        arguments: Mapping[str, Any],
+        model_bytes: int,
     ) -> None:
         self.is_restored = False
         self._checkpoint = checkpoint
         self._files = StateFiles(checkpoint.folder)
         self._max_bytes = max(FIRST_BYTES, MODELS * model_bytes)
-        self._generators = {f"{name}'s generator": one for name, one in global_generators().items()}
-        self._variables = find_variables(strategy, {**given, **self._generators})
+        self._generators = {f"{name}'s generator": g for name, g in global_generators().items()}
+        self._variables = find_variables(strategy, {**arguments, **self._generators})
         self._models: Models | None = None
         self._changed: set[str] = set()
         self._before_stop: StoredState | None = None
@@ -126,7 +131,7 @@ class OwnState:
         self._digests = self._start.digests
         if checkpoint.saved and checkpoint.folder in _ENDED:
             self._digests = _without_leftovers(self._digests, *_ENDED[checkpoint.folder])
-        self._stored_digests = {stored_path(path): one for path, one in self._digests.items()}
+        self._stored_digests = {stored_path(path): d for path, d in self._digests.items()}
 
     def close(self) -> None:
         """Note how the run leaves the variables, in case this process resumes it."""
@@ -143,20 +148,22 @@ class OwnState:
             return
         self.is_restored = True
         merge, lost = self._restore_all(state.values, state.digests)
-        own = (
+        restored = (
             format_list(sorted(self._changed - self._generators.keys()), 30) or "random generators"
         )
-        news = merge.new_values()
-        new = f" The app now begins with other values of {format_list(news, 10)}." if news else ""
+        paths = merge.new_values()
+        suffix = (
+            f" The app now begins with other values of {format_list(paths, 10)}." if paths else ""
+        )
         if self._has_code:
-            log(WARNING, _ONLY_LISTED, own, new)
-        elif self._changed or new:
-            log(INFO, "Restored from the checkpoint: %s.%s", own, new)
+            log(WARNING, _ONLY_LISTED, restored, suffix)
+        elif self._changed or suffix:
+            log(INFO, "Restored from the checkpoint: %s.%s", restored, suffix)
         warnings = {
             _LOST: [f"{name} ({why})" for name, why in (state.lost | lost).items()],
             _RESET: sorted(merge.reset),
             # Nobody expects a module to go back to its first weights.
-            _OVERRULED: sorted(one for one in merge.overruled if not one.endswith(STATE_DICT)),
+            _OVERRULED: sorted(path for path in merge.overruled if not path.endswith(STATE_DICT)),
             _COPIED: merge.shared.copied,
             _UNCERTAIN: merge.shared.uncertain,
         }
@@ -168,14 +175,14 @@ class OwnState:
         """Warn, before the first save, if the state to restore has node ids that are gone."""
         state = self._read() or StoredState()
         gone = {id for id in state.node_ids if id > 0}.difference(node_ids)
-        if gone and (names := [name for name, one in state.values.items() if _has_any(one, gone)]):
+        if gone and (names := [name for name, v in state.values.items() if _has_any(v, gone)]):
             log(WARNING, _OLD_IDS, format_list(names))
 
     def rewind_to_stop(self, models: Models | None = None) -> None:
-        """Restore the state in which the run to resume has last asked ``should_stop``.
+        """Restore the state as it was before the earlier run last called ``should_stop``.
 
-        A resumed run asks again about that round, which must not count twice for a patience.
-        :meth:`begin` then restores the state after that.
+        A resumed run repeats that call, and early stopping must not count the round twice.
+        :meth:`begin` then restores the state after the call.
         """
         self._models = models
         if state := self._read():
@@ -215,9 +222,9 @@ class OwnState:
     def _restore_all(
         self, values: Mapping[str, StoredValue], digests: Digests | None
     ) -> tuple[Merge, dict[str, str]]:
-        """Restore variables; return the merge, and those that have failed with the reasons."""
+        """Restore variables; return the merge, and name -> reason for each failed variable."""
         present, lost = self._variables.values(), {}
-        origins = {label: one for value in values.values() for label, one in value.origins.items()}
+        origins = {label: o for value in values.values() for label, o in value.origins.items()}
         shared = SharedObjects(self._start.originals.match(origins))
         merge = Merge(self._start, digests, self._digests, origins, shared)
         for name, stored in values.items():
@@ -266,7 +273,7 @@ class OwnState:
             except Unstorable:
                 continue  # each snapshot tries again, and keeps the reason
         originals = Originals(values, readings)
-        digests = {name: digest_of(one.tree) for name, one in readings.items()}
+        digests = {name: digest_of(reading.tree) for name, reading in readings.items()}
         # The attributes of these objects are variables, but the run may replace a whole object.
         trees = {
             name: originals.marked(value, ["object", "", []])
@@ -323,8 +330,8 @@ def _without_leftovers(present: Digests, first: Digests, last: Digests) -> dict[
 
     A notebook resumes with the same objects. What the run has left in them is no user's change.
     """
-    left = {path: one for path, one in first.items() if present.get(path) == last.get(path)}
-    return left | {path: one for path, one in present.items() if one != last.get(path)}
+    leftovers = {path: d for path, d in first.items() if present.get(path) == last.get(path)}
+    return leftovers | {path: d for path, d in present.items() if d != last.get(path)}
 
 
 def _has_any(value: StoredValue, node_ids: set[int]) -> bool:

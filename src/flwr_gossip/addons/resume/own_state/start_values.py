@@ -1,9 +1,10 @@
-"""Tells the changes of a run from those that the user has made to the app since.
+"""A three-way merge on resume: combines a run's changes to variables with the user's later edits.
 
-A checkpoint has a short digest of each value with which the app began, by its *path*: the name of
-a variable or a label, followed by keys, indices and attributes. An entry that the run has not
-changed is stored as ``["same"]``. If the resumed app begins with another value, that value wins.
-The exception is an array that the run has changed, since many models begin at random.
+Values are JSON *trees* (:mod:`.values`), in which a *label* identifies a mutable object. A
+checkpoint has a short digest of each value with which the app began, by its *path*: the name of a
+variable or a label, followed by keys, indices and attributes. An entry that the run has not changed
+is stored as ``["same"]``. If the resumed app begins with another value, that value wins. The
+exception is an array that the run has changed, since many models begin at random.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class StartValues:
         self, originals: Originals, trees: Mapping[str, Tree], buffers: Mapping[str, Any]
     ) -> None:
         self.originals = originals
-        labelled = {one[1]: one for tree in trees.values() for one in labelled_in(tree)}
+        labelled = {sub[1]: sub for tree in trees.values() for sub in labelled_in(tree)}
         self.trees: dict[str, Tree] = {}
         for name, tree in {**trees, **labelled}.items():
             self.trees.update(_paths(name, tree))
@@ -40,27 +41,27 @@ class StartValues:
         self._reader = ValueReader(None, buffers, lambda _, kind, label, tree: originals[label])
 
     def value(self, path: str) -> Any:
-        """Return the app's own value; raises ``Unstorable``."""
+        """Return the app's start value at ``path``; raises ``Unstorable``."""
         if path not in self.trees:
             raise Unstorable(f"the app no longer has {path}")
         return self._reader.value(self.trees[path])
 
 
 def stored_path(path: str) -> str:
-    """Return what a checkpoint has in place of a path, whose keys may be secrets too."""
+    """Return the digest that a checkpoint stores in place of a path, whose keys may be secrets."""
     return value_digest(path)
 
 
 def changes_only(name: str, tree: Tree, digests: Digests) -> Tree:
     """Return a variable's tree without the entries that are as at the start; alters ``tree``."""
     tree = _changed_entries(name, tree, digests)
-    for one in labelled_in(tree):  # outer ones first, while their contents are still whole
-        kind, label, content = one
+    for subtree in labelled_in(tree):  # outer ones first, while their contents are still whole
+        kind, label, content = subtree
         if kind != "kept" or not _is_unchanged(label, content, digests):
-            one[0] = "part" if kind == "kept" else kind
-            one[2] = _changed_entries(label, content, digests)
+            subtree[0] = "part" if kind == "kept" else kind
+            subtree[2] = _changed_entries(label, content, digests)
         elif not _has_arrays(content):  # the run may have moved a random model here
-            one[2] = _SAME
+            subtree[2] = _SAME
     return tree
 
 
@@ -68,18 +69,18 @@ def _changed_entries(path: str, tree: Tree, digests: Digests) -> Tree:
     entries = _entries(tree) if path in digests else None
     if not entries or _shape_in(digests[path]) != _shape(tree):
         return tree
-    for step, (key, one) in entries.items():
+    for step, (key, sub) in entries.items():
         # Objects are found by their labels, but unchanged arrays only under the same key.
-        is_in_place = tree[0] != "list" and _kind(one) == "kept" and _has_arrays(one)
-        if (is_in_place or not any(labelled_in(one))) and _is_unchanged(path + step, one, digests):
+        is_in_place = tree[0] != "list" and _kind(sub) == "kept" and _has_arrays(sub)
+        if (is_in_place or not any(labelled_in(sub))) and _is_unchanged(path + step, sub, digests):
             entries[step] = key, _SAME
         else:
-            entries[step] = key, _changed_entries(path + step, one, digests)
+            entries[step] = key, _changed_entries(path + step, sub, digests)
     return _with_entries(tree, entries)
 
 
 def _is_unchanged(path: str, tree: Tree, digests: Digests) -> bool:
-    return all(at in digests and digests[at] == _digest(one) for at, one in _paths(path, tree))
+    return all(at in digests and digests[at] == _digest(sub) for at, sub in _paths(path, tree))
 
 
 @dataclass
@@ -88,14 +89,14 @@ class Merge:
 
     Attributes
     ----------
-    earlier : mapping of str to str, optional
+    previous_digests : mapping of str to str, optional
         The digests of the run to resume, by stored path. Version 0.9 has stored none.
     present : mapping of str to str
-        Those of this run.
+        The digests of this run.
     reset : set of str
         The paths at which a new start value has replaced the earlier run's changes.
     overruled : set of str
-        Those at which a stored value has replaced one that the user may have changed.
+        The paths at which a stored value has replaced one that the user may have changed.
     """
 
     start: StartValues
@@ -115,7 +116,7 @@ class Merge:
         return tree
 
     def new_values(self) -> list[str]:
-        """Return the paths of the other single values with which the app now begins otherwise."""
+        """Return the paths of single values with a new start value, unless reset or overruled."""
         paths = {
             path
             for path, digest in self.present.items()
@@ -126,9 +127,9 @@ class Merge:
     def restore(self, reader: ValueReader, kind: str, label: str, tree: Tree) -> Any:
         """Return a labelled object, or the app's value for ``["given", path, replaced tree]``."""
         if kind == "given":
-            for one in labelled_in(tree):  # as the other sites of a list that has got one more
-                if self.shared.matches.get(one[1]):
-                    reader.value(one)
+            for subtree in labelled_in(tree):  # such as the old sites in a list that has gained one
+                if self.shared.matches.get(subtree[1]):
+                    reader.value(subtree)
             return self.start.value(label)
         match = self.shared.matches.get(label)
         path = match.label if match else label
@@ -146,56 +147,56 @@ class Merge:
     def _before(self, path: str) -> str:
         return self.previous_digests.get(stored_path(path), "") if self.previous_digests else ""
 
-    def _merged(self, then: str, now: str, tree: Tree) -> Tree:
-        """Return a stored tree with the user's changes; ``then`` and ``now`` are its two paths."""
+    def _merged(self, old_path: str, path: str, tree: Tree) -> Tree:
+        """Merge the user's changes into a tree that the earlier run stored at ``old_path``."""
         if tree == _SAME:
-            return ["given", now, None]
-        if now not in self.start.trees:
+            return ["given", path, None]
+        if path not in self.start.trees:
             return tree
         if _content(tree) is not tree:
             if tree[1] in self.origins:
                 return tree  # restore merges it with its own original
-            return [*tree[:2], self._merged(then, now, tree[2])]
-        given, entries = self.start.trees[now], _entries(tree)
-        before, after = self._before(then), self.present.get(now, "")
-        if entries is None or not _shape(tree) == _shape_in(before) == _shape_in(after):
-            if before == after:
+            return [*tree[:2], self._merged(old_path, path, tree[2])]
+        start_tree, entries = self.start.trees[path], _entries(tree)
+        old_digest, new_digest = self._before(old_path), self.present.get(path, "")
+        if entries is None or not _shape(tree) == _shape_in(old_digest) == _shape_in(new_digest):
+            if old_digest == new_digest:
                 return tree
-            if _has_arrays(given):
-                self.overruled.add(now)
+            if _has_arrays(start_tree):
+                self.overruled.add(path)
                 return tree
-            self.reset.add(now)
-            return ["given", now, tree]
+            self.reset.add(path)
+            return ["given", path, tree]
         merged = {}
-        for step, (key, one) in entries.items():
-            if now + step in self.present or not self._before(then + step):
-                merged[step] = key, self._merged(then + step, now + step, one)
-            elif _content(one) != _SAME:  # the user has removed it
-                self.reset.add(now + step)
-        if tree[0] == "list" and any(now + step in self.reset for step in entries):
+        for step, (key, child) in entries.items():
+            if path + step in self.present or not self._before(old_path + step):
+                merged[step] = key, self._merged(old_path + step, path + step, child)
+            elif _content(child) != _SAME:  # the user has removed it
+                self.reset.add(path + step)
+        if tree[0] == "list" and any(path + step in self.reset for step in entries):
             # A mix of the run's order and a new one would repeat some items and lose others.
-            items = {self._before(then + step) for step in entries}
-            if items == {self.present.get(now + step) for step in entries}:
-                return ["given", now, tree]
-        for step, entry in self._given_entries(now).items():
-            if self._before(then + step) != self.present.get(now + step, ""):
+            items = {self._before(old_path + step) for step in entries}
+            if items == {self.present.get(path + step) for step in entries}:
+                return ["given", path, tree]
+        for step, entry in self._given_entries(path).items():
+            if self._before(old_path + step) != self.present.get(path + step, ""):
                 merged.setdefault(step, entry)
         return _with_entries(tree, merged)
 
     def _without_digests(self, path: str, tree: Tree, origin: Origin) -> Tree:
-        """Return the tree of an object that begins otherwise than in a run of version 0.9."""
-        stored, given = _entries(tree), self._given_entries(path)
+        """Return the tree of an object whose start value differs from a run of version 0.9."""
+        stored, start_entries = _entries(tree), self._given_entries(path)
         if stored and tree[0] != "list":
-            common = {step: stored[step] for step in stored.keys() & given}
+            common = {step: stored[step] for step in stored.keys() & start_entries}
             if value_digest(_with_entries(tree, common)) == origin.first:  # the run only added keys
-                return _with_entries(tree, stored | given)
+                return _with_entries(tree, stored | start_entries)
         self._note_differences(path, tree)
         return tree
 
     def _note_differences(self, path: str, tree: Tree) -> None:
         stored = dict(_paths(path, tree))
-        for inner, one in _paths(path, self.start.trees.get(path, tree)):
-            if _entries(_content(one)) is None and _digest(one) != _digest(stored.get(inner)):
+        for inner, sub in _paths(path, self.start.trees.get(path, tree)):
+            if _entries(_content(sub)) is None and _digest(sub) != _digest(stored.get(inner)):
                 self.overruled.add(inner)
 
     def _given_entries(self, path: str) -> _Entries:
@@ -205,8 +206,8 @@ class Merge:
 
 def _paths(path: str, tree: Tree) -> Iterator[tuple[str, Tree]]:
     yield path, tree
-    for step, (_, one) in (_entries(_content(tree)) or {}).items():
-        yield from _paths(path + step, one)
+    for step, (_, child) in (_entries(_content(tree)) or {}).items():
+        yield from _paths(path + step, child)
 
 
 def _content(tree: Tree) -> Tree:
@@ -218,20 +219,20 @@ def _kind(tree: Tree) -> Any:
 
 
 def _entries(tree: Tree) -> _Entries | None:
-    """Return the entries of a container; None for a single value, which a model is too."""
+    """Return the entries of a container; None for a single value. A model counts as one value."""
     entries: _Entries
     match tree:
         case ["state_dict", state]:
             entries = {STATE_DICT: (None, state)}
         case ["list", items]:
-            entries = {f"[{index}]": (index, one) for index, one in enumerate(items)}
+            entries = {f"[{index}]": (index, child) for index, child in enumerate(items)}
         case ["object", _, pairs]:
-            entries = {f".{key}": (key, one) for key, one in pairs}
+            entries = {f".{key}": (key, child) for key, child in pairs}
         case [kind, pairs, *_] if kind in (*MAPPINGS, "defaultdict"):
-            entries = {f"[{key!r}]": (key, one) for key, one in pairs}
+            entries = {f"[{key!r}]": (key, child) for key, child in pairs}
         case _:
             return None
-    is_model = entries and all(_kind(_content(one)) in _ARRAYS for _, one in entries.values())
+    is_model = entries and all(_kind(_content(v)) in _ARRAYS for _, v in entries.values())
     return None if is_model else entries
 
 
@@ -241,7 +242,7 @@ def _with_entries(tree: Tree, entries: _Entries) -> Tree:
         case "state_dict":
             return ["state_dict", pairs[0][1]]
         case "list":
-            return ["list", [one for _, one in pairs]]
+            return ["list", [child for _, child in pairs]]
         case "object":
             return [*tree[:2], pairs]
     return [tree[0], pairs, *tree[2:]]

@@ -1,9 +1,9 @@
-"""The files of a checkpoint that hold the project's own state.
+"""The files of a checkpoint that hold the variables of the user's ServerApp code.
 
 ``state/ROUND.json`` has the state after that round and until the next such file. It is written
-before the round's line in the journal, so a round never lacks it. A large state is written as edits
-of the file before, and large arrays have files of their own. So a growing history costs only its
-new entries.
+before the round's line in the journal, so a round never lacks it. A large state is delta-encoded,
+as edits of the previous file, and large arrays have files of their own. So a growing history costs
+only its new entries.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _BLOCK = 32
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """An object when the run began; see :mod:`.sharing`."""
+    """Where to find an object that existed when the run began; see :mod:`.sharing`."""
 
     paths: dict[str, int]
     """Each path to it -> its rank among the objects with that path, which begin equal."""
@@ -43,7 +43,7 @@ class StoredValue(msgspec.Struct, frozen=True, omit_defaults=True):
 
     tree: Any
     origins: dict[str, Origin] = {}
-    """Those of the objects in it that were there when the run began, by label."""
+    """The origins of its objects that existed when the run began, by label."""
     inline: dict[str, bytes] = {}
     """Digest -> the bytes of an array, as long as these are few."""
     files: dict[str, dict[str, int]] = {}
@@ -55,11 +55,11 @@ class StoredState(msgspec.Struct, frozen=True):
 
     values: dict[str, StoredValue] = {}
     lost: dict[str, str] = {}
-    """Those that may have changed, but could not be stored, each with the reason."""
+    """Name -> reason, for the variables that may have changed but could not be stored."""
     before_stop: dict[str, StoredValue] | msgspec.UnsetType = msgspec.UNSET
     """After a run's last round, ``values`` as they were when ``should_stop`` was asked."""
     digests: dict[str, str] | None = None
-    """Those of the values with which the app began; see :mod:`.start_values`."""
+    """The digests of the values with which the app began; see :mod:`.start_values`."""
     node_ids: tuple[int, ...] = ()
     format: int = OWN_STATE.number
 
@@ -79,7 +79,7 @@ class _Written(NamedTuple):
     state: StoredState
     text: str
     rounds: tuple[int, ...]
-    """Those of the files that make it up."""
+    """The rounds of the files that make it up."""
     edit_bytes: int
 
 
@@ -88,17 +88,17 @@ class StateFiles:
 
     def __init__(self, checkpoint: Path) -> None:
         self._folder = checkpoint / "state"
-        self._written: list[_Written] = []  # that of the checkpoint's round, and the newest
+        self._written: list[_Written] = []  # the checkpoint round's state, and the newest
 
     def read(self, round: int) -> StoredState | None:
         """Return the state after a round, if there is one; raises ``CheckpointError``."""
         stems = [path.stem for path in self._folder.glob("*.json")]
-        found = [int(stem) for stem in stems if stem.isdecimal() and int(stem) <= round]
-        if not found:
+        candidates = [int(stem) for stem in stems if stem.isdecimal() and int(stem) <= round]
+        if not candidates:
             return None
-        path = self._folder / f"{max(found)}.json"
+        path = self._folder / f"{max(candidates)}.json"
         try:
-            text, rounds = self._text(max(found))
+            text, rounds = self._text(max(candidates))
             content = json.loads(text)
             content = OWN_STATE.upgrade(content, content.get("format"), path)
             state = msgspec.convert(content, StoredState)
@@ -127,15 +127,15 @@ class StateFiles:
 
     def buffers_of(self, value: StoredValue) -> dict[str, bytes]:
         """Return the arrays of a value by their digests; raises ``CheckpointError``."""
-        found = self._checked(self._folder, dict(value.inline))
+        buffers = self._checked(self._folder, dict(value.inline))
         for name, sizes in value.files.items():
             path = self._folder / Path(name).name
             try:
                 with path.open("rb") as file:
-                    found |= self._checked(path, {one: file.read(sizes[one]) for one in sizes})
+                    buffers |= self._checked(path, {d: file.read(sizes[d]) for d in sizes})
             except OSError as error:
                 raise self._damaged(path, error) from None
-        return found
+        return buffers
 
     def _checked(self, path: Path, buffers: dict[str, bytes]) -> dict[str, bytes]:
         if any(hashlib.sha256(data).hexdigest() != digest for digest, data in buffers.items()):
@@ -153,12 +153,12 @@ class StateFiles:
         named = re.findall("[0-9a-f]{64}", json.dumps(tree)) if buffers else []
         new = {digest: buffers[digest] for digest in named if digest in buffers}
         files = {}
-        earlier = self._written[-1].state.values.get(variable) if self._written else None
-        for name, sizes in earlier.files.items() if earlier else ():
-            used = sizes.keys() & new.keys()
-            if 2 * sum(sizes[digest] for digest in used) > sum(sizes.values()):  # worth its space
+        previous = self._written[-1].state.values.get(variable) if self._written else None
+        for name, sizes in previous.files.items() if previous else ():
+            reused = sizes.keys() & new.keys()
+            if 2 * sum(sizes[digest] for digest in reused) > sum(sizes.values()):  # worth its space
                 files[name] = sizes
-                for digest in used:
+                for digest in reused:
                     del new[digest]
         sizes = {digest: len(data) for digest, data in new.items()}
         if sum(sizes.values()) <= _INLINE_BYTES:
@@ -171,14 +171,17 @@ class StateFiles:
         return StoredValue(tree, origins, files=files | {name: sizes})
 
     def write(self, round: int, state: StoredState, kept_round: int) -> None:
-        """Write the state after a round; that after ``kept_round`` stays. Raises ``OSError``."""
-        earlier = [one for one in self._written if one.rounds[-1] <= kept_round]
-        self._written = [*earlier[-1:], self._write(round, state)]
-        # This also takes what a run has left that died between this file and its journal.
+        """Write the state after ``round``, and retain the state after ``kept_round``.
+
+        Files that neither state needs are deleted. Raises ``OSError``.
+        """
+        older = [written for written in self._written if written.rounds[-1] <= kept_round]
+        self._written = [*older[-1:], self._write(round, state)]
+        # This also deletes the files of a run that died between writing them and its journal.
         names = set()
-        for one in self._written:
-            names |= {f"{number}.json" for number in one.rounds}
-            for values in (one.state.values, one.state.before_stop or {}):
+        for written in self._written:
+            names |= {f"{number}.json" for number in written.rounds}
+            for values in (written.state.values, written.state.before_stop or {}):
                 names.update(*(value.files for value in values.values()))
         for path in self._folder.iterdir():
             if path.name not in names:

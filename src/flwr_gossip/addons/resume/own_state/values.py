@@ -1,7 +1,8 @@
-"""Python values as JSON and bytes. Nothing is pickled, and reading imports and calls no code.
+"""Serializes the user's Python values for a checkpoint, as JSON and bytes.
 
 A value becomes a *tree*: a JSON scalar, or a list that begins with the name of a kind. The bytes of
-arrays are kept apart, and the tree has their digests. So equal trees mean equal values.
+arrays are kept apart, and the tree has their digests. So equal trees mean equal values. Nothing is
+pickled, and reading imports and calls no code.
 """
 
 from __future__ import annotations
@@ -55,11 +56,11 @@ class TooLarge(Unstorable):
 
 
 class Untouched(Exception):
-    """A value stands for something that the nodes keep, so the checkpoint has it already."""
+    """A value is a placeholder for state that the nodes keep, so it is checkpointed already."""
 
 
 class Models(Protocol):
-    """The models that a strategy has got without their numbers."""
+    """Resolves the placeholders that a strategy gets for models that are stored at the nodes."""
 
     def is_current(self, value: object) -> bool:
         """Return whether this is the model with which the run goes on, which the nodes have."""
@@ -68,11 +69,11 @@ class Models(Protocol):
         """Return that model in a resumed run."""
 
     def loaded(self, value: object) -> object | None:
-        """Return such a model as plain data, or None for any other value."""
+        """Return a placeholder's model as plain data, or None for any other value."""
 
 
 class ValueWriter:
-    """Makes the tree of one value.
+    """Serializes one value to a tree.
 
     Attributes
     ----------
@@ -119,7 +120,7 @@ class ValueWriter:
         if kind in _SCALARS:
             return value
         if _SEQUENCES.get(name) is kind:
-            return [name, [self._tree(one) for one in value]]
+            return [name, [self._tree(element) for element in value]]
         if MAPPINGS.get(name) is kind:
             return [name, self._pairs(value)]
         if kind is WatchedValues:
@@ -129,7 +130,7 @@ class ValueWriter:
         if kind is defaultdict:  # only the existing one has its function
             return ["dict", self._pairs(value), "in place"]
         if kind is deque:
-            return [name, [self._tree(one) for one in value], value.maxlen]
+            return [name, [self._tree(element) for element in value], value.maxlen]
         if _DATES.get(name) is kind:
             return [name, value.isoformat()]
         if kind is timedelta:
@@ -158,8 +159,8 @@ class ValueWriter:
             self._reserve(value.numel() * value.element_size())
             flat = value.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy()
             dtype = str(value.dtype).removeprefix("torch.")
-            about = [dtype, list(value.shape), str(value.device), value.requires_grad]
-            return ["tensor", *about, self._buffer(flat.data)]
+            metadata = [dtype, list(value.shape), str(value.device), value.requires_grad]
+            return ["tensor", *metadata, self._buffer(flat.data)]
         if self._models is None:
             return None
         if self._models.is_current(value):
@@ -174,13 +175,13 @@ class ValueWriter:
             if isinstance(value, Enum):
                 return ["enum", name, value.name]
             if isinstance(value, tuple) and hasattr(kind, "_fields"):
-                return ["namedtuple", name, [self._tree(one) for one in value]]
+                return ["namedtuple", name, [self._tree(field) for field in value]]
             if is_plain(value):
                 return ["object", name, self._pairs(attributes_of(value))]
         raise Unstorable(f"has a {kind.__name__}")
 
     def _pairs(self, mapping: Mapping[Any, Any]) -> Tree:
-        return [[self._tree(key), self._tree(one)] for key, one in mapping.items()]
+        return [[self._tree(key), self._tree(value)] for key, value in mapping.items()]
 
     def _reserve(self, size: int) -> None:
         self._bytes_left -= size
@@ -194,7 +195,7 @@ class ValueWriter:
 
 
 class ValueReader:
-    """Makes values of their trees; ``buffers`` has the bytes of their arrays, by digest."""
+    """Deserializes trees; ``buffers`` has the bytes of their arrays, by digest."""
 
     def __init__(
         self, models: Models | None, buffers: Mapping[str, bytes], restore: Restore | None = None
@@ -275,19 +276,19 @@ class ValueReader:
         raise Unstorable("an object that the app makes during the run")
 
     def _instance(self, kind: str, name: str, content: Any) -> Any:
-        found = _class_named(name)
-        if found is None:
+        cls = _class_named(name)
+        if cls is None:
             raise Unstorable(f"its class {name} is not imported")
         if kind == "enum":
-            return found[content]
+            return cls[content]
         if kind == "namedtuple":
-            return tuple.__new__(found, map(self.value, content))
-        instance = SimpleNamespace() if found is SimpleNamespace else object.__new__(found)
+            return tuple.__new__(cls, map(self.value, content))
+        instance = SimpleNamespace() if cls is SimpleNamespace else object.__new__(cls)
         _set_attributes(instance, self._pairs(content))
         return instance
 
     def _pairs(self, pairs: Tree) -> dict[Any, Any]:
-        return {self.value(key): self.value(one) for key, one in pairs}
+        return {self.value(key): self.value(tree) for key, tree in pairs}
 
 
 def digest_of(tree: Tree) -> str:
@@ -306,12 +307,12 @@ def is_mutable(value: object) -> bool:
 
 
 def has_state_dict(value: object) -> bool:
-    """Return True for a module, an optimizer or a schedule of PyTorch, and for what is like one."""
+    """Return whether a value has a ``state_dict``, like PyTorch's modules and optimizers."""
     return all(hasattr(type(value), name) for name in ("state_dict", "load_state_dict"))
 
 
 def is_loaded(value: object) -> bool:
-    """Return whether an object gives and takes its state by methods of its own."""
+    """Return whether an object saves and loads its state through its own methods."""
     return has_state_dict(value) or isinstance(value, generator_kinds())
 
 
@@ -324,22 +325,22 @@ def is_plain(value: object) -> bool:
 
 
 def attributes_of(value: object) -> dict[str, Any]:
-    """Return an object's own attributes, also those in slots."""
+    """Return an object's instance attributes, including its ``__slots__``."""
     state = object.__getstate__(value)
     parts: Any = state if isinstance(state, tuple) else (state,)
-    return {name: one for part in parts if part for name, one in part.items()}
+    return {name: v for part in parts if part for name, v in part.items()}
 
 
 def _class_named(name: str) -> Any:
     """Return a class that is imported already, if its instances may be stored."""
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
+    cls: Any = sys.modules.get(module)
     for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if not isinstance(found, type):
+        cls = getattr(cls, "__dict__", {}).get(part)
+    if not isinstance(cls, type):
         return None
-    is_known = found is SimpleNamespace or (module.startswith("flwr.") and path == "Parameters")
-    return found if is_known or is_of_project(found) else None
+    is_known = cls is SimpleNamespace or (module.startswith("flwr.") and path == "Parameters")
+    return cls if is_known or is_of_project(cls) else None
 
 
 def _refill(target: Any, items: dict[Any, Any]) -> None:

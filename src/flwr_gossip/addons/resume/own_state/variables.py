@@ -1,4 +1,4 @@
-"""Finds the variables in which the project's code can remember something between two rounds.
+"""Finds the variables to checkpoint: where the user's ServerApp code can keep state between rounds.
 
 These are the attributes of the strategy and of the project's objects in it, and for each function
 of the project its closure, its defaults and the globals that it names. Nothing here decides what
@@ -57,13 +57,13 @@ class Variables:
 
     @property
     def has_code(self) -> bool:
-        """True if a function or a strategy was found that is neither Flower's nor ours."""
-        found = [*self.owners.values(), *filter(callable, self.values().values())]
-        packages = {str(getattr(one, "__module__", "")).partition(".")[0] for one in found}
+        """True if a function or strategy was found that is neither Flower's nor this package's."""
+        objects = [*self.owners.values(), *filter(callable, self.values().values())]
+        packages = {str(getattr(o, "__module__", "")).partition(".")[0] for o in objects}
         return not packages <= {"flwr", "flwr_gossip"}
 
     def values(self) -> dict[str, Any]:
-        """Return what the variables have now, by their full names."""
+        """Return the current values of the variables, by their full names."""
         return {
             f"{scope.name}.{name}" if scope.name else name: value
             for scope in self.scopes
@@ -74,7 +74,7 @@ class Variables:
     def write(self, full_name: str, value: Any) -> None:
         """Set a variable; raises ``Unstorable`` if there is no such scope any more."""
         prefix, _, name = full_name.rpartition(".")
-        scope = next((one for one in self.scopes if one.name == prefix), None)
+        scope = next((s for s in self.scopes if s.name == prefix), None)
         if scope is None:
             raise Unstorable("the app no longer has it")
         scope.write(name, value)
@@ -91,12 +91,12 @@ class Variables:
         )
 
 
-def find_variables(strategy: object | None, given: Mapping[str, Any]) -> Variables:
-    """Return the variables of a strategy, and of the values that its ``start`` was ``given``."""
+def find_variables(strategy: object | None, arguments: Mapping[str, Any]) -> Variables:
+    """Return the variables that are reachable from a strategy and its ``start`` arguments."""
     scopes: dict[str, Scope] = {}
     owners: dict[int, object] = {}
-    first = [Scope("", lambda: given, _refuse)]
-    for name, root in (("strategy", strategy), (PLANNER, given.get(PLANNER))):
+    first = [Scope("", lambda: arguments, _refuse)]
+    for name, root in (("strategy", strategy), (PLANNER, arguments.get(PLANNER))):
         if root is not None:
             owners[id(root)] = root
             first += _of_instance(name, root)
@@ -143,7 +143,7 @@ def _scopes_of(name: str, value: Any) -> list[Scope]:
     if kind in (staticmethod, classmethod):
         return [_fixed(name, {"function": value.__func__})]
     if kind is partial:
-        arguments = {f"args[{place}]": one for place, one in enumerate(value.args)}
+        arguments = {f"args[{i}]": arg for i, arg in enumerate(value.args)}
         return [_fixed(name, {"function": value.func, **arguments, **value.keywords})]
     if issubclass(kind, type):
         return [_of_class(value)] if is_of_project(value) and not issubclass(value, Enum) else []
@@ -158,11 +158,11 @@ def _of_instance(name: str, value: object) -> list[Scope]:
     classes = {kind.__name__: kind for kind in type(value).__mro__ if is_of_project(kind)}
 
     def read() -> dict[str, Any]:
-        found = attributes_of(value)
-        return {key: found[key] for key in found if key not in getattr(type(value), "_of_run", ())}
+        attrs = attributes_of(value)
+        return {key: attrs[key] for key in attrs if key not in getattr(type(value), "_of_run", ())}
 
-    own = Scope(name, read, partial(object.__setattr__, value))
-    return [own, _fixed(f"{name}.__class__", classes)]
+    instance_scope = Scope(name, read, partial(object.__setattr__, value))
+    return [instance_scope, _fixed(f"{name}.__class__", classes)]
 
 
 def _of_class(kind: type) -> Scope:
@@ -187,11 +187,11 @@ def _of_function(function: FunctionType) -> Iterator[Scope]:
     cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
 
     def read_cells() -> dict[str, Any]:
-        found = {}
+        contents = {}
         for variable, cell in cells.items():
             with suppress(ValueError):  # it has no value yet
-                found[variable] = cell.cell_contents
-        return found
+                contents[variable] = cell.cell_contents
+        return contents
 
     def write_cell(variable: str, value: Any) -> None:
         cells[variable].cell_contents = value
@@ -200,20 +200,20 @@ def _of_function(function: FunctionType) -> Iterator[Scope]:
     yield Scope(f"{name}.__dict__", lambda: vars(function), partial(setattr, function))
     defaults = reversed(function.__defaults__ or ())
     arguments = reversed(code.co_varnames[: code.co_argcount])
-    given = dict(zip(arguments, defaults, strict=False)) | (function.__kwdefaults__ or {})
-    yield _fixed(f"{name}()", given)
+    default_values = dict(zip(arguments, defaults, strict=False)) | (function.__kwdefaults__ or {})
+    yield _fixed(f"{name}()", default_values)
     names = sorted(set(_names_in(code)))
     yield _of_module(function.__globals__, names)
-    for used in [*map(function.__globals__.get, names), *read_cells().values()]:
-        if isinstance(used, ModuleType) and is_of_project(used):
-            yield _of_module(vars(used), names)
+    for referenced in [*map(function.__globals__.get, names), *read_cells().values()]:
+        if isinstance(referenced, ModuleType) and is_of_project(referenced):
+            yield _of_module(vars(referenced), names)
 
 
 def _of_module(namespace: dict[str, Any], names: Iterable[str]) -> Scope:
-    wanted = [name for name in names if not name.startswith("__")]
+    global_names = [name for name in names if not name.startswith("__")]
 
     def read() -> dict[str, Any]:
-        return {name: namespace[name] for name in wanted if name in namespace}
+        return {name: namespace[name] for name in global_names if name in namespace}
 
     return Scope(str(namespace.get("__name__")), read, namespace.__setitem__, id(namespace))
 

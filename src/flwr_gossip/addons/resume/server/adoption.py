@@ -1,12 +1,14 @@
-"""Lets a resumed run take over the rounds that the sites have finished for the earlier one.
+"""Lets a resumed run *adopt* (reuse) the rounds that the sites finished after the last checkpoint.
 
-Orders are idempotent. The journal has each one before it is sent, with an id under which the
-clients save their rounds. A resumed run gives the unfinished order again: each client then reports
-the rounds that it has, and trains the rest. So the sites need not agree on a last common round.
+Orders are idempotent. The checkpoint's journal records each order before it is sent, with an id
+under which the clients save their rounds. A resumed run sends the unfinished order again: each
+client then reports the rounds that it has, and trains the rest. So the sites need not agree on a
+last common round.
 
-The ServerApp decides for all sites, after it has asked how far they are. If their work cannot be
+The ServerApp decides for all sites, after a *survey* of how far they are. If their work cannot be
 adopted, it registers once more as a later run. The peers then drop the later models, and the
-clients go back to their states at the checkpoint. A refusal comes before that, so it loses nothing.
+clients roll back to their states at the checkpoint. A refusal to resume comes before that, so it
+loses nothing.
 
 The rounds are not adopted if the resumed run asks for another config, model or set of nodes.
 """
@@ -43,18 +45,18 @@ _NUM_RETRIES = 12
 
 @dataclass(slots=True)
 class Adoption:
-    """Gives the orders of a deployment with a checkpoint new ids, or that of the earlier run."""
+    """Assigns ids to a checkpointed deployment's orders; an adopted order keeps its earlier id."""
 
     run: TrainingRun
     checkpoint: Checkpoint
     work: FinishedWork | None = None
-    """That which the next order adopts, if it is the same as the earlier run's."""
+    """The work that the next order adopts, if that order is the same as the earlier run's."""
     _survey: Survey | None = None
 
     def connect(self) -> None:
         """Register with the peers, and decide from where a resumed run goes on.
 
-        Raises ``CheckpointError`` if most of the weight is missing.
+        Raises ``CheckpointError`` if the missing models have most of the averaging weight.
         """
         run, saved = self.run, self.checkpoint.saved
         self.checkpoint.note_caller(run.spec, run.roster.members)
@@ -63,16 +65,16 @@ class Adoption:
         survey = self._survey = self._register()
         self._count_unreported(saved, survey)
         order = saved.adoptable if run.spec.adopted else None
-        found: FinishedWork | str = ""
+        work_or_reason: FinishedWork | str = ""
         if order:
             plan = run.state.plan.with_live(order.first, order.live)
-            found = finished_work(plan, order, survey, saved.examples, run.spec.settings)
-        if isinstance(found, FinishedWork):
-            self._check_models(saved, found)
-            self.work = found
-            run.go_on_as(replace(run.spec, adopted=found.last))
+            work_or_reason = finished_work(plan, order, survey, saved.examples, run.spec.settings)
+        if isinstance(work_or_reason, FinishedWork):
+            self._check_models(saved, work_or_reason)
+            self.work = work_or_reason
+            run.go_on_as(replace(run.spec, adopted=work_or_reason.last))
         else:
-            self._go_back(saved, found)
+            self._go_back(saved, work_or_reason)
         self._warn_of_lost_states(saved, survey)
 
     def identified(self, order: SegmentOrder, records: UserRecords) -> tuple[SegmentOrder, bool]:
@@ -127,18 +129,18 @@ class Adoption:
                     )
         roster.check_alive()
         roster.connections.check(roster.live)
-        found = {node: section_in(report).progress for node, report in reports.items()}
-        return {node: progress for node, progress in found.items() if progress}
+        by_node = {node: section_in(report).progress for node, report in reports.items()}
+        return {node: progress for node, progress in by_node.items() if progress}
 
     def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
-        """Tell the privacy ledger who may have published in the unfinished order, uncounted."""
+        """Notify the privacy ledger of nodes whose work on the last order may be uncounted."""
         order, ledger = saved.unfinished, self.run.addon(PrivacyLedger)
         if order is None or not order.id:
             return
         ledger.add_silent(order.tasks.keys() - survey.keys())
-        if any(one.last >= order.first for one in survey.values()):
-            asked = order.tasks.keys() & survey.keys()
-            ledger.add_uncounted(node for node in asked if not survey[node].has_saved)
+        if any(progress.last >= order.first for progress in survey.values()):
+            surveyed = order.tasks.keys() & survey.keys()
+            ledger.add_uncounted(node for node in surveyed if not survey[node].has_saved)
 
     def _adopt(self, work: FinishedWork) -> None:
         run, first = self.run, work.order.first
@@ -148,7 +150,7 @@ class Adoption:
         run.addon(PrivacyLedger).add_silent(work.behind)
 
     def _go_back(self, saved: SavedRun, reason: str) -> None:
-        """Let the sites go on from the checkpoint's round."""
+        """Roll the sites back to the checkpoint's round."""
         run = self.run
         self._check_models(saved, None)
         if not run.spec.adopted:
@@ -164,16 +166,16 @@ class Adoption:
         """Raise ``CheckpointError`` if the models to go on from lack most of the weight."""
         run, survey, round = self.run, self._survey or {}, self.run.spec.resumed
         state, gone = run.state, {*saved.state.absent, *run.roster.removed}
-        weights, lacking = saved_weights(
+        weights, missing = saved_weights(
             state.plan, round, state.current, saved.examples, gone, survey
         )
         if work and work.last > round + 1:
             return  # the sites have gone on from these models, and their later ones are there
-        if not lacks_most(weights, lacking):
+        if not lacks_most(weights, missing):
             return
         raise CheckpointError(
             f"the run in {saved.folder} is not resumed, since most of it is missing: there is no "
-            f"model of round {round} at {missing_text(weights, lacking, run.roster.members)}. The "
+            f"model of round {round} at {missing_text(weights, missing, run.roster.members)}. The "
             "checkpoint can still be resumed. Start these sites with the peers that they had: a "
             "peer keeps its models over a restart only in its --store DIR, and with "
             'gossip-peer="auto" in FLWR_HOME. If the models are lost, start a new run.'
@@ -183,7 +185,7 @@ class Adoption:
         if saved.caller is None:  # an earlier release saved none
             return
         trained = {node for node, round in saved.state.first_trained.items() if round > 0}
-        if lost := [node for node, one in survey.items() if node in trained and not one.has_saved]:
+        if lost := [node for node, p in survey.items() if node in trained and not p.has_saved]:
             text = (
                 "%s: the peer has lost what its client had saved, so Context.state and private "
                 "layers begin anew. A peer keeps them over a restart only with --store DIR."
@@ -193,15 +195,15 @@ class Adoption:
 
 def _registered(run: TrainingRun, nodes: Iterable[int]) -> dict[int, Report]:
     answers = run.request(dict.fromkeys(nodes, Task(survey=True)))
-    return {node: one.report for node, one in answers.reports.items()}
+    return {node: reply.report for node, reply in answers.reports.items()}
 
 
-def _difference(earlier: SegmentOrder, order: SegmentOrder) -> str:
+def _difference(previous: SegmentOrder, order: SegmentOrder) -> str:
     """Return how an order differs from the unfinished one, whose other contents are not stored."""
-    if lacking := earlier.tasks.keys() - order.tasks.keys():
-        return f"they were begun with {node_list(lacking)}, which this run does not ask to train"
-    if added := order.tasks.keys() - earlier.tasks.keys():
+    if dropped := previous.tasks.keys() - order.tasks.keys():
+        return f"they were begun with {node_list(dropped)}, which this run does not ask to train"
+    if added := order.tasks.keys() - previous.tasks.keys():
         return f"they were begun without {node_list(added)}, which this run asks to train"
-    if earlier.last != order.last:
-        return f"they were planned up to round {earlier.last}, and now up to round {order.last}"
+    if previous.last != order.last:
+        return f"they were planned up to round {previous.last}, and now up to round {order.last}"
     return "this run asks for another config, another model or other evaluations"

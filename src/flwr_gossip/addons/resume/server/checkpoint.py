@@ -1,4 +1,4 @@
-"""Writes the checkpoint of a run.
+"""Writes a run's checkpoint at the ServerApp, as an append-only journal and model files.
 
 A checkpoint folder holds the initial model, the newest mean model, and a journal in JSON lines; see
 :mod:`.journal`. In a simulation it also has the models of the nodes, in ``peer``.
@@ -97,7 +97,7 @@ _WAIT_S = 10.0
 
 
 class Checkpoint:
-    """A folder that one run writes to; see :func:`open_checkpoint`.
+    """The checkpoint folder of a single run; see :func:`open_checkpoint`.
 
     Attributes
     ----------
@@ -132,7 +132,7 @@ class Checkpoint:
 
     def begin(self, strategy: str, spec: RunSpec, plan: Plan, members: Sequence[Member]) -> None:
         """Write the description of a new run, before its first round."""
-        head = RunHeader(
+        header = RunHeader(
             version=plugin_version(),
             training=spec.training,
             run=run_identity(strategy, spec.settings, plan, spec.noise),
@@ -144,7 +144,7 @@ class Checkpoint:
         )
         with self._required():
             self._write_model(INITIAL, spec.initial.full_model)
-            self._append(head)
+            self._append(header)
         self._plan = plan
 
     def begin_resumed(self, saved: SavedRun) -> int:
@@ -170,7 +170,7 @@ class Checkpoint:
         return run_no
 
     def go_back(self) -> int:
-        """Give up the unfinished order; return the run number under which the peers drop it."""
+        """Roll back the unfinished order; return the run number that makes the peers drop it."""
         with self._required():
             self._append(Abandoned())
             self._append(Resumption(self._run_no + 1))
@@ -183,8 +183,8 @@ class Checkpoint:
             self._append(Abandoned())
 
     def note_caller(self, spec: RunSpec, members: Sequence[Member]) -> None:
-        """Write how this run calls the peers, if that has changed."""
-        key, certificate = (one.decode() for one in spec.identity)
+        """Record this run's credentials and its peers' addresses, if they have changed."""
+        key, certificate = (pem.decode() for pem in spec.identity)
         peers = tuple(member.join_reply for member in members)
         caller = Caller(spec.training, spec.run_no, key, certificate, peers)
         if caller != self._caller:
@@ -193,7 +193,7 @@ class Checkpoint:
                 self._caller = caller
 
     def add(self, change: Change) -> None:
-        """Keep a change, and write all of a segment in one line when it ends.
+        """Buffer a change, and write all changes of a segment in one line when it ends.
 
         Changes of the members are written at once, before the segment in which the run may die. A
         removed node would otherwise be back after a resume, and a new one could get another number
@@ -202,7 +202,7 @@ class Checkpoint:
         self._unsaved.append(change)
         if isinstance(change, NewEvents):
             self._events += change.events
-        if self._events and (self.saved or self._plan):  # the head must be the first line
+        if self._events and (self.saved or self._plan):  # the header must be the first line
             with suppress(OSError):  # the next change tries again
                 self._append(SavedEvents(self._events))
                 self._events = ()
@@ -250,8 +250,8 @@ class Checkpoint:
             log(WARNING, text, last, self.round, error)
             # The next segment writes these as well. The reports are large, and are not stored.
             self._unsaved = [
-                msgspec.structs.replace(one, reports=()) if isinstance(one, CostChange) else one
-                for one in compacted(outcome)
+                msgspec.structs.replace(c, reports=()) if isinstance(c, CostChange) else c
+                for c in compacted(outcome)
             ]
             return
         self._unsaved = []
@@ -261,21 +261,21 @@ class Checkpoint:
             self._delete_means_except(served.round)
 
     def _segment(self, last: int, outcome: Outcome, plan: Plan | None) -> SavedSegment:
-        """Return the line of a segment, with only those parts of the plan that are new."""
+        """Return a segment's journal line, which includes only the new parts of the plan."""
         if plan is None or plan is self._plan:
             return SavedSegment.of(last, outcome, "")
         turns = tuple(turn for turn in turns_of(plan) if turn[0] > self.round)
-        decided = tuple(one for one in plan.recent(self.round + 1).decided if one.round <= last)
-        rest = _fixed_part(plan)
+        decided = tuple(d for d in plan.recent(self.round + 1).decided if d.round <= last)
+        fixed = _fixed_part(plan)
         has_news = turns or decided
-        is_known = has_news and self._plan is not None and rest == _fixed_part(self._plan)
-        segment = SavedSegment.of(last, outcome, "" if is_known else rest.to_json(), turns)
+        is_known = has_news and self._plan is not None and fixed == _fixed_part(self._plan)
+        segment = SavedSegment.of(last, outcome, "" if is_known else fixed.to_json(), turns)
         return msgspec.structs.replace(segment, decided=decided)
 
-    def _delete_means_except(self, kept: int) -> None:
+    def _delete_means_except(self, kept_round: int) -> None:
         for path in self.folder.glob(mean_file("*")):
             round = path.stem.partition("-")[2]
-            if round.isdecimal() and int(round) != kept:
+            if round.isdecimal() and int(round) != kept_round:
                 path.unlink(missing_ok=True)
 
     def _write_members(self, members: Members) -> None:
@@ -338,22 +338,22 @@ def open_checkpoint(
         a new run would overwrite an earlier one.
     """
     field = "resume" if settings.resume else "checkpoint"
-    given = settings.resume or settings.checkpoint
-    if not given:
+    path = settings.resume or settings.checkpoint
+    if not path:
         yield None
         return
-    if isinstance(given, bool):
+    if isinstance(path, bool):
         if run_folder is None:
             raise RunError(
                 "checkpoint is True, which needs a run folder, but none is written; name a "
                 "folder for the checkpoint, or for the run."
             )
-        given = run_folder.path / "checkpoints"
-    folder = Path(given).expanduser().absolute()
+        path = run_folder.path / "checkpoints"
+    folder = Path(path).expanduser().absolute()
     if settings.resume and not (folder / _JOURNAL).exists():
         inner = folder / "checkpoints"
         raise CheckpointError(
-            f"resume is {str(given)!r}, which has no checkpoint: there is no {folder / _JOURNAL}. "
+            f"resume is {str(path)!r}, which has no checkpoint: there is no {folder / _JOURNAL}. "
             "Give the checkpoint folder of the earlier run"
             + (f", {inner}." if (inner / _JOURNAL).exists() else ".")
         )

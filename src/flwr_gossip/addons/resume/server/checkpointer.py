@@ -1,4 +1,8 @@
-"""Fills the ServerApp's seam for the checkpoint of one run."""
+"""The checkpointing hooks that the ServerApp's loop calls during one run.
+
+They write the checkpoint, save the state of the user's code, and let a resumed run *adopt* (reuse)
+the rounds that the sites have already finished.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class RunCheckpointer(Checkpointer):
         self._own_state = own_state
         self._adoption: Adoption | None = None
         self._warned: set[str] = set()
-        # The log tells flwr-gossip run once that this attempt has got beyond that round.
+        # One log line notifies flwr-gossip run when this attempt has got beyond that round.
         self._to_exceed = checkpoint.round if checkpoint and checkpoint.is_unattended else inf
 
     @property
@@ -62,11 +66,11 @@ class RunCheckpointer(Checkpointer):
             log(INFO, "%s", PROGRESS)
 
     def running(self, run: TrainingRun) -> AbstractContextManager[None]:
-        """Return the block in which the project's own messages get stamps."""
+        """Return a context that stamps the project's messages with the run's position."""
         return stamping(run)
 
     def begin(self, run: TrainingRun) -> None:
-        """Tell the privacy ledger about earlier attempts, and leave a record for later ones."""
+        """Notify the privacy ledger of earlier attempts, and leave a record for later attempts."""
         checkpoint, ledger, plan = self._checkpoint, run.addon(PrivacyLedger), run.state.plan
         saved, training = self._opened.saved if self._opened else None, current_training()
         if saved and saved.unfinished:
@@ -96,7 +100,7 @@ class RunCheckpointer(Checkpointer):
         return order, False
 
     def go_back(self, run_no: int) -> int:
-        """Give up the unfinished order; return the run number under which the peers drop it."""
+        """Roll back the unfinished order; return the run number that makes the peers drop it."""
         return self._checkpoint.go_back() if self._checkpoint else run_no + 1
 
     def abandon_order(self) -> None:
@@ -105,7 +109,7 @@ class RunCheckpointer(Checkpointer):
             self._checkpoint.abandon_order()
 
     def note_before_stop(self) -> None:
-        """Note the state of the user's code before ``should_stop`` is called."""
+        """Snapshot the state of the user's code before ``should_stop`` is called."""
         if self._checkpoint and self._own_state:
             self._own_state.note_before_stop()
 
@@ -129,14 +133,14 @@ class RunCheckpointer(Checkpointer):
             warn_once(self._warned, method, text, method, round, reason)
 
     def gives_up(self, obstacle: str) -> bool:
-        """Give up a checkpoint that only ``flwr-gossip run`` wants; return whether none is left."""
+        """Drop a checkpoint that only ``flwr-gossip run`` wants; return whether none is left."""
         training = current_training()
         if self._checkpoint and training and training.gives_up(self._checkpoint, obstacle):
             self._checkpoint = None
         return self._checkpoint is None
 
     def way_to_resume(self) -> str:
-        """Return a sentence for the end of an error."""
+        """Return advice on resuming, to append to an error."""
         checkpoint = self._opened
         if checkpoint is None:
             return super().way_to_resume()
@@ -146,7 +150,7 @@ class RunCheckpointer(Checkpointer):
         return f"To go on after round {checkpoint.round} when the nodes are back, {how}."
 
     def release(self, run: TrainingRun) -> None:
-        """Tell the peers if an automatic checkpoint needs nothing of them any more."""
+        """Notify the peers if an automatic checkpoint no longer needs their stored data."""
         release_sites(run, self._opened)
 
 

@@ -1,4 +1,4 @@
-"""The stored form of the calls that Flower's old server makes to its ``History``."""
+"""Stores the calls of Flower's old server to its ``History``, for a resumed run to replay."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def history_entry(round: int, method: HistoryMethod, value: Any) -> HistoryEntry
     """Return the stored form of a call of ``History``; raises ``Unstorable``."""
     writer = ValueWriter(None, _MAX_BYTES, _MAX_ITEMS)
     tree = writer.whole(value)
-    stored = StoredValue(tree, inline={key: bytes(one) for key, one in writer.buffers.items()})
+    stored = StoredValue(tree, inline={key: bytes(data) for key, data in writer.buffers.items()})
     return HistoryEntry(round, method, msgspec.to_builtins(stored))
 
 

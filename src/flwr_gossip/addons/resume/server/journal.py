@@ -1,4 +1,4 @@
-"""The lines of a checkpoint's journal.
+"""The record types of a checkpoint's write-ahead journal, which the ServerApp writes as JSON lines.
 
 The first line describes the run. Each segment adds its order before the nodes get it, and its
 outcome afterwards. Events and changes of the members have lines too, and so has each run that
@@ -103,7 +103,7 @@ class SavedOrder(msgspec.Struct, tag="order"):
     rounds: SegmentOrder
     """The order without its tasks."""
     tasks: list[tuple[int, int, Task]]
-    """The first and the last of consecutive nodes, and the task that they all have."""
+    """Run-length encoded: the first and last of consecutive nodes, and their common task."""
 
     @staticmethod
     def of(order: SegmentOrder) -> SavedOrder:
@@ -163,7 +163,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     secure_sums: dict[int, SecureSum] = {}
     secure_evaluations: dict[int, SecureSum] = {}
     decided: tuple[Decision, ...] = ()
-    """Those of the plan since the line before."""
+    """The plan's decisions since the previous line."""
     statuses: dict[int, NodeStatus] = {}
     mixer_metrics: dict[int, dict[int, Mapping[str, Any]]] = {}
     num_trained: dict[int, int] = {}
@@ -177,7 +177,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
         nodes = merged(NodeChange, outcome)
         metrics = merged(MetricChange, outcome)
         costs = merged(CostChange, outcome)
-        ordered = merged(ModelOrderChange, outcome)
+        directed = merged(ModelOrderChange, outcome)
         secure = merged(SecureChange, outcome)
         failures: dict[int, list[str]] = {}
         for node, reason in nodes.failures:
@@ -194,7 +194,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             failures=failures,
             consensus_distance=mixing.consensus_distance,
             metrics={
-                name: {round: storable(one) for round, one in by_round.items()}
+                name: {round: storable(m) for round, m in by_round.items()}
                 for name, by_round in metrics.by_field().items()
             },
             clipped=mixing.clipped,
@@ -214,11 +214,11 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             unreturned=models.unreturned,
             reshaped=models.reshaped,
             turns=turns,
-            current=ordered.current,
+            current=directed.current,
             unaggregated=metrics.unaggregated,
             history=metrics.history,
-            late_updates=ordered.late_updates,
-            updates=dict(ordered.updates or {}),
+            late_updates=directed.late_updates,
+            updates=dict(directed.updates or {}),
             secure_sums=secure.trainings,
             secure_evaluations=secure.evaluations,
             statuses=nodes.statuses,
@@ -232,7 +232,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
         if self.served_round:
             served = ServedModel(self.served_round, self.served_slots, self.digest, ArrayRecord())
         train, evaluate, server = (
-            {round: MetricRecord(one) for round, one in self.metrics.get(name, {}).items()}
+            {round: MetricRecord(m) for round, m in self.metrics.get(name, {}).items()}
             for name in METRICS
         )
         return [
@@ -253,7 +253,9 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
                 mixer_metrics=self.mixer_metrics,
             ),
             NodeChange(
-                failures=tuple((node, one) for node, own in self.failures.items() for one in own),
+                failures=tuple(
+                    (node, text) for node, texts in self.failures.items() for text in texts
+                ),
                 failing=self.failing,
                 first_trained=dict(self.first_trained),
                 contributions=self.contributions,
@@ -280,13 +282,13 @@ class Resumption(msgspec.Struct, tag="resumption"):
 
 
 class SavedEvents(msgspec.Struct, tag="events"):
-    """Events, which a resumed run tells again even if their segment has no outcome."""
+    """Events, which a resumed run reports again even if their segment has no outcome."""
 
     events: tuple[Event, ...]
 
 
 class Caller(msgspec.Struct, frozen=True, tag="caller"):
-    """All that a later run needs to end the order of this one at the peers of a deployment.
+    """The credentials and addresses with which a later run can end this run's order at the peers.
 
     The key only signs such orders. It gives no access to a model.
     """
@@ -300,7 +302,7 @@ class Caller(msgspec.Struct, frozen=True, tag="caller"):
 
 
 class Abandoned(msgspec.Struct, tag="abandoned"):
-    """Says that no run adopts the rounds that the sites have trained since the last segment."""
+    """A marker that no run may reuse the rounds that the sites trained since the last segment."""
 
 
 Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller | Abandoned
@@ -308,7 +310,7 @@ Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller 
 
 
 LATER_SETTINGS = {"secure": False, "site_metrics": False, "configure_round": False}
-"""The entries of :func:`run_identity` that older checkpoints lack, as their runs had them."""
+"""The entries of :func:`run_identity` that older checkpoints lack, with their implied values."""
 
 
 def run_identity(

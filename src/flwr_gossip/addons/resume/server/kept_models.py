@@ -1,4 +1,7 @@
-"""The models that a strategy keeps in its own state, for the checkpoint."""
+"""Checkpoints the models that a user's strategy keeps in its state.
+
+Such a model may be a lazy placeholder, whose arrays are still at the nodes.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,17 @@ from flwr_gossip.strategies.bridge.arrays.sums import SumOfReplies
 
 @dataclass(frozen=True, slots=True)
 class KeptModels:
-    """See :class:`.own_state.values.Models`."""
+    """Resolves placeholders for the serializer; implements :class:`.own_state.values.Models`."""
 
     current: Callable[[], Any]
-    """Returns the content with which the loop goes on, or None if a plan decides on that."""
+    """Returns the model from which the loop continues, or None if a plan decides on that."""
 
     def is_current(self, value: object) -> bool:
-        """Return whether this is that content. Storing it would fetch a model in each round."""
+        """Return whether this is the unread current model; storing it would fetch it each round."""
         return is_unread(value) and value is self.current()
 
     def loaded(self, value: object) -> object | None:
-        """Return the numbers of a content or a mean. The run would fetch a kept one anyway."""
+        """Return the arrays of a placeholder or a mean. The run would fetch a kept one anyway."""
         if type(value) is SumOfReplies:
             value.settle()
             return None if value.weights or value.offset is None else value.numbers()

@@ -1,4 +1,4 @@
-"""Ends the order on which the sites still work for the run that is being resumed.
+"""Stops the sites that still train for a dead ServerApp, by calling their peers when a run resumes.
 
 Flower cannot cancel a ClientApp, and its SuperNode takes no other message until it has replied.
 """
@@ -30,9 +30,9 @@ _CLOSE_S = 30.0
 def ending_order(
     caller: Caller | None, order: SegmentOrder | None, settings: Settings, timeout_s: float
 ) -> Iterator[Callable[[], bool]]:
-    """End ``order`` in the background, and yield a function that tells if sites are still at work.
+    """End ``order`` in the background, and yield a function that returns whether sites are busy.
 
-    The ``caller`` is that of the earlier run; there is none after a simulation.
+    ``caller`` has the earlier run's credentials and peer addresses; it is None after a simulation.
     """
     if caller is None:
         yield lambda: False
@@ -50,14 +50,14 @@ def ending_order(
     peers = {node: PeerAddress.of(reply) for node, reply in enumerate(caller.peers)}
     relays = settings._relays
     tickets = [
-        find_token(relay, place, len(relays)).ticket(relay, caller.training, NO_NODE)
-        for place, relay in enumerate(relays)
+        find_token(relay, index, len(relays)).ticket(relay, caller.training, NO_NODE)
+        for index, relay in enumerate(relays)
     ]
     # A client that hangs must not hold up the others for longer than it would in a run.
-    until, waiting = time.monotonic() + _LAST_ROUNDS * timeout_s, WaitLog()
+    deadline, waiting = time.monotonic() + _LAST_ROUNDS * timeout_s, WaitLog()
 
     def is_at_work() -> bool:
-        nodes = recall.at_work if time.monotonic() < until else frozenset()
+        nodes = recall.at_work if time.monotonic() < deadline else frozenset()
         if nodes:
             waiting.update(f"still waiting for {node_list(nodes)} to finish for the earlier run")
         return bool(nodes)

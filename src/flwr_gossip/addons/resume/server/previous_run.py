@@ -1,4 +1,7 @@
-"""Fills the ServerApp's seam for resuming, for one call of ``start``."""
+"""The hooks through which one call of a strategy's ``start`` resumes the run in a checkpoint.
+
+They restore the state, the roster and the user's variables, or return the result of a complete run.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ from .kept_models import KeptModels
 def open_previous_run(
     grid: Grid, settings: Settings, recording: Recording, why_not_resumable: Callable[[], str]
 ) -> Iterator[EarlierRun]:
-    """Open the checkpoint that the options ask for, or that of ``flwr-gossip run``."""
+    """Open the checkpoint that the options ask for, or the automatic one of ``flwr-gossip run``."""
     training = current_training()
     if training is None:
         opened = open_checkpoint(settings, recording.folder)
@@ -50,8 +53,8 @@ def open_previous_run(
         if getattr(grid, "network", None) or getattr(grid, "shared_peer", None):
             obstacle = "This run has a simulated network or shards"
         opened = training.checkpoint(settings, recording, obstacle)
-    with opened as checkpoint, closing(EarlierRun(checkpoint)) as earlier:
-        yield earlier
+    with opened as checkpoint, closing(EarlierRun(checkpoint)) as previous_run:
+        yield previous_run
 
 
 class EarlierRun(Resuming):
@@ -76,25 +79,25 @@ class EarlierRun(Resuming):
 
     @property
     def has_restored_code(self) -> bool:
-        """True if the user's code has got back what it remembered."""
+        """True if the state of the user's code was restored."""
         return self._own_state is not None and self._own_state.is_restored
 
-    def watch_code(self, subject: object, given: dict[str, object], model_bytes: int) -> None:
-        """Save the state of the user's strategy and of the ``given`` objects with each segment."""
+    def watch_code(self, subject: object, objects: dict[str, object], model_bytes: int) -> None:
+        """Checkpoint the user's strategy ``subject`` and the ``objects`` after each segment."""
         if self._checkpoint:
-            self._own_state = OwnState(self._checkpoint, subject, given, model_bytes)
+            self._own_state = OwnState(self._checkpoint, subject, objects, model_bytes)
 
     def restore_code(self, current: CurrentModel | None = None) -> None:
-        """Give that state back, before any of this code runs again."""
+        """Restore the state of the user's code, before any of that code runs again."""
         if self._own_state:
             self._own_state.begin(KeptModels(current) if current else None)
 
     def restore_history(self, history: Callable[[], Any]) -> None:
         """Repeat the calls that Flower's old server has made to its ``History``."""
-        found = history() if self._saved else None
+        target = history() if self._saved else None
         try:
-            if found is not None:
-                fill_history(found, merged(MetricChange, self.outcome).history)
+            if target is not None:
+                fill_history(target, merged(MetricChange, self.outcome).history)
         except Unstorable as reason:
             log(WARNING, "The History lacks rounds before the checkpoint: %s.", reason)
 
@@ -124,9 +127,9 @@ class EarlierRun(Resuming):
         is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
         stop = arguments.should_stop if is_cut else None
         training = current_training()
-        earlier = training.start_of(saved.folder) if training else None
-        has_returned = earlier is not None and earlier.has_returned
-        has_ended = earlier is not None and (earlier.was_stopped or earlier.is_released)
+        start = training.start_of(saved.folder) if training else None
+        has_returned = start is not None and start.has_returned
+        has_ended = start is not None and (start.was_stopped or start.is_released)
         is_over = state.last >= rounds or is_spent or has_returned or has_ended
         if stop and not is_over:
             if self._own_state:
@@ -155,7 +158,7 @@ class EarlierRun(Resuming):
         return self._saved.restore_roster(grid, settings, timeout_s, self._checkpoint.is_unattended)
 
     def continued(self, spec: RunSpec, num_rounds: int) -> RunSpec:
-        """Return the specification of a new run as that of one that goes on with the training."""
+        """Return ``spec``, adapted to continue the earlier run."""
         checkpoint, saved = self._checkpoint, self._saved
         if checkpoint is None or saved is None:
             return spec
@@ -197,5 +200,5 @@ class EarlierRun(Resuming):
         return (resume, Event.now("return", round, back)) if back else (resume,)
 
     def checkpointer(self, strategy: str) -> Checkpointer:
-        """Return what saves the next run of the strategy with this name."""
+        """Return the checkpointer for the next run of the strategy with this name."""
         return RunCheckpointer(strategy, self._checkpoint, self._own_state)

@@ -1,4 +1,4 @@
-"""Reads a checkpoint, and finds the nodes of the run in it again."""
+"""Loads a checkpoint to resume: replays its journal, checks the settings, and finds the nodes."""
 
 from __future__ import annotations
 
@@ -78,15 +78,15 @@ class SavedRun:
     outcome: Outcome
     """The sum of all its changes."""
     state: RunState
-    """The state after these, from which the resumed run goes on."""
+    """The state after these changes, from which the resumed run continues."""
     run_no: int
     """The number of the latest run of this training, counted from 0."""
     unfinished: SegmentOrder | None
     """The last order, if it has no outcome."""
     adoptable: SegmentOrder | None
-    """The same, if it is the only such order and the sites have saved its rounds."""
+    """``unfinished``, if it is the only such order and the sites have saved its rounds."""
     caller: Caller | None
-    """That of the latest run of a deployment."""
+    """The credentials and peer addresses of the latest run of a deployment."""
     written: float
     """The time of the journal's last entry, in seconds since 1970."""
 
@@ -104,24 +104,24 @@ class SavedRun:
         noise: SharedNoise | None,
     ) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
-        stored, given = (
+        stored, current = (
             LATER_SETTINGS | self.header.run,
             run_identity(strategy, settings, plan, noise),
         )
         # Before 0.10.0, a run began with its graph as it was given, whatever the sites' names.
         sites = [member.name for member in self.header.roster]
         is_unchecked = all(sites) and not (plan.topology._names or plan.has_idle_nodes)
-        if is_unchecked and given["rows of the topology"] == self.header.rows_by_position:
+        if is_unchecked and current["rows of the topology"] == self.header.rows_by_position:
             text = (
                 "The run to resume gave the sites the nodes of %s by position, so they may have "
                 "wrong neighbours. Give that graph as the topology again to join them by name."
             )
             log(WARNING, text, plan.topology.spec)
         if by_name(plan, sites).topology.payload == self.state.plan.topology.payload:
-            del given["rows of the topology"]
-        for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
-            if stored.get(name) != given[name]:
-                raise self._misfit(name, given[name], f"a run with {stored.get(name)!r}")
+            del current["rows of the topology"]
+        for name in [*LATER_SETTINGS, *current]:  # these first, since they change the default plan
+            if stored.get(name) != current[name]:
+                raise self._misfit(name, current[name], f"a run with {stored.get(name)!r}")
         self._check_schedule(plan)
         if plan.num_rounds < self.state.last:
             raise self._misfit(
@@ -149,12 +149,12 @@ class SavedRun:
         if self.unfinished and not self.adoptable:
             text = "It ended during the rounds up to %d, which are trained again."
             log(INFO, text, self.unfinished.last)
-        before, removed = self.header.roster + state.members.newcomers, set(state.members.removed)
+        replies, removed = self.header.roster + state.members.newcomers, set(state.members.removed)
         live = state.plan.live_in(state.last + 1)
         # A site that was revoked since cannot come. The run removes it before its first round.
         revoked = revoked_identities()
-        gone = removed | {n for n, one in enumerate(before) if Member(-1, one).identity in revoked}
-        awaited = set(range(len(before)) if live is None else live) - gone
+        gone = removed | {n for n, r in enumerate(replies) if Member(-1, r).identity in revoked}
+        awaited = set(range(len(replies)) if live is None else live) - gone
         needed = awaited.difference(state.absent)
         if self.adoptable:  # with the nodes that have returned or joined for it
             needed = set(self.adoptable.live) - gone
@@ -162,34 +162,38 @@ class SavedRun:
         patient_until = time.monotonic() + (outages.OUTAGE_S if is_unattended else 0.0)
         with ending_order(self.caller, self.unfinished, settings, timeout_s) as is_at_work:
 
-            def waits_on(found: set[int]) -> bool:
-                is_hopeless = lacks_most(weights, needed - found)
+            def waits_on(joined: set[int]) -> bool:
+                is_hopeless = lacks_most(weights, needed - joined)
                 return is_at_work() or (is_hopeless and time.monotonic() < patient_until)
 
-            wanted = awaited | needed
-            found, failed = reassemble(grid, before, wanted, settings.join_timeout, waits_on)
-        for node, member in found.items():
-            now, then = member.join_reply.num_partitions, before[node].num_partitions
+            expected = awaited | needed
+            joined, failed = reassemble(grid, replies, expected, settings.join_timeout, waits_on)
+        for node, member in joined.items():
+            now, then = member.join_reply.num_partitions, replies[node].num_partitions
             if now != then:
                 name = f"num-partitions of {member.name}"
-                raise self._misfit(name, now, f"a run with {then}, of {len(before)} nodes")
-        if state.last and before[0].peer and not any(m.join_reply.peer for m in found.values()):
+                raise self._misfit(name, now, f"a run with {then}, of {len(replies)} nodes")
+        if state.last and replies[0].peer and not any(m.join_reply.peer for m in joined.values()):
             raise CheckpointError(
                 f"the checkpoint in {self.folder} is from a deployment, whose peers have its "
                 "models, but no node has a gossip-peer in its node-config. Resume it on the same "
                 "machines, with their peers."
             )
         # An absent node gets the runtime of a connected one, since all nodes must have the same.
-        here = next(iter(found.values())).join_reply
-        runtime = {"host": here.host, "process": here.process, "simulated": here.simulated}
+        connected = next(iter(joined.values())).join_reply
+        runtime = {
+            "host": connected.host,
+            "process": connected.process,
+            "simulated": connected.simulated,
+        }
         members = [
-            found.get(node) or Member(-1 - node, msgspec.structs.replace(reply, **runtime))
-            for node, reply in enumerate(before)
+            joined.get(node) or Member(-1 - node, msgspec.structs.replace(reply, **runtime))
+            for node, reply in enumerate(replies)
         ]
-        if lacks_most(weights, needed - found.keys()):
+        if lacks_most(weights, needed - joined.keys()):
             raise CheckpointError(
                 f"the run in {self.folder} is not resumed, since most of it is missing: "
-                f"{missing_text(weights, needed - found.keys(), members)}, did not answer within "
+                f"{missing_text(weights, needed - joined.keys(), members)}, did not answer within "
                 f"join_timeout={settings.join_timeout:g} s. The checkpoint is unchanged. Start "
                 "their SuperNodes, registered again if the SuperLink has no database, and resume "
                 f"again. To train without them, start a new run.{failed.text()}"
@@ -200,48 +204,48 @@ class SavedRun:
         roster.remove(removed)
         for node in sorted(removed.intersection(state.plan.active(max(1, state.last)))):
             roster.mark_unserved(node, "it was removed, so its peer does not serve the resumed run")
-        for node in sorted(roster.live - found.keys()):
+        for node in sorted(roster.live - joined.keys()):
             reason = f"not ready when the run was resumed after round {state.last}"
             roster.mark_absent(node, reason)
         return roster
 
     def _check_schedule(self, plan: Plan) -> None:
         """Raise ``CheckpointError`` unless a user's schedule gives the rounds so far again."""
-        earlier = self.state.plan
-        if not (plan._has_own_schedule or earlier._has_own_schedule):
+        old_plan = self.state.plan
+        if not (plan._has_own_schedule or old_plan._has_own_schedule):
             return
-        plan = replace(plan, live=earlier.live, decided=earlier.decided)
+        plan = replace(plan, live=old_plan.live, decided=old_plan.decided)
         for round in range(1, self.state.last + 1):
-            if plan.active(round) != earlier.active(round):
-                stored = f"a run with {earlier.active(round)}"
+            if plan.active(round) != old_plan.active(round):
+                stored = f"a run with {old_plan.active(round)}"
                 raise self._misfit(f"the schedule in round {round}", plan.active(round), stored)
 
-    def _misfit(self, field: str, given: object, stored: str) -> CheckpointError:
+    def _misfit(self, field: str, value: object, stored: str) -> CheckpointError:
         return CheckpointError(
-            f"{field} is {given!r}, the checkpoint in {self.folder} is from {stored}. {_WHAT_TO_DO}"
+            f"{field} is {value!r}, the checkpoint in {self.folder} is from {stored}. {_WHAT_TO_DO}"
         )
 
 
 def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRun:
     """Return the run whose journal has these records, in the current format."""
-    first, *others = records
-    head = msgspec.convert(first, RunHeader, str_keys=True)
-    plan_json, run_no = head.plan, 0
+    first, *entries = records
+    header = msgspec.convert(first, RunHeader, str_keys=True)
+    plan_json, run_no = header.plan, 0
     orders: list[SavedOrder] = []  # since the last segment
-    is_spoilt = False  # a run has given these up
+    is_abandoned = False  # a run has given up these orders
     caller = None
-    changes: Outcome = [ModelChange(unreturned=head.unreturned)]
+    changes: Outcome = [ModelChange(unreturned=header.unreturned)]
     turns: list[tuple[int, tuple[int, ...]]] = []
     decided: list[Decision] = []
-    for entry in msgspec.convert(others, list[Entry], str_keys=True):
+    for entry in msgspec.convert(entries, list[Entry], str_keys=True):
         if isinstance(entry, Resumption):
             run_no = entry.run_no
-            is_spoilt = is_spoilt or not _is_one_order(orders)
+            is_abandoned = is_abandoned or not _is_one_order(orders)
         elif isinstance(entry, SavedOrder):
-            orders = [entry] if is_spoilt else [*orders, entry]
-            is_spoilt = False
+            orders = [entry] if is_abandoned else [*orders, entry]
+            is_abandoned = False
         elif isinstance(entry, Abandoned):
-            is_spoilt = True
+            is_abandoned = True
         elif isinstance(entry, Caller):
             caller = entry
         elif isinstance(entry, SavedSegment):
@@ -268,15 +272,15 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
     state.apply(*outcome)
     order = orders[-1].order() if orders else None
     is_next = order is not None and order.first == state.last + 1
-    adoptable = order if is_next and _is_one_order(orders) and not is_spoilt else None
+    adoptable = order if is_next and _is_one_order(orders) and not is_abandoned else None
     return SavedRun(
-        folder, head, initial, outcome, state, run_no, order, adoptable, caller, written
+        folder, header, initial, outcome, state, run_no, order, adoptable, caller, written
     )
 
 
 def _is_one_order(orders: Sequence[SavedOrder]) -> bool:
     """Return whether these are the same order with an id, which several runs may have given."""
-    ids = {one.rounds.id for one in orders}
+    ids = {order.rounds.id for order in orders}
     return len(ids) == 1 and "" not in ids
 
 

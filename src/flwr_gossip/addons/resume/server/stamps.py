@@ -1,7 +1,7 @@
-"""Stamps the project's own messages, such as queries, in a run with a checkpoint.
+"""Stamps the messages that the user's ServerApp code sends with the position of a checkpointed run.
 
-A resumed run sends those again that came after its checkpoint, so a client must go back to its
-state before them. Only the ServerApp knows which ones these are.
+A resumed run resends such messages, for example queries, if they came after its checkpoint, so a
+client must roll back to its state before them. Only the ServerApp knows which messages these are.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ def stamping(run: TrainingRun) -> AbstractContextManager[None]:
 
 
 def _stamped(run: TrainingRun, messages: Iterable[Message]) -> list[Message]:
-    """Return the messages, with stamped copies of those that the project sends to members."""
+    """Return the messages, with each project message to a member replaced by a stamped copy."""
     messages = list(messages)
     if not run.checkpointer.is_saving or not any(map(_is_of_project, messages)):
         return messages
     spec, roster = run.spec, run.roster
     peers = run.runtime.peer_setup(spec)
     members = enumerate(roster.members)
-    nodes = {one.node_id: node for node, one in members if node not in roster.removed}
-    for place, message in enumerate(messages):
+    nodes = {member.node_id: node for node, member in members if node not in roster.removed}
+    for index, message in enumerate(messages):
         node = nodes.get(message.metadata.dst_node_id)
         if node is None or not _is_of_project(message):
             continue
@@ -51,9 +51,9 @@ def _stamped(run: TrainingRun, messages: Iterable[Message]) -> list[Message]:
             round=run.state.last,
         )
         # The copy shares the metadata, so the project's message still gets its id.
-        messages[place] = copy(message)
+        messages[index] = copy(message)
         records = {**message.content, STAMP_RECORD: ConfigRecord(stamp.to_values())}
-        messages[place].content = RecordDict(records)
+        messages[index].content = RecordDict(records)
     return messages
 
 

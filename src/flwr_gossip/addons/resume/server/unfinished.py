@@ -1,4 +1,7 @@
-"""Judges the work that the sites have done on the unfinished order of an earlier run."""
+"""Decides whether a resumed run can *adopt* (reuse) the rounds of an interrupted order.
+
+The ServerApp decides from a *survey*, in which each site reports its progress and stored models.
+"""
 
 from __future__ import annotations
 
@@ -37,26 +40,26 @@ def finished_work(
 ) -> FinishedWork | str:
     """Return the work that can be adopted, or else why not; "" if nothing was finished.
 
-    ``plan`` has the live nodes of the order. If models may be stale, no node needs a certain one,
-    and a slow node catches up by itself. With secure sums none can: it would wait for the messages
-    of nodes that only replay the round.
+    ``plan`` has the live nodes of the order. If models may be stale, no node needs a particular
+    model, and a slow node catches up by itself. With secure sums no node can catch up: it would
+    wait for the messages of nodes that only replay the round.
     """
     may_be_stale = settings.max_staleness > 0
-    if any(one.first >= order.first and one.order != order.id for one in survey.values()):
+    if any(p.first >= order.first and p.order != order.id for p in survey.values()):
         return "the checkpoint lacks the instructions for some of them"
     present = {node: survey[node] for node in order.tasks if node in survey}
     begun = {
-        node: one
-        for node, one in present.items()
-        if one.order == order.id and order.first <= one.last <= order.last
+        node: progress
+        for node, progress in present.items()
+        if progress.order == order.id and order.first <= progress.last <= order.last
     }
     if not begun:
         return ""
     done = {node: begun[node].last if node in begun else order.first - 1 for node in present}
     last = max(done.values())
-    if lacking := [node for node, one in begun.items() if not one.can_replay]:
-        return f"{node_list(lacking)} cannot report on them any more"
-    if 2 * sum(one.has_failed for one in begun.values()) > len(begun):
+    if cannot_replay := [node for node, progress in begun.items() if not progress.can_replay]:
+        return f"{node_list(cannot_replay)} cannot report on them any more"
+    if 2 * sum(progress.has_failed for progress in begun.values()) > len(begun):
         return "most local updates have failed, and the cause may be corrected now"
 
     behind = frozenset(() if may_be_stale else _left_behind(plan, done))
@@ -66,7 +69,7 @@ def finished_work(
     if settings.secure and (lagging := list(_lagging(plan, order, done, last))):
         return f"the others have finished a secure sum, and {node_list(lagging)} cannot do so alone"
     has_ended = all(node in begun and begun[node].is_at_end for node in done)
-    if order.first < order.last and any(one.needs_all for one in begun.values()) and not has_ended:
+    if order.first < order.last and any(p.needs_all for p in begun.values()) and not has_ended:
         return "the state of the codec was lost with the ClientApps"
     for node, round in () if may_be_stale else _unread(plan, done, order.first):
         if round not in survey[node].trained:
@@ -77,22 +80,22 @@ def finished_work(
 def _lagging(plan: Plan, order: SegmentOrder, done: Mapping[int, int], last: int) -> Iterator[int]:
     """Yield the nodes that have not finished all their turns up to round ``last``."""
     is_one_round = order.first == order.last  # the plan may not know yet who trains in it
-    for node, own in done.items():
-        if any(is_one_round or plan.slot(node, t) is not None for t in range(own + 1, last + 1)):
+    for node, round in done.items():
+        if any(is_one_round or plan.slot(node, t) is not None for t in range(round + 1, last + 1)):
             yield node
 
 
 def _left_behind(plan: Plan, done: Mapping[int, int]) -> Iterator[int]:
     """Yield the nodes whose next model a reader has done without."""
     last = max(done.values())
-    for node, own in done.items():
-        turns = (t for t in range(own + 1, last) if plan.slot(node, t) is not None)
+    for node, round in done.items():
+        turns = (t for t in range(round + 1, last) if plan.slot(node, t) is not None)
         if any(done.get(reader, 0) > t for t in turns for reader in plan.readers(node, t)):
             yield node
 
 
 def _unread(plan: Plan, done: Mapping[int, int], first: int) -> Iterator[tuple[int, int]]:
-    """Yield the holder and the round of each finished model that one of these nodes still needs."""
+    """Yield the holder and the round of each finished model that a node in ``done`` still needs."""
     for round in range(max(first, min(done.values())), max(done.values()) + 1):
         for slot, node in enumerate(plan.active(round)):
             if done.get(node, 0) < round:
@@ -131,12 +134,12 @@ def saved_weights(
     else:
         weights = dict(weights_of(set(active) - {VACANT, *gone}, examples))
     late = {active[slot] for slot in current.stand_ins} if current else set()
-    lacking = {
+    missing = {
         node
         for node in weights
         if node not in survey or (round not in survey[node].trained and node not in late)
     }
-    return weights, lacking
+    return weights, missing
 
 
 def contents_of(plan: Plan, order: SegmentOrder, records: UserRecords, arrays_key: str) -> str:
@@ -145,13 +148,13 @@ def contents_of(plan: Plan, order: SegmentOrder, records: UserRecords, arrays_ke
     tasks = [
         (
             node,
-            one.sits_out,
-            one.trains_slot,
-            one.evaluate_after,
-            one.evaluate_idle,
-            one.sketch_after,
+            task.sits_out,
+            task.trains_slot,
+            task.evaluate_after,
+            task.evaluate_idle,
+            task.sketch_after,
         )
-        for node, one in sorted(order.tasks.items())
+        for node, task in sorted(order.tasks.items())
     ]
     model = order.model.model.number if order.model else None
     headers = sorted(records.headers.items())
@@ -163,12 +166,12 @@ def contents_of(plan: Plan, order: SegmentOrder, records: UserRecords, arrays_ke
         digest.update(b"averaged")
     if records.by_node is None:
         # The clients set the round themselves, and the config may be that of an earlier one.
-        config = {name: one for name, one in records.config.items() if name != "server-round"}
+        config = {name: value for name, value in records.config.items() if name != "server-round"}
         digest.update(repr(config).encode())
     arrays_key = records.keys[0] if records.keys else arrays_key
-    for node, own in sorted((records.by_node or {}).items()):
+    for node, content in sorted((records.by_node or {}).items()):
         digest.update(repr(node).encode())
-        for piece in _pieces(own, arrays_key):
+        for piece in _pieces(content, arrays_key):
             digest.update(piece)
     return digest.hexdigest()[:32]
 

@@ -1,4 +1,4 @@
-"""Decides whether enough of a training is left to resume it, by the weights of the sites."""
+"""Decides whether enough sites are left to resume a training, by their weights in the average."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ Weights = Mapping[int, float]
 
 
 def weights_of(nodes: Iterable[int], examples: Weights) -> Weights:
-    """Return the weights of ``nodes``; one whose ``examples`` are unknown has their mean."""
-    usual = fmean(examples.values()) if any(examples.values()) else 0.0
-    return {node: examples.get(node, usual) if usual else 1.0 for node in nodes}
+    """Return the weights of ``nodes``. A node whose ``examples`` are unknown gets their mean."""
+    mean = fmean(examples.values()) if any(examples.values()) else 0.0
+    return {node: examples.get(node, mean) if mean else 1.0 for node in nodes}
 
 
 def missing_share(weights: Weights, missing: Collection[int]) -> float:
     """Return the part of all weight that the ``missing`` nodes have, from 0 to 1."""
     total = sum(weights.values())
-    return sum(one for node, one in weights.items() if node in missing) / total if total else 0.0
+    return sum(w for node, w in weights.items() if node in missing) / total if total else 0.0
 
 
 def lacks_most(weights: Weights, missing: Collection[int]) -> bool:

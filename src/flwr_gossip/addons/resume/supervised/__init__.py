@@ -1,1 +1,1 @@
-"""The ServerApp's side of ``flwr-gossip run``; see :mod:`.notes`."""
+"""The ServerApp's side of ``flwr-gossip run``, which resubmits a dead run; see :mod:`.notes`."""

@@ -1,9 +1,10 @@
 """The files and log lines that ``flwr-gossip run`` shares with the ServerApps that it submits.
 
-A *training* is one call of the command; each Flower run that it submits is an attempt. The training
-has a folder on the ServerApp's machine, with the checkpoints and a note. A live ServerApp keeps it
-locked. If the command runs as the same user on that machine, it reads the note and the lock.
-Otherwise it has only Flower's status and log.
+The command resubmits an app whose ServerApp dies. A *training* is one call of the command; each
+Flower run that it submits is an *attempt*. The training has a folder on the ServerApp's machine,
+with the checkpoints and a status file, the *note*. A live ServerApp keeps the folder locked. If the
+command runs as the same user on that machine, it reads the note and the lock. Otherwise it has only
+Flower's status and log.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ LOST_SUPERLINK = "the connection to the SuperLink broke"
 """Begins the message of the only exception after which a run is submitted again."""
 
 State = Literal["running", "training", "failed", "completed", "stopped", "revoked"]
-"""That of the latest attempt.
+"""The state of the latest attempt.
 
 It is "training" while a request to stop would be noticed, and "stopped" after one. It is "revoked"
 if it has ended with its model because the SuperLink no longer accepts it, as after ``flwr stop``.
@@ -45,7 +46,7 @@ class StartNote(msgspec.Struct, frozen=True):
     """One call of a strategy's ``start``."""
 
     checkpoint: str
-    """Its folder, which may be one that the app has named."""
+    """Its checkpoint folder, which the app may have named itself."""
     has_returned: bool = False
     was_stopped: bool = False
     """True if it has ended early, because the user has pressed Ctrl-C."""
@@ -61,14 +62,14 @@ class Note(msgspec.Struct, frozen=True):
     flower_run: int = 0
     state: State = "running"
     starts: dict[int, StartNote] = {}
-    """Those with a checkpoint, by their place among all calls."""
+    """The calls of ``start`` that have a checkpoint, by their number among all calls."""
     trained: frozenset[int] | None = None
-    """The places of the calls whose nodes may have trained; 0 for those in other threads.
+    """The numbers of the calls whose nodes may have trained; 0 for calls in other threads.
 
     None if a version before 0.10 has begun the training, since those kept no such record.
     """
     restarted: frozenset[int] = frozenset()
-    """The places of the calls that have begun again, so that their checkpoints lack trainings."""
+    """The numbers of the calls that have begun again, so that their checkpoints lack trainings."""
     format: int = SUPERVISION.number
 
 

@@ -1,7 +1,8 @@
-"""Tells the sites that nobody will resume a finished run, so that they can delete its models.
+"""Cleans up after ``flwr-gossip run``: notifies the sites that a finished run's models can go.
 
-After a first order they still offer the final model. If no site lacks it, a second one deletes that
-copy too. Each site checks by itself that it has saved its own model.
+After a first order (``RELEASED``) the sites still offer the final model. If no site lacks it, a
+second order (``CLEARED``) deletes that copy too. Each site checks by itself that it has saved its
+own model.
 
 The stores are kept if the ServerApp dies while it tells the sites to clean up. They are also kept
 if it dies just before that, and a site is offline.
@@ -35,7 +36,7 @@ NOT_RELEASED = "Some sites may keep their part of the checkpoint: %s."
 
 
 def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
-    """Release the stores. The result is complete, so nothing here may fail it."""
+    """Let the sites delete the run's models. The result is complete, so this must not fail it."""
     training, state = current_training(), run.state
     if not training or (checkpoint and not training.is_automatic(checkpoint.folder)):
         return
@@ -47,8 +48,8 @@ def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
             _send(run, EXPIRING)
         elif checkpoint and not training.note_release(checkpoint.folder):
             log(INFO, NOT_RELEASED, "the end of the run could not be recorded")
-        elif lacking := _send(run, RELEASED):
-            log(INFO, NOT_RELEASED, f"{node_list(lacking)} may lack the final model")
+        elif unconfirmed := _send(run, RELEASED):
+            log(INFO, NOT_RELEASED, f"{node_list(unconfirmed)} may lack the final model")
         else:
             _send(run, CLEARED)
     except GossipError as error:
@@ -56,7 +57,7 @@ def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
 
 
 def _send(run: TrainingRun, mark: int) -> list[int]:
-    """Give the live nodes this mark; return the members that have not confirmed it."""
+    """Send a cleanup ``mark`` to the live nodes; return the members that did not confirm it."""
     spec, state, roster = run.spec, run.state, run.roster
     deadline = time.monotonic() + WAIT_S
 
@@ -78,7 +79,7 @@ def _send(run: TrainingRun, mark: int) -> list[int]:
     answers = run.carrier.carry_out(order, UserRecords(spec.train_config), briefing, give_up)
     confirmed = {
         node
-        for node, one in answers.reports.items()
-        if not (one.report.failure or one.report.evaluations.lacks_mean)
+        for node, reply in answers.reports.items()
+        if not (reply.report.failure or reply.report.evaluations.lacks_mean)
     }
     return sorted(set(range(len(roster.members))) - roster.removed - confirmed)

@@ -1,4 +1,7 @@
-"""The ServerApp that ``flwr-gossip run`` puts around that of the project."""
+"""Wraps the project's ServerApp for ``flwr-gossip run``, which resubmits an app if it dies.
+
+The wrapper locks the folder for checkpoints, and records there how each attempt has ended.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ from .training import SupervisedTraining, TrainingStopped, working_on
 
 
 def supervised(reference: str, training: str) -> ServerApp:
-    """Return a ServerApp that runs the one at ``reference``, as in ``"pkg.server_app:app"``.
+    """Return a wrapper for the ServerApp at ``reference``, such as ``"pkg.server_app:app"``.
 
     Its runs get checkpoints in the folder of ``training``, and continue those that are there.
     """
@@ -54,7 +57,7 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
         _call(app, grid, context)
         training.finish()
     except Exception as error:
-        if any(is_from_superlink(one) or is_exit_of_flower(one) for one in causes(error)):
+        if any(is_from_superlink(cause) or is_exit_of_flower(cause) for cause in causes(error)):
             raise GossipError(f"{LOST_SUPERLINK}: {one_line(error)}") from error
         if training.ending != "revoked" or training.unsaved:
             training.update(state="failed")

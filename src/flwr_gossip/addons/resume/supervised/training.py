@@ -1,4 +1,9 @@
-"""The training that this process works on for ``flwr-gossip run``, and its checkpoints."""
+"""Manages the checkpoints of ``flwr-gossip run`` inside the ServerApp.
+
+The command resubmits an app whose ServerApp dies. All these *attempts* form one *training*, whose
+locked folder has the automatic checkpoints, numbered by call of ``start``, and a status file (the
+*note*).
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ _NO_CHECKPOINT = "%s, so it has no checkpoint: if its ServerApp dies, it begins 
 
 
 class TrainingStopped(BaseException):
-    """Leaves a ServerApp that starts another run after a stop. It is no error to catch."""
+    """Unwinds a ServerApp that starts another run after a stop. The app should not catch it."""
 
 
 class SupervisedTraining:
@@ -82,7 +87,7 @@ class SupervisedTraining:
 
     @contextmanager
     def stoppable(self) -> Iterator[None]:
-        """Tell the command that the run in the block notices a request to stop."""
+        """Record for the command that the run in the block notices a request to stop."""
         self.update(state="training")
         try:
             yield
@@ -99,7 +104,7 @@ class SupervisedTraining:
         self.ending = "revoked"
 
     def finish(self) -> None:
-        """Note that the ServerApp has returned, and delete the checkpoints that were ours.
+        """Record that the ServerApp has returned, and delete the automatic checkpoints.
 
         A revoked attempt keeps them: only the command can tell a stop from a SuperLink that has
         forgotten the run. Raises ``RunError`` if a model is not saved, so that the command keeps
@@ -113,8 +118,8 @@ class SupervisedTraining:
             )
         self.update(state=self.ending)
         if self.ending != "revoked":
-            for place in self.note.starts:
-                delete_folder(self.folder / str(place))
+            for start_no in self.note.starts:
+                delete_folder(self.folder / str(start_no))
 
     @property
     def _place(self) -> int:
@@ -130,13 +135,13 @@ class SupervisedTraining:
 
         The nodes then count their privacy from zero, so this raises ``RunError`` if it is limited.
         """
-        place, earlier = self._place, self._earlier
+        start_no, previous = self._place, self._earlier
         if resumes:
-            return place in earlier.restarted
-        if earlier.trained is None:  # then only a start that gets its first checkpoint is new
-            is_repeated = place in earlier.starts or place not in self.note.starts
+            return start_no in previous.restarted
+        if previous.trained is None:  # then only a start that gets its first checkpoint is new
+            is_repeated = start_no in previous.starts or start_no not in self.note.starts
         else:
-            is_repeated = place in earlier.trained
+            is_repeated = start_no in previous.trained
         # A rehearsal has its own budget, and must not block the resume of the run after it.
         if is_repeated and settings.max_epsilon is not None and not settings.rehearsal:
             raise RunError(
@@ -145,13 +150,13 @@ class SupervisedTraining:
                 f"privacy budget, delete {self.folder}, and add up the epsilons of both."
             )
         if is_repeated:
-            self.update(restarted=self.note.restarted | {place})
+            self.update(restarted=self.note.restarted | {start_no})
         return is_repeated
 
     def start_of(self, checkpoint: Path) -> StartNote:
         """Return what earlier attempts have noted about the ``start`` with this checkpoint."""
-        found = (one for one in self.note.starts.values() if one.checkpoint == str(checkpoint))
-        return next(found, StartNote(str(checkpoint)))
+        matches = (s for s in self.note.starts.values() if s.checkpoint == str(checkpoint))
+        return next(matches, StartNote(str(checkpoint)))
 
     def is_automatic(self, checkpoint: Path) -> bool:
         """Return whether the app has not asked for this checkpoint."""
@@ -165,7 +170,7 @@ class SupervisedTraining:
         return self.update(starts=self.note.starts | {int(checkpoint.name): start})
 
     def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
-        """Do without a checkpoint, and return True, unless the app has asked for it."""
+        """Drop an automatic checkpoint because of ``obstacle``; return whether it was automatic."""
         if not self.is_automatic(checkpoint.folder):
             return False
         log(WARNING, _NO_CHECKPOINT, obstacle)
@@ -197,9 +202,9 @@ class SupervisedTraining:
             self.num_starts += 1
         else:  # the calls of another attempt may come in another order
             obstacle = "This run is started in a thread of the app"
-        place = self.num_starts
-        earlier = self.note.starts.get(place)
-        obstacle = obstacle or (earlier.obstacle if earlier else "")
+        start_no = self.num_starts
+        previous = self.note.starts.get(start_no)
+        obstacle = obstacle or (previous.obstacle if previous else "")
         if obstacle or settings.rehearsal:
             if not settings.rehearsal:
                 log(WARNING, _NO_CHECKPOINT, obstacle)
@@ -208,21 +213,21 @@ class SupervisedTraining:
             return
 
         if not (settings.checkpoint or settings.resume):
-            settings = replace(settings, checkpoint=self.folder / str(place))
-        elif earlier and not settings.resume:  # checkpoint=True names another folder each time
-            settings = replace(settings, checkpoint=earlier.checkpoint)
+            settings = replace(settings, checkpoint=self.folder / str(start_no))
+        elif previous and not settings.resume:  # checkpoint=True names another folder each time
+            settings = replace(settings, checkpoint=previous.checkpoint)
         # A run in the app's own folder is continued only if this training has begun it.
-        continues = earlier is not None or settings.checkpoint == self.folder / str(place)
+        continues = previous is not None or settings.checkpoint == self.folder / str(start_no)
         with open_checkpoint(
             settings, recording.folder, is_unattended=True, continues=continues
         ) as checkpoint:
             if checkpoint is None:
                 raise RunError(f"the checkpoint in {self.folder} could not be opened.")
             log(INFO, "The run's checkpoint: %s", checkpoint.folder)
-            if earlier is None:
-                self.update(starts=self.note.starts | {place: StartNote(str(checkpoint.folder))})
+            if previous is None:
+                self.update(starts=self.note.starts | {start_no: StartNote(str(checkpoint.folder))})
             yield checkpoint
-        start = self.note.starts[place]
+        start = self.note.starts[start_no]
         if start.was_stopped:
             self.ending = "stopped"
         is_unsaved = (
@@ -235,7 +240,7 @@ class SupervisedTraining:
             start = structs.replace(
                 start, has_returned=not is_unsaved, was_stopped=self._is_stopped()
             )
-            self.update(starts=self.note.starts | {place: start})
+            self.update(starts=self.note.starts | {start_no: start})
 
 
 def current_training() -> SupervisedTraining | None:

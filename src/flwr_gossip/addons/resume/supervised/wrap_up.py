@@ -34,7 +34,7 @@ def wrap_up(
     training: SupervisedTraining,
     reopen: Callable[[Checkpoint], Resuming],
 ) -> None:
-    """Write the model into a run folder, and release the sites.
+    """Write the model into a run folder, and let the sites delete their stored models.
 
     The model comes first, and needs no site: its checkpoint is deleted when the app has returned.
     """
@@ -45,8 +45,8 @@ def wrap_up(
     if recording.lacks_model or not is_deployed or not training.is_automatic(saved.folder):
         return
     # A resumed run has a new key, and the peers then drop the final model.
-    earlier = training.start_of(saved.folder)
-    if earlier and earlier.is_released:
+    start = training.start_of(saved.folder)
+    if start and start.is_released:
         return
     if saved.state.absent:
         log(INFO, NOT_RELEASED, "a site that was away may still ask them for the final model")
