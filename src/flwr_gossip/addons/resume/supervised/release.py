@@ -1,8 +1,8 @@
-"""Cleans up after ``flwr-gossip run``: notifies the sites that a finished run's models can go.
+"""Cleans up after ``flwr-gossip run``: notifies the sites that nobody will resume a finished run.
 
-After a first order (``RELEASED``) the sites still offer the final model. If no site lacks it, a
-second order (``CLEARED``) deletes that copy too. Each site checks by itself that it has saved its
-own model.
+The sites can then delete its models. After a first order (``RELEASED``) they still offer the final
+model. If no site lacks it, a second order (``CLEARED``) deletes that copy too. Each site checks by
+itself that it has saved its own model.
 
 The stores are kept if the ServerApp dies while it tells the sites to clean up. They are also kept
 if it dies just before that, and a site is offline.
