@@ -31,7 +31,7 @@ def adapt(planner: Decentralized, strategy: Any | None) -> Any:
 
         return take_place_of(planner)
     options: Any = dict(planner.settings.changed())
-    if not planner._sizes.is_due:  # the user has chosen a weighting, possibly the default
+    if not planner._sizes.is_due:  # the user chose a weighting (even the default) or custom mixing
         options["weighting"] = planner.settings.weighting
     return facade_for(strategy, "auto", options, planner)
 

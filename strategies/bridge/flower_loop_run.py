@@ -70,7 +70,7 @@ class FlowerLoopRun:
     _refills: set[int] = field(default_factory=set)
     """The nodes that :meth:`drawn` has picked when it was limited to ``allowed`` nodes."""
     _secure: dict[bool, Sampling] = field(default_factory=dict)
-    """The node sampling by ``evaluating``, only for steps whose results are secure sums."""
+    """``evaluating`` -> the node sampling, only for steps whose results are secure sums."""
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.strategy_info.name)
@@ -89,12 +89,12 @@ class FlowerLoopRun:
         """Begin the run with the arguments of ``start``; ``initial`` is the loop's first model.
 
         ``methods`` override methods of Flower's classes for this strategy object.
-        ``train_by_round`` returns the train configs for a search.
+        ``train_by_round`` returns the train configs of a search for ``num_active``.
         """
         strategy, info = self.strategy, self.strategy.strategy_info
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
-        # Neighbours wait a quarter of the run's timeout, but a slow node must get the strategy's
-        # whole timeout.
+        # Neighbours wait a quarter of the run's timeout for a slow node. Quadruple it, so that such
+        # a node gets the strategy's whole timeout.
         given_s = arguments.timeout_s
         arguments = replace(arguments, timeout_s=4 * given_s, given_timeout_s=given_s)
         self.arguments = arguments
@@ -179,7 +179,7 @@ class FlowerLoopRun:
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
-        """Abort the run if the block raises, or if its code has swallowed a refusal."""
+        """Abort the run if the block raises, or has swallowed an error from :class:`.Refusals`."""
         try:
             yield
             self.refusals.check()
@@ -406,7 +406,7 @@ class FlowerLoopRun:
         self.run.apply(MetricChange(server_metrics={round: metrics}))
 
     def end_round(self, round: int) -> None:
-        """Log and save the segment if it ends with ``round``, whose project code has all run."""
+        """Log and save a segment that ends with ``round``, after the round's project code."""
         # A custom loop may still continue, or return a model other than the last one.
         has_own_loop = self.strategy.strategy_info.has_own_loop
         if self.is_open and round == self.round and not (has_own_loop and self.run.state.is_over):

@@ -86,7 +86,7 @@ class MessageApiStrategy(Facade):
             run_arguments["evaluate_fn"] = None
         if isinstance(strategy, FedProx) and flower_run.strategy.trains_by_itself:
             mu = {"proximal-mu": strategy.proximal_mu}
-            # Do not copy it: the checkpoint must see the strategy's changes to this config.
+            # Do not copy the config: the checkpoint must see the strategy's changes to it.
             config = arguments.get("train_config")
             run_arguments["train_config"] = ConfigRecord() if config is None else config
             run_arguments["train_config"].update(mu)
@@ -378,7 +378,7 @@ def _start(
 ) -> Result:
     """Replace ``Strategy.start``: run Flower's loop on a :class:`_ForFlowersLoop`."""
     arguments = dict(zip(_START, args, strict=False)) | kwargs
-    if flower_run.run.checkpointer.is_saving:  # or the loop creates configs that are not saved
+    if flower_run.run.checkpointer.is_saving:  # else the loop creates configs that are not saved
         configs = {
             "train_config": flower_run.arguments.train,
             "evaluate_config": flower_run.arguments.evaluate,
@@ -389,10 +389,10 @@ def _start(
     grid.begin_loop()
     num_rounds = arguments.get("num_rounds", signature(original).parameters["num_rounds"].default)
     flower_run.reach(grid.round_of(num_rounds))
+    # Flower logs the class name.
     subclass = type(
         flower_run.strategy.strategy_info.name, (_ForFlowersLoop,), {"records_itself": True}
     )
-    # Flower logs the class name
     loop = subclass(strategy, flower_run, grid, arguments.get("evaluate_fn"))
     if loop.evaluate_fn:
         arguments["evaluate_fn"] = loop.evaluate

@@ -132,9 +132,8 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             start_grid(grid=grid, strategy=self, config=old.ServerConfig(num_rounds, timeout))
         finally:
             object.__setattr__(self, "_gossip_initial", None)
-            if (
-                strategy_initial is not None
-            ):  # FedAvg clears it, but a notebook's cell may run again
+            # FedAvg clears its initial parameters, but a notebook's cell may run again.
+            if strategy_initial is not None:
                 self._strategy.initial_parameters = strategy_initial
         result = self.gossip_result
         if result and initial_arrays and _shapes(result.arrays) == _shapes(initial_arrays):
@@ -298,7 +297,7 @@ def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
 
 @dataclass(frozen=True)
 class _AnsweredProxy:
-    """Wraps the ``proxy`` of a client whose reply has already arrived."""
+    """Wraps the ``proxy`` of a client that has replied; ``place`` is its index in node order."""
 
     proxy: Any
     place: int

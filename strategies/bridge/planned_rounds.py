@@ -1,9 +1,10 @@
 """Serves a project's strategy from rounds in which a fixed plan decides how models are mixed.
 
-The ServerApp uses these rounds in two cases. One of Flower's own classes without callbacks has
-rounds that are known in advance, so the nodes train long segments, whose replies are buffered and
-handed out round by round. Or an option such as a sparse topology gives each node its own model. The
-strategy then still chooses nodes and configs, but a change to the mean stops the run.
+The ServerApp uses these rounds in two cases. A Flower class without callbacks has rounds that are
+known in advance, so the nodes train long segments, whose replies are buffered and handed out round
+by round. Or Gossip, Teleportation or an option such as a sparse topology gives each node its own
+model. The strategy then still writes the configs, and under ``serverless`` chooses the nodes, but a
+change to the mean stops the run.
 
 Models are passed as *contents*, the containers of arrays inside Flower's records, and are fetched
 lazily.
@@ -82,7 +83,10 @@ class PlannedMeans:
         self._read: list[tuple[Any, ArrayRecord]] = []  # each loaded content and its copy
 
     def mean(self, for_loop: bool = False) -> Any:
-        """Return the global model's content, tracked unless Flower's loop only passes it on."""
+        """Return the global model as a lazy content, tracked for :meth:`fetch_kept`.
+
+        One ``for_loop`` is untracked, since Flower's loops only pass it on.
+        """
         content = deferred(
             self, partial(self._lend, self.round), self._strategy.strategy_info.is_old
         )
@@ -91,7 +95,10 @@ class PlannedMeans:
         return content
 
     def mean_of(self, examples: Weights, weights: Weights) -> Any:
-        """Return the mean; refuse ``weights`` that omit replies or differ from the plan's."""
+        """Return the mean; refuse ``weights`` that omit replies or ignore their ``examples``.
+
+        Uniform weights pass if the run's weighting is equal.
+        """
         self._strategy.check_mean(self._refusals, self.round)
         examples = {index: count for index, count in examples.items() if count}
         if len(weights) < len(examples):
@@ -105,7 +112,7 @@ class PlannedMeans:
         return self.mean()
 
     def check(self, content: Any) -> None:
-        """Refuse any content but the global model, which a just resumed loop does not have yet."""
+        """Refuse any content but the global model, except after a resume: the loop has none yet."""
         if is_unread(content) or 0 < self._run.spec.resumed == self.round:
             return
         if not has_numbers_of(record_of(content), self._record(self.round)):
@@ -405,7 +412,7 @@ class PlannedRounds(Rounds):
         return UserRecords(self._config)
 
     def _keep_config(self, messages: Mapping[int, Sent]) -> None:
-        # Flower's classes send one config to all
+        # Flower's classes send the same config to all nodes.
         if message := next(iter(messages.values()), None):
             self._config = message.records.config_records.get(message.keys[1], ConfigRecord())
 
@@ -444,7 +451,7 @@ def _mean_policy(strategy: ProjectStrategy, plan: Plan, arguments: StartArgument
     # These two options exist to avoid waits, and on_round promises not to cause any.
     is_logged = arguments.on_round and not (settings.overlap or settings.max_staleness)
     is_read = info.reads_results or is_logged
-    # In Gossip, the mean would cost more than the rounds, so compute it only if code reads it.
+    # In Gossip, the mean would cost more than the rounds, so compute it only if code reads results.
     is_wanted = plan.average_every or is_read or not isinstance(plan.schedule, AllActive)
     if not (is_wanted and strategy.imposes_nodes and may_evaluate_mean(settings, plan)):
         return Policy()

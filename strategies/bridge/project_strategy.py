@@ -50,7 +50,7 @@ class ProjectStrategy(Decentralized):
     Attributes
     ----------
     planned_by : str
-        What fixes the mixing, for error messages; "" if the strategy can request any mean.
+        The option or class that fixes the mixing; "" if the strategy can request any mean.
     searches : bool
         True if a search for the number of active nodes precedes the run.
     """

@@ -77,10 +77,16 @@ class Rounds(Protocol):
         """Return the replies, like :meth:`train`, for an evaluation after the current round."""
 
     def for_project(self, model: Any) -> Any:
-        """Return the loop's ``model`` in the form that the project's code gets."""
+        """Return the content to give the project's code for the loop's ``model``.
+
+        A planned run tracks it, to fetch the model if that code keeps it.
+        """
 
     def for_loop(self, model: Any) -> Any:
-        """Return a ``model`` from the project's code in the form that Flower's loop holds."""
+        """Return the content that Flower's loop holds for a ``model`` from the project's code.
+
+        A planned run refuses a changed model.
+        """
 
     def aggregated(self, model: Any | None) -> Any | None:
         """Return the loop's next model, given the strategy's aggregate; None keeps the old one."""

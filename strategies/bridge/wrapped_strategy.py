@@ -1,4 +1,4 @@
-"""Runs ``Gossip(strategy=...)`` and ``Teleportation(strategy=...)``, also on Flower's old server.
+"""Runs Gossip and Teleportation around a project's strategy, or under Flower's old server.
 
 The Gossip or Teleportation object, the *planner*, chooses the nodes and the mixing weights. The
 project's strategy writes the configs, aggregates the metrics and may read the mean.
@@ -176,7 +176,7 @@ class WrappedStrategy(ProjectStrategy):
         search_arguments = replace(
             arguments,
             evaluate_every=arguments.num_rounds,
-            # It may keep a history or the best model, so call it only if no nodes evaluate.
+            # evaluate_fn may keep a history or the best model: call it only if no nodes evaluate.
             evaluate_fn=None if asks_nodes else arguments.evaluate_fn,
             should_stop=None,
             on_round=None,

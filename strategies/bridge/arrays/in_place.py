@@ -1,6 +1,6 @@
 """Guards ``total += array`` in a project's strategy, where ``array`` is a node's placeholder.
 
-Its values stay at the node, so the real array ``total`` cannot be updated, and ``+=`` rebinds the
+The values stay at the node, so the real array ``total`` cannot be updated, and ``+=`` rebinds the
 name to a symbolic sum. That is only correct if nothing else references the old array.
 """
 

@@ -198,7 +198,7 @@ def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[Any]:
 
 
 def _reply_in(arrays: Sequence[Any]) -> tuple[TrainedModels, int] | None:
-    """Return a reply's round of models and its index, if these are all its arrays, unchanged."""
+    """Return a reply's ``TrainedModels`` and index, if these are all its arrays, unchanged."""
     if type(arrays) is not list or not _is_model(arrays):
         return None
     index = next(iter(arrays[0].weights))

@@ -168,7 +168,7 @@ class SealedRecord(ArrayRecord):
 
 
 def whole_reply(tensors: Iterable[Any]) -> tuple[TrainedModels, int] | None:
-    """Return a reply's round of models and its index, if ``tensors`` are exactly its tensors."""
+    """Return a reply's ``TrainedModels`` and index, if ``tensors`` are exactly its tensors."""
     tensors = list(tensors)
     if not tensors or not all(map(is_sealed, tensors)):
         return None

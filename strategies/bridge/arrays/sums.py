@@ -100,7 +100,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
             self.numbers()
 
     def astype(self, dtype: Any, *args: Any, **kwargs: Any) -> Any:
-        """Return the sum in another dtype, or a real array if that dtype would round it."""
+        """Return the sum in another dtype, or a real array if that dtype is too coarse."""
         dtype = np.dtype(dtype)
         is_wide = dtype.kind in "fc" and dtype.itemsize >= 4
         keeps_numbers = np.can_cast(self.dtype, dtype, "same_kind" if is_wide else "safe")
@@ -254,7 +254,7 @@ def _computed(array: SumOfReplies) -> np.ndarray:
 
 
 def _fits(new_sum: SumOfReplies, out: Any) -> bool:
-    """Return whether ``out`` can hold ``new_sum`` without changing its value."""
+    """Return whether ``out`` can hold ``new_sum``, up to float32 rounding."""
     is_writable = type(out) is SumOfReplies or (type(out) is np.ndarray and out.flags.writeable)
     if not is_writable or out.shape != new_sum.shape or not _is_linear_in(out.dtype):
         return False
