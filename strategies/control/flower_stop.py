@@ -67,7 +67,7 @@ class FlowerStop(Channel):
         elif self.is_requested:
             return  # other threads of Flower may notice the stop too
         elif self._can_end is None or os.getppid() != self._parent:
-            self._flowers(signum, frame)  # after an outage the sites must not stop
+            self._flowers(signum, frame)  # if the parent has died, the sites must train on
         elif not self._is_asking:
             self._is_asking = True
             threading.Thread(target=self._find_cause, daemon=True).start()
@@ -143,7 +143,7 @@ class FlowerStop(Channel):
         return fallback
 
     def _find_cause(self) -> None:
-        """Probe the SuperLink for the signal's cause, and exit unless the call is refused."""
+        """Probe the SuperLink, and give way to Flower unless a refusal shows a stop."""
 
         def probe() -> None:
             with suppress(Exception):
@@ -167,7 +167,7 @@ def open_channel(grid: Grid) -> Iterator[None]:
     is_deployed = not is_own_grid(grid)
     with ExitStack() as stack:
         patch = stack.enter_context(using(grid))
-        # On top of the leases of another thread's run, it would hide them and not protect them.
+        # On top of another thread's leases, a ``FlowerStop`` would hide and not protect them.
         applies = is_main and is_deployed and not patch.has_layers
         if applies and callable(handler) and is_flowers_handler(handler):
             stack.enter_context(patch.layer(FlowerStop, handler).handling())

@@ -118,7 +118,7 @@ class RunLog:
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._done = 0  # the latest round with all metrics
-        self._before = (0, 0.0)  # its round and seconds
+        self._before = (0, 0.0)  # (round, seconds)
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
         self._advice = ""  # from the simulated clock

@@ -223,13 +223,15 @@ class _Trace:
         """Return the weight of each slot's update of this round in the final model."""
         plan, round = self._plan, lineup.round
         by_reader = self._by_reader(round, missing)
-        # In simulations, one node can report a missing model for all readers.
+        # In simulations, one node can report a missing model for all readers. These ``unread``
+        # slots are missing for every reader that has no entries of its own.
         for_all = [m for m in missing if m.used.endswith(FOR_ALL_NODES)]
         unread = {m.slot for m in for_all}
-        # If a reader differs from most, a simulated network lists all models withheld from it.
+        # The ``unsent`` slots are missing for the other readers too. A simulated network's entries
+        # do not apply to these readers, since it lists their missing models in full.
         unsent = {m.slot for m in for_all if m.kind not in _SIMULATED_KINDS}
         if self._is_weighted and not lineup.has_trained.any():
-            # The models keep the weights of their last local updates.
+            # Nobody has trained, so the models keep the weights of their last local updates.
             if plan._averages(round) and all(m.untrained_slot is None for m in missing):
                 self._mixed, self._averaged = 1.0 * (lineup.nodes != VACANT), round
             if round == self._averaged:
@@ -282,7 +284,10 @@ class _Trace:
         unread: set[int],
         unsent: set[int],
     ) -> Floats:
-        """Return the final mean's weights a; if weighted, by each slot's last examples."""
+        """Return the weights a of the final mean.
+
+        In a weighted run, a mixed model counts by the examples of its slot's own last model.
+        """
         if not self._is_weighted:
             return _normalized(self._mixed)
         weights = self._mixed * lineup.examples
@@ -306,7 +311,7 @@ class _Trace:
             is_exact = self._is_weighted or plan._averages(lineup.round)
             missing_weight = 0.0 if is_exact else len(unread) / (weights.sum() or 1.0)
             weights[list(unread)] = 0.0
-            # each slot gives it to its own model
+            # Each slot gives the missing weight to its own model.
             self_weights = missing_weight * mixed * (weights > 0)
             return self_weights + float(mixed.sum() - self_weights.sum()) * _normalized(weights)
         topology, own_round = plan.topology_in(lineup.round)

@@ -26,7 +26,8 @@ def rounds_apart(plan: Plan, last: int, missing: Iterable[MissingModel]) -> int:
     """Count the rounds up to ``last`` in which two sides each missed the other's models.
 
     A time-varying topology connects its nodes only over a whole period, so the first rounds of a
-    split do not count there. A graph that is not rebuilt can also be split by absent nodes.
+    split do not count there. Absent nodes can also split a static graph, unless it is rebuilt
+    without them.
     """
     broken: defaultdict[int, set[Link]] = defaultdict(set)
     absent: defaultdict[int, set[int]] = defaultdict(set)

@@ -1,7 +1,8 @@
 """Resolves a network partition at the ServerApp: chooses which side continues training.
 
-A node that cannot reach a majority of the *voters*, the live nodes that have had an order before,
-*pauses* and reports whom it hears. :mod:`.connectivity.quorum` has the rules for choosing a side.
+A node that misses a model and cannot reach a majority of the *voters*, the live nodes that have had
+an order before, *pauses* and reports whom it hears. :mod:`.connectivity.quorum` has the rules for
+choosing a side.
 
 To prevent a split brain, the other nodes become absent before any node is told to continue. Even if
 they keep training out of contact, only one side contributes to the result.
@@ -42,7 +43,7 @@ QUIET_S = 2.5
 
 
 class OrderState(NamedTuple):
-    """A snapshot of an order that awaits replies. Nodes are identified by their run's numbers."""
+    """A snapshot of an order that awaits replies. Nodes go by their numbers in the run."""
 
     node_ids: Sequence[int]
     """The Flower node id of each node."""
@@ -73,7 +74,7 @@ class Ruling(NamedTuple):
     dismissed: Mapping[int, str]
     """Node -> reason, for the newly excluded nodes. An awaited node gets an error as its reply."""
     absent: Mapping[int, str]
-    """The excluded nodes that are no longer awaited. Mark them absent before ``actions`` run."""
+    """The excluded nodes that are not awaited. Mark them absent before ``actions`` run."""
     actions: Sequence[Action]
 
 

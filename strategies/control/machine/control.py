@@ -50,7 +50,7 @@ REPEAT_S = 60.0
 """Seconds between two :class:`.AskWho` probes of a node."""
 
 OVERDUE_S = 60.0
-"""A lease is probed if starting or ending takes this long, plus twice the slowest start."""
+"""A lease's message may be lost if starting or ending takes this plus twice the slowest start."""
 
 _SLOW_START_S = 120.0
 """The assumed duration of the slowest start until one has been measured."""
@@ -324,7 +324,8 @@ class Control:
             return
         self.answer(lease.settle(ending))
         calls, had_outage = self._calls[node_id], self.detector.had_outage(since=lease.requested_at)
-        # In an outage the sites need their network anyway, and Flower's messages are slow.
+        # Retry the lease. In an outage the sites must wait for their network anyway, and Flower's
+        # messages are slow.
         if ending.ending == "silent" and had_outage:
             self._remove(node_id, lease.replacement(self.now), self.detector.outage is not None)
         elif ending.ending == "told":
@@ -474,7 +475,7 @@ class Control:
         return is_doubtful and self.detector.has_supernode(self.now, node_id)
 
     def _after_error(self, node_id: int, lease: Lease, error: Error) -> Lease | None:
-        """Handle Flower's error reply to a lease, and return the lease's successor, if any."""
+        """Handle Flower's error reply to a lease, and return the next lease, if any."""
         if _is_only_lost(error, self.detector.is_lost(node_id)):
             if lease.is_silent:  # its machine may have restarted
                 self._crashed.add(node_id)

@@ -6,7 +6,7 @@ offline. So the ServerApp counts. While at least half of the live nodes respond,
 deadlines are suspended. A node that is known to have *ended* is lost at once, and is not counted.
 
 - A connection is silent after 10 s, or ``peer_timeout`` if that is more. A node without a
-  connection counts as responsive while Flower lists it as online.
+  connection is silent while Flower lists it as offline.
 - A node that was lost by silence still counts as silent until the next order, as it does for the
   sites. Together with nodes that fall silent later, it may form a majority that keeps training.
 - If exactly half respond and no relay answers, that is an outage too, for ten minutes.
@@ -108,8 +108,8 @@ class Presence:
             # After a gap, the lease's connection may be back sooner than the SuperNode's.
             had_gap = now - self.silent_at < LATEST_S
             self.has_said_goodbye = now - self.word_at < EARLIEST_S - _MARGIN_S and not had_gap
-        # a sign-off would have ended its client too
         elif self.word_at > self.offline_at + _MARGIN_S:
+            # The client is still heard, so this was no sign-off, which would have ended it.
             self.has_said_goodbye = False
 
     def review(self, is_busy: bool) -> None:
@@ -184,7 +184,7 @@ class Presence:
         return self.word_at if self.offline_at is not None else max(self.word_at, now - LATEST_S)
 
     def surely_silent_at(self, silence_s: float) -> float:
-        """Return a time by which all nodes hit by the same network failure had fallen silent."""
+        """Return a time after which no node hit by the same network failure was heard."""
         if self.connection is None and self.offline_at is not None:
             return self.offline_at - EARLIEST_S
         return self.word_at + silence_s / 2
@@ -326,7 +326,7 @@ class FailureDetector:
 
     def _lose_overdue(self, now: float, available: Sequence[Presence]) -> None:
         # In an outage, connections do not all fall silent in the same second. So lose a node only
-        # if half of the nodes were still reachable after it fell silent.
+        # if half of the nodes were still reachable after its network had failed.
         reachable_at = _by_half([node.surely_heard_at(now) for node in available])
         for node in available:
             is_excused = node.excused_at > now - self._silence_s

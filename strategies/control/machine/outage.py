@@ -50,7 +50,7 @@ class Outage:
     _reminded_after_s: float = 0.0
 
     def announcement(self, unheard: Mapping[str, str]) -> list[Action]:
-        """Return the actions that report it; ``unheard`` maps node names to known errors."""
+        """Return the actions that report the outage; ``unheard`` maps names to known errors."""
         name, reason = next(pair for pair in unheard.items() if pair[1])
         text = (
             f"Outage: {self.cause}. Its own network or the relay may be down, so none counts as "
