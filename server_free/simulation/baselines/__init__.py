@@ -1,4 +1,4 @@
-"""Strategies with a server in a simulation, timed and recorded for comparison.
+"""Times and records simulated runs of server-based strategies, such as FedAvg, as baselines.
 
 Flower has no hook for the start and the end of a run, and its loops wait in real time. So they are
 patched while a grid with a network is open, and in ``flwr-gossip simulate``:

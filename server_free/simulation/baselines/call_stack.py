@@ -1,4 +1,8 @@
-"""Facts that Flower's loops do not tell a grid, read from their frames."""
+"""Inspects the stack frames of Flower's server loops for state that they do not pass to a grid.
+
+A simulation uses this to recognize evaluations and polling loops, and to recover the result of a
+loop that was interrupted at the time limit.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +31,17 @@ def close_callers() -> list[FrameType]:
 
 
 class LeftLoop(NamedTuple):
-    """The variables of a server's loop that an exception has ended."""
+    """The local variables of a server's loop that an exception has interrupted."""
 
     result: Any
     arrays: ArrayRecord | None
     """The model with which the last round began."""
     stop_polling: Event | None
-    """Ends the thread in which a workflow asks for nodes."""
+    """Set this event to stop the thread in which a workflow polls for nodes."""
 
 
 def find_left_loop(stop: BaseException, kind: type) -> LeftLoop | None:
-    """Return the outermost loop that ``stop`` has left and that had a result of this ``kind``."""
+    """Return the outermost loop that ``stop`` interrupted with a result of type ``kind``."""
     # The first frame is that of the handler.
     for frame, _ in islice(walk_tb(stop.__traceback__), 1, None):
         variables = frame.f_locals

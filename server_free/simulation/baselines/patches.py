@@ -1,4 +1,4 @@
-"""Patches of Flower and the standard library for a simulation, beside those of the loops.
+"""Temporary monkey patches with which a simulation skips real waits and records evaluations.
 
 - ``time.sleep``, while a server may sleep between two polls.
 - ``evaluate`` in the class of an old strategy, while its run is recorded.
@@ -30,17 +30,17 @@ _observers: list[tuple[object, Callable[[int, Any], None]]] = []
 # ----- sleep
 
 
-def replaced_sleep(frame: FrameType, instead: Callable[[float], None]) -> ExitStack:
-    """Call ``instead`` if this frame calls ``sleep``, until the returned block ends.
+def replaced_sleep(frame: FrameType, replacement: Callable[[float], None]) -> ExitStack:
+    """Redirect this frame's ``sleep`` calls to ``replacement`` until the returned block ends.
 
-    All other callers do sleep. This is no generator, which would keep the frame alive.
+    All other callers do sleep. This is not a generator, which would keep the frame alive.
     """
     modules = [vars(time)]
     imported: Any = frame.f_globals.get("sleep")
     if unwrap(imported) is unwrap(time.sleep):  # either may be patched already, for another grid
         modules.append(frame.f_globals)
     block = ExitStack()
-    block.enter_context(entered(_sleepers, ((id(frame), frame.f_code), instead)))
+    block.enter_context(entered(_sleepers, ((id(frame), frame.f_code), replacement)))
     for names in modules:
         block.enter_context(shared(id(names), partial(_patch_sleep, names)))
     return block
@@ -53,9 +53,9 @@ def _patch_sleep(names: dict[str, Any]) -> Undo:
     def sleep(seconds: float) -> None:
         frame = sys._getframe(1)
         caller = id(frame), frame.f_code
-        found = [instead for one, instead in list(_sleepers) if one == caller]
-        if found:
-            found[-1](seconds)
+        replacements = [replacement for key, replacement in list(_sleepers) if key == caller]
+        if replacements:
+            replacements[-1](seconds)
         else:
             real_sleep(seconds)
 
@@ -68,7 +68,7 @@ def _patch_sleep(names: dict[str, Any]) -> Undo:
 
 @contextmanager
 def observed_evaluate(strategy: object, observe: Callable[[int, Any], None]) -> Iterator[None]:
-    """Show ``observe`` the round and the result of each call of the strategy's ``evaluate``."""
+    """Call ``observe`` with the round and the result of each ``strategy.evaluate`` call."""
     kind: Any = type(strategy)  # the class is patched, since a strategy may copy or pickle itself
     with entered(_observers, (strategy, observe)), shared(kind, partial(_patch_evaluate, kind)):
         yield
@@ -78,12 +78,12 @@ def _patch_evaluate(kind: type) -> Undo:
     original = getattr_static(kind, "evaluate")
 
     def evaluate(self: Any, server_round: int, *args: Any, **kwargs: Any) -> Any:
-        found = original.__get__(self)(server_round, *args, **kwargs)
+        evaluation = original.__get__(self)(server_round, *args, **kwargs)
         if type(self) is kind:  # the class of any other instance has a patch of its own
             for strategy, observe in list(_observers):
                 if strategy is self:  # and not one that it wraps
-                    observe(server_round, found)
-        return found
+                    observe(server_round, evaluation)
+        return evaluation
 
     undo = ExitStack()
     undo.enter_context(patch.object(kind, "evaluate", evaluate))
@@ -93,7 +93,7 @@ def _patch_evaluate(kind: type) -> Undo:
 def replaced_wait_for(
     manager: Any, await_nodes: Callable[[int], None]
 ) -> AbstractContextManager[Any]:
-    """Have a client manager wait for a number of nodes by ``await_nodes``; it serves one run."""
+    """Make the client manager of one run wait for nodes by calling ``await_nodes``."""
 
     def wait_for(num_clients: int, timeout: float = inf) -> bool:
         if len(manager.all()) < num_clients:

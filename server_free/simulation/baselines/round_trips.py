@@ -1,4 +1,9 @@
-"""The messages of one run with a server, on their way through a simulated network."""
+"""Delays the replies to a server-based strategy by their time on a simulated network.
+
+The simulated clients reply immediately. :mod:`.timing` passes each message and its reply to
+:class:`RoundTrips`, which releases the reply once its download, training and upload have ended on
+the clock, or substitutes an error.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ class RoundTrips:
 
     Attributes
     ----------
-    seconds, moved_bytes
+    seconds, transferred_bytes
         The simulated time and the traffic when the server last got replies, or gave up on them.
     """
 
@@ -102,22 +107,22 @@ class RoundTrips:
     def send(self, trips: Sequence[RoundTrip]) -> None:
         """Begin round trips now."""
         if self._network.compute_per == "measured":
-            calls = {one.id: call_of(self._awaited[one.id][1]) for one in trips if one.trains}
+            calls = {trip.id: call_of(self._awaited[trip.id][1]) for trip in trips if trip.trains}
             seconds = self._warm_up.discounted(calls)
-            for one in trips:
-                one.measured_s = seconds.get(one.id, 0.0)
-        for one in trips:
-            one.expires = self.clock.now + self._awaited[one.id][0].metadata.ttl
-            self._expiries[one.id] = one.expires
+            for trip in trips:
+                trip.measured_s = seconds.get(trip.id, 0.0)
+        for trip in trips:
+            trip.expires = self.clock.now + self._awaited[trip.id][0].metadata.ttl
+            self._expiries[trip.id] = trip.expires
         self.clock.send(trips)
 
     def deliver(self, replies: Mapping[str, Message]) -> None:
-        """Let replies arrive at once."""
+        """Make these replies available immediately."""
         self._ready |= replies
 
     def take(self, ids: Iterable[str]) -> list[Message]:
         """Return the replies that have arrived, each only once."""
-        return [self._ready.pop(one) for one in ids if one in self._ready]
+        return [self._ready.pop(id) for id in ids if id in self._ready]
 
     def open_ids(self) -> list[str]:
         """Return the messages whose replies have not been taken."""
@@ -136,28 +141,28 @@ class RoundTrips:
         ``round_timeout`` only in this way. Messages that are still open after ``timeout`` seconds
         are dropped; an error for each of them is returned, and not delivered.
         """
-        pending = [one for one in ids if one in self._awaited]
+        pending = [id for id in ids if id in self._awaited]
         if not pending:
             return []
-        began = self.clock.now
-        deadline = began + (inf if timeout is None else timeout)
-        last_expiry = max(self._expiries[one] for one in pending)
+        started_at = self.clock.now
+        deadline = started_at + (inf if timeout is None else timeout)
+        last_expiry = max(self._expiries[id] for id in pending)
 
         def is_done() -> bool:
             while pending and pending[-1] not in self._awaited:
                 pending.pop()
             return not pending
 
-        self.clock.run_until(max(began, min(deadline, last_expiry)), is_done)
-        late = [one for one in pending if one in self._awaited]
+        self.clock.run_until(max(started_at, min(deadline, last_expiry)), is_done)
+        late = [id for id in pending if id in self._awaited]
         if late:
             text = "%d replies missed the strategy's timeout of %g simulated seconds."
-            warn_once(self._warned, "timeout", text, len(late), self.clock.now - began)
+            warn_once(self._warned, "timeout", text, len(late), self.clock.now - started_at)
         dropped = []
-        for one in late:
-            error = unavailable(self._awaited.pop(one)[0], TOO_LATE)
-            if self._expiries[one] <= self.clock.now:
-                self._ready[one] = error
+        for id in late:
+            error = unavailable(self._awaited.pop(id)[0], TOO_LATE)
+            if self._expiries[id] <= self.clock.now:
+                self._ready[id] = error
             else:
                 dropped.append(error)
         self._note_time()
@@ -165,12 +170,12 @@ class RoundTrips:
 
     def wait_for_any(self, ids: Iterable[str]) -> None:
         """Let time pass until one of these messages has a reply."""
-        wanted = set(ids)
-        self.clock.run_until(inf, lambda: not self._ready.keys().isdisjoint(wanted))
+        awaited = set(ids)
+        self.clock.run_until(inf, lambda: not self._ready.keys().isdisjoint(awaited))
         self._note_time()
 
     def log_time(self, needs_round: bool) -> None:
-        """Log the simulated time; raise ``PlanError`` if a needed round did not fit."""
+        """Log the simulated time; with ``needs_round``, raise ``PlanError`` if no round fit."""
         if self.clock.is_out_of_time:
             if needs_round and not self.seconds:
                 raise NoRoundFits(

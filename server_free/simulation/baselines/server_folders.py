@@ -1,4 +1,4 @@
-"""Run folders of strategies with a server, such as Flower's FedAvg.
+"""Writes run folders (config, metrics, final model) for server-based strategies such as FedAvg.
 
 The strategies of this package write a run folder themselves. All others get one on a grid with a
 network, and in ``flwr-gossip simulate``.
@@ -30,7 +30,7 @@ from .timing import EXAMPLES_KEY, timing_of
 
 
 class ServerRecorder:
-    """Writes the rows of a run with a server to its folder and to its table, if it has these."""
+    """Writes the rows of a server-based run to its folder and its log table, if it has them."""
 
     def __init__(self, rows: ServerRows, writer: RunWriter | None, table: ServerLog | None) -> None:
         self.folder = writer.folder if writer else None
@@ -51,25 +51,27 @@ class ServerRecorder:
                 self._rows.received(reply)
 
     def evaluated(self, server_round: int | None, metrics: Metrics, ends_round: bool) -> None:
-        """Record the server's evaluation. In the old API, that of the nodes is still to come."""
+        """Record the server's evaluation. In the old API, the nodes evaluate after it."""
         self._rows.evaluated(server_round, metrics)
         if ends_round:
             self._write(self._rows.complete_round())
 
     def returned(self, result: object) -> None:
         """Record the nodes' metrics in a ``Result`` or ``History``, which may hold anything."""
-        if found := list(metrics_in(result).values()):
+        if metrics := list(metrics_in(result).values()):
             train, test = (
                 {
-                    int(t): one if isinstance(one, MetricRecord) else old_evaluation(None, one)
-                    for t, one in by_round.items()
+                    int(t): values
+                    if isinstance(values, MetricRecord)
+                    else old_evaluation(None, values)
+                    for t, values in by_round.items()
                 }
-                for by_round in found[:2]
+                for by_round in metrics[:2]
             )
             self._rows.returned(train, test)
 
     def measure(self, model: Model) -> None:
-        """Record the size of the model, which the old API does not tell at the start."""
+        """Record the size of the model, which is unknown at the start in the old API."""
         if self._writer:
             self._writer.configure(**model_size(model))
 
@@ -94,7 +96,7 @@ _recorders: dict[str, ServerRecorder] = {}
 
 
 def recorder_of(grid: Any) -> ServerRecorder | None:
-    """Return the recorder to which an ``InProcessGrid`` shows its messages, if there is one."""
+    """Return the recorder to which an ``InProcessGrid`` passes its messages, if there is one."""
     return _recorders.get(grid._name)
 
 
@@ -111,9 +113,9 @@ def recorded_server(
     Yields None if ``grid`` is None, if the run has neither a folder nor a table in the log, or if
     it is recorded already.
     """
-    wanted = default_folder(type(strategy).__name__)
-    # If there is a recorder, the start of a subclass has called that of its base class.
-    if not (wanted or is_short()) or grid is None or recorder_of(grid) or records_itself(strategy):
+    folder = default_folder(type(strategy).__name__)
+    # A recorder exists already if a subclass's start() has called its base class's start().
+    if not (folder or is_short()) or grid is None or recorder_of(grid) or records_itself(strategy):
         yield None
         return
     config = server_run_config(
@@ -133,13 +135,13 @@ def recorded_server(
         table = ServerLog(config) if is_short() else None
 
         def ending(error: BaseException | None) -> Ending:
-            found = rows.ending(error)
+            run_end = rows.ending(error)
             if table:
-                table.add(found.rows_before)
-                table.end(found.row)
-            return found
+                table.add(run_end.rows_before)
+                table.end(run_end.row)
+            return run_end
 
-        writer = stack.enter_context(recorded_run(wanted, config, ending))
+        writer = stack.enter_context(recorded_run(folder, config, ending))
         if table:
             table.start()
         if writer:

@@ -1,8 +1,8 @@
 """The short log of ``flwr-gossip simulate``, which replaces the routine lines of Flower's loops.
 
-Each round becomes a row of a table, and Flower's summary becomes the last value of each metric.
-The strategies of this package log their table themselves. That of any other strategy has the
-nodes' metrics from its run folder, weighted by their examples. The last values are always those
+Each round becomes a row of a table, and Flower's summary becomes the last value of each metric. The
+strategies of this package log their table themselves. For any other strategy, the table has the
+nodes' metrics from its run folder, weighted by their examples. The last values are always the ones
 that the strategy itself has aggregated.
 """
 
@@ -60,8 +60,8 @@ def is_short() -> bool:
 def shortened_loop() -> Iterator[bool]:
     """Leave out the routine lines of the loop in the block, if a short log was asked for.
 
-    Yields True if the caller has to log the last metrics. The ``start`` of a subclass may call that
-    of its base class, and then only the outer one does.
+    Yields True if the caller has to log the last metrics. If a subclass's ``start`` calls its base
+    class's ``start``, only the outer call logs them.
     """
     if not _requests:
         yield False
@@ -123,33 +123,33 @@ def log_last_metrics(result: object) -> None:
     """Log the last value of each metric in a ``Result`` or ``History`` of Flower."""
     by_round = metrics_in(result)
     parts = []
-    for place, rounds in by_round.items():
+    for location, rounds in by_round.items():
         last = {name: value for round in sorted(rounds) for name, value in rounds[round].items()}
         if last:
             values = ", ".join(f"{sanitize(str(k))} {_value_text(k, v)}" for k, v in last.items())
-            parts.append(f"{values} {place}")
+            parts.append(f"{values} {location}")
     if parts:
         log(INFO, "Last metrics: %s.", "; ".join(parts))
 
 
 def metrics_in(result: Any) -> dict[str, Mapping[int, Mapping[str, Any]]]:
-    """Return the place where metrics were measured -> round -> these metrics."""
-    found: list[Mapping[int, Mapping[str, Any]]]
+    """Return the metrics of a ``Result`` or ``History``: where measured -> round -> metrics."""
+    metrics: list[Mapping[int, Mapping[str, Any]]]
     if isinstance(result, Result):
-        found = [
+        metrics = [
             result.train_metrics_clientapp,
             result.evaluate_metrics_clientapp,
             result.evaluate_metrics_serverapp,
         ]
     elif is_flowers(result, "History"):
-        found = [
+        metrics = [
             _by_round(result.metrics_distributed_fit),
             _by_round({"loss": result.losses_distributed, **result.metrics_distributed}),
             _by_round({"loss": result.losses_centralized, **result.metrics_centralized}),
         ]
     else:  # the start of a project may return anything
         return {}
-    return dict(zip(("in training", "on the nodes", "on the server"), found, strict=True))
+    return dict(zip(("in training", "on the nodes", "on the server"), metrics, strict=True))
 
 
 def _by_round(history: Mapping[str, Iterable[tuple[int, Any]]]) -> dict[int, dict[str, Any]]:

@@ -1,4 +1,8 @@
-"""The rows of a run folder, from the messages between a server and its nodes."""
+"""Derives a run folder's rows from the messages of a server-based strategy such as FedAvg.
+
+Such a strategy does not report its rounds, so the recorder in :mod:`.server_folders` passes its
+messages and replies here. They are grouped into rounds, and their metrics are aggregated.
+"""
 
 from __future__ import annotations
 
@@ -33,16 +37,16 @@ from .round_trips import kind_of
 from .timing import ServerTiming
 
 _STEP = "step"
-"""In place of a message type: a "train" message that asks for no training."""
+"""A pseudo message type for a "train" message that asks for no training, such as a key exchange."""
 
 
 @dataclass(slots=True)
 class _Round:
-    """The messages of one round: those of type "train" and those of type "evaluate".
+    """The train and evaluate messages of one round.
 
     Attributes
     ----------
-    asked : dict of str to set of int
+    recipients : dict of str to set of int
         Message type -> nodes that got such a message.
     metrics : dict of str to dict
         Message type -> node -> metrics in its reply.
@@ -65,10 +69,10 @@ class _Round:
 class ServerRows:
     """Converts the messages between a server and its nodes into the rows of a run folder.
 
-    The rows have the positions of the Flower node ids in ``nodes``. ``weighted_by_key`` is the
-    metric with a node's number of examples. ``in_old_run`` is True for a strategy of Flower's old
-    API. With a network, ``timing`` has the simulated times and traffic, and ``states`` the work of
-    the devices.
+    The rows identify a node by the index of its Flower node id in ``nodes``. ``weighted_by_key`` is
+    the metric with a node's number of examples. ``in_old_run`` is True for a strategy of Flower's
+    old API. With a network, ``timing`` has the simulated times and traffic, and ``states`` the work
+    of the devices.
     """
 
     def __init__(
@@ -82,7 +86,7 @@ class ServerRows:
         self._timing = timing
         self._states = states
         self._in_old_run = in_old_run
-        self._steps: set[str] = set()  # the ids of those in the current round
+        self._steps: set[str] = set()  # the ids of the current round's _STEP messages
         self._nodes = {node_id: node for node, node_id in enumerate(nodes)}
         self._weighted_by_key = weighted_by_key
         self._began = time.monotonic()
@@ -92,7 +96,7 @@ class ServerRows:
         self._cells: dict[int, Cells] = {}
 
     def sent(self, message: Message) -> list[Row]:
-        """Note a message to a node. For the first of a round, return the rows of the one before."""
+        """Record a message to a node. If it opens a round, return the previous round's rows."""
         rows: list[Row] = []
         kind = _STEP if is_protocol_step(message, self._in_old_run) else kind_of(message)
         if message.has_content() and kind in (MessageType.TRAIN, MessageType.EVALUATE, _STEP):
@@ -126,7 +130,7 @@ class ServerRows:
             self._round.metrics.setdefault(kind, {})[node] = metrics
 
     def evaluated(self, server_round: int | None, metrics: Metrics) -> None:
-        """Note the server's evaluation; without a round, as that of the latest messages."""
+        """Record the server's evaluation; by default for the round of the latest messages."""
         number = self._round.number if server_round is None else server_round
         row = ServerEvaluationRow(number, self._seconds(), metrics, self._simulated())
         self._round.on_server.append(row)
@@ -177,17 +181,19 @@ class ServerRows:
         if (self._in_old_run or is_old(message)) and message.metadata.group_id.isdecimal():
             return int(message.metadata.group_id)
         for config in message.content.config_records.values():
-            if isinstance(told := config.get("server-round"), int):
-                return told
+            if isinstance(server_round := config.get("server-round"), int):
+                return server_round
         # A strategy of the user may not do so. Then a round ends when a node is to train again.
-        asked = self._round.asked
+        recipients = self._round.asked
         is_next = kind == MessageType.TRAIN and (
-            not asked or MessageType.EVALUATE in asked or node in asked[MessageType.TRAIN]
+            not recipients
+            or MessageType.EVALUATE in recipients
+            or node in recipients[MessageType.TRAIN]
         )
         return self._round.number + is_next
 
     def complete_round(self) -> list[Row]:
-        """Return the rows of the current round, unless that was done."""
+        """Return the rows of the current round, unless they were returned already."""
         ended, self._round = self._round, _Round(self._round.number)
         if not ended.asked:
             return ended.on_server

@@ -1,8 +1,8 @@
-"""The messages of a server of Flower's old API, which calls each client in a thread of its own.
+"""Times the messages of Flower's old server, which calls each client in a separate thread.
 
 The threads send in any order, and each needs its reply before the others have sent. So they get
-their replies at once, and the clock plays the messages afterwards, as if they had been sent
-together. A reply that then does not arrive is withdrawn.
+their replies immediately, and the clock simulates the messages afterwards, as if they had been sent
+together. A reply that does not arrive in that simulation is *withdrawn*: it becomes a failure.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .round_trips import RoundTrips
 
 
 class ThreadBatch:
-    """Collects the messages of a server's threads, and plays them on the clock of ``trips``.
+    """Collects the messages of a server's threads, and simulates them on the clock of ``trips``.
 
     ``server_thread`` is the thread of the server's loop, or None unless that is of the old API.
     ``may_fail_later`` says whether the clock can deny a reply that the network has not lost.
@@ -40,7 +40,7 @@ class ThreadBatch:
         return self._server_thread is not None
 
     def in_pool(self) -> bool:
-        """Return True if the caller is one of the threads that such a server has started."""
+        """Return True if an old-API server is running and the caller is not its loop's thread."""
         return self._server_thread not in (None, get_ident())
 
     def end(self) -> None:
@@ -59,7 +59,7 @@ class ThreadBatch:
         self._batch[trip.node] = trip, message
 
     def play(self, can_withdraw: bool = False) -> None:
-        """Play the batch. With ``can_withdraw``, the caller then asks :meth:`withdraw`."""
+        """Simulate the batch. With ``can_withdraw``, the caller then calls :meth:`withdraw`."""
         batch = list(self._batch.values())
         if not batch:
             return

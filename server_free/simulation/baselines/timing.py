@@ -1,7 +1,7 @@
-"""Strategies with a server, such as Flower's FedAvg, on the clock of a simulated network.
+"""Times server-based strategies, such as Flower's FedAvg, on a simulated network.
 
-On a simulated network, a grid calls a :class:`ServerTiming`. The clients run at once, and
-their replies are held back until they arrive on the clock.
+A grid with such a network delegates its calls to a :class:`ServerTiming`. The clients run
+immediately, and their replies are held back until they arrive on the simulated clock.
 
 These rules hold in both APIs, and the old API's ``History`` has ``simulated_seconds`` too:
 
@@ -80,7 +80,7 @@ class ServerTiming:
     trips : RoundTrips
         The messages and the clock of the current run.
     threads : ThreadBatch
-        Those of its messages that threads of the old API have sent.
+        The messages that threads of the old API have sent in that run.
     is_paused : bool
         True while a strategy of this package is running, which keeps the time itself.
     """
@@ -162,13 +162,13 @@ class ServerTiming:
         return self.trips.seconds
 
     def elapsed(self) -> float:
-        """Return ``seconds``, with the messages that threads of the old API have sent."""
+        """Return ``seconds``, after simulating the pending messages of the old API's threads."""
         with self._lock, suppress(OutOfTime):
             self.threads.play()
         return self.seconds
 
     def finish(self, needs_round: bool = False) -> None:
-        """Log the simulated time, unless that was done; raise if a needed round did not fit."""
+        """Log the simulated time once; with ``needs_round``, raise if no round fit."""
         self.restore_sleep()
         if not self._is_finished:
             self._is_finished = True
@@ -196,17 +196,17 @@ class ServerTiming:
         self, messages: list[Message], run: Callable[[list[Message]], dict[str, Message]]
     ) -> None:
         """Send messages. ``run`` calls the clients, and returns the replies by message id."""
-        timed = [one for one in messages if kind_of(one) in _TIMED]
-        nodes = [self.trips.node_of(one) for one in timed]
+        timed = [m for m in messages if kind_of(m) in _TIMED]
+        nodes = [self.trips.node_of(m) for m in timed]
         in_pool = self.threads.in_pool()
         with self._lock:
             self.restore_sleep()
             if not (in_pool and timed) or self.threads.has_any(nodes):
                 self.threads.play()
             lost_down, lost_up = self.trips.clock.lost(nodes, self.trips.clock.round)
-        unsent = {_id(one) for one, is_lost in zip(timed, lost_down, strict=True) if is_lost}
-        replies = run([one for one in messages if _id(one) not in unsent])
-        contents = {id(one.content): one.content for one in timed}  # usually one for all
+        unsent = {_id(m) for m, is_lost in zip(timed, lost_down, strict=True) if is_lost}
+        replies = run([m for m in messages if _id(m) not in unsent])
+        contents = {id(m.content): m.content for m in timed}  # usually one for all
         sizes = {key: content_bytes(content) for key, content in contents.items()}
         with self._lock:
             to_send = []
@@ -237,22 +237,22 @@ class ServerTiming:
     def pull(self, ids: Sequence[str] | None) -> list[Message]:
         """Return the replies that have arrived; if there are none, wait for the next."""
         trips = self.trips
-        wanted = trips.open_ids() if ids is None else ids
+        awaited = trips.open_ids() if ids is None else ids
         if self.threads.in_pool():
-            return trips.take(wanted)
-        if trips.awaits(wanted):
-            trips.wait_for_any(wanted)
+            return trips.take(awaited)
+        if trips.awaits(awaited):
+            trips.wait_for_any(awaited)
             if (waited_s := trips.clock.now - self._sent_at) > self._timeout_s:
                 self._timeout_s = inf
                 log(WARNING, OWN_POLLING, round(waited_s, 1))
-            if trips.awaits(wanted):
+            if trips.awaits(awaited):
                 self._simulate_sleep()
-        return trips.take(wanted)
+        return trips.take(awaited)
 
     # ----- a server that sleeps between two calls
 
     def restore_sleep(self) -> None:
-        """Give ``sleep`` back to a caller that has polled, but has not slept since."""
+        """Undo the ``sleep`` patch for a caller that has polled, but has not slept since."""
         self._sleep_patch.close()
 
     def _simulate_sleep(self) -> None:
@@ -288,8 +288,8 @@ def timing_of(grid: object) -> ServerTiming | None:
     """Return the timing of a grid with a network, unless it is paused."""
     # The user's own grid may wrap ours.
     is_ours = _attribute(grid, "_timing", False) is not False
-    for one in (grid,) if is_ours else _attribute(grid, "__dict__", {}).values():
-        if isinstance(timing := _attribute(one, "_timing"), ServerTiming):
+    for candidate in (grid,) if is_ours else _attribute(grid, "__dict__", {}).values():
+        if isinstance(timing := _attribute(candidate, "_timing"), ServerTiming):
             return None if timing.is_paused else timing
     return None
 

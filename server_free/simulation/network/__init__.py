@@ -1,1 +1,1 @@
-"""Simulated networks: the time and traffic of a training on slow, fast and unreliable nodes."""
+"""Discrete-event simulation of a run's time and traffic on slow, fast and unreliable nodes."""

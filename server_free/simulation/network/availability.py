@@ -1,4 +1,4 @@
-"""Models of node availability: random on and off times, or a recorded trace.
+"""Models of node availability (churn) in a simulated network: random outages, or a recorded trace.
 
 A node that is offline neither computes nor sends nor receives.
 """
@@ -151,7 +151,7 @@ class OnlineTrace:
     """
 
     def __init__(self, intervals: Mapping[int, Iterable[tuple[float, float]]]) -> None:
-        self._edges = {node: _edges(node, given) for node, given in intervals.items()}
+        self._edges = {node: _edges(node, spans) for node, spans in intervals.items()}
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -160,8 +160,8 @@ class OnlineTrace:
 
     def online(self, nodes: Ints, time_s: float, seed: int = 0) -> tuple[Bools, Floats]:
         """Return which nodes are online, and until when at least; see :class:`Availability`."""
-        found = [self._online(int(node), time_s) for node in nodes]
-        return np.array([f[0] for f in found], np.bool_), np.array([f[1] for f in found])
+        states = [self._online(int(node), time_s) for node in nodes]
+        return np.array([f[0] for f in states], np.bool_), np.array([f[1] for f in states])
 
     def _online(self, node: int, time_s: float) -> tuple[bool, float]:
         if node not in self._edges:
@@ -170,21 +170,19 @@ class OnlineTrace:
                 "(0, inf) if it is always online, (0, 0) if it never is."
             )
         edges = self._edges[node]
-        place = bisect_right(edges, time_s)
-        return place % 2 == 1, edges[place] if place < len(edges) else inf
+        index = bisect_right(edges, time_s)
+        return index % 2 == 1, edges[index] if index < len(edges) else inf
 
 
 def trace_numbers(trace: OnlineTrace) -> Floats:
     """Return numbers that are equal only for equal traces: each node, and then its times."""
-    return np.array(
-        [one for node in trace.nodes for one in (-1 - node, *trace._edges[node])], float
-    )
+    return np.array([x for node in trace.nodes for x in (-1 - node, *trace._edges[node])], float)
 
 
-def _edges(node: int, given: Iterable[tuple[float, float]]) -> tuple[float, ...]:
+def _edges(node: int, intervals: Iterable[tuple[float, float]]) -> tuple[float, ...]:
     """Return the times at which a node goes online, offline, online, ..., in rising order."""
     edges: list[float] = []
-    for start, end in sorted(given):
+    for start, end in sorted(intervals):
         if not 0 <= start <= end or start == inf:
             raise PlanError(
                 f"node {node} is online from {start} s to {end} s, but an interval must have 0 <= "

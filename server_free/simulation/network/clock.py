@@ -1,4 +1,7 @@
-"""The simulated clock: plays jobs and transfers in order of time, with timeouts for offline nodes.
+"""The event loop of the network simulation: runs jobs and transfers, and times out offline nodes.
+
+A *job* is the training of a slot in a round, and a *transfer* brings it a model to mix. The
+timelines create both and advance this clock.
 
 A node that goes offline pauses: its training stops, and its transfers stall until it is back. Its
 timeout starts as soon as it is needed, because a job is due on it, one of its transfers stalls or
@@ -66,7 +69,7 @@ class Clock:
         self.at(self.now, self._start_job, job)
 
     def publish(self, job: Job) -> None:
-        """Offer a job's h to its readers or, if it did not train, tell them that there is none."""
+        """Offer a job's model to its readers or, if it did not train, mark the model as missing."""
         # Without this, a job would hold the jobs of all later rounds in memory.
         transfers, job.outputs = job.outputs, []
         for transfer in transfers:
@@ -175,7 +178,7 @@ class Clock:
         self._on_job_end(job)
 
     def count_down(self, job: Job) -> None:
-        """Count down what a job waits for, and make it due when nothing is left."""
+        """Count one of a job's dependencies as done, and make the job due after the last one."""
         job.pending -= 1
         if not job.pending:
             self.schedule(job)
@@ -239,7 +242,7 @@ class Nodes:
         self._nodes: dict[int, Node] = {}
 
     def get(self, indices: Sequence[int]) -> list[Node]:
-        """Return the nodes with these indices, and create those that do not exist yet."""
+        """Return the nodes with these indices, creating any that do not exist yet."""
         if len(self._nodes) > 4 * len(indices) + _SPARE_NODES:
             self._drop_idle_nodes()
         new = [index for index in indices if index not in self._nodes]
@@ -247,9 +250,9 @@ class Nodes:
         for index, up, down in zip(new, upload.tolist(), download.tolist(), strict=True):
             self._nodes[index] = node = Node(index, up, down)
             node.next_change = -inf if self.has_outages else inf
-        found = [self._nodes[index] for index in indices]
-        self.update_online([node for node in found if node.next_change <= self._clock.now])
-        return found
+        nodes = [self._nodes[index] for index in indices]
+        self.update_online([node for node in nodes if node.next_change <= self._clock.now])
+        return nodes
 
     def abandon(self, job: Job) -> None:
         """Give up a job, and the node's earlier ones, if the node is still given up.
@@ -257,12 +260,12 @@ class Nodes:
         Called when another node has finished the same round, so the others are ahead.
         """
         if job.trained is None and job.node.given_up:
-            for earlier in tuple(job.node.jobs):
-                if earlier.round.number <= job.round.number:
-                    self._clock.end_job(earlier, trained=False)
+            for queued in tuple(job.node.jobs):
+                if queued.round.number <= job.round.number:
+                    self._clock.end_job(queued, trained=False)
 
     def update_online(self, nodes: Sequence[Node]) -> None:
-        """Look up which nodes are online now, and handle those that changed."""
+        """Look up which nodes are online now, and pause or resume their work accordingly."""
         if not nodes:
             return
         indices = np.array([node.node for node in nodes])
@@ -358,10 +361,12 @@ class Nodes:
 
         Nodes known to be offline are kept: the others must not wait for them again.
         """
-        kept = [job.node for round in self._clock.rounds.values() for job in round.jobs.values()]
+        retained = [
+            job.node for round in self._clock.rounds.values() for job in round.jobs.values()
+        ]
         now = self._clock.now
-        kept += [n for n in self._nodes.values() if not n.online and n.next_change > now]
-        self._nodes = {node.node: node for node in kept}
+        retained += [n for n in self._nodes.values() if not n.online and n.next_change > now]
+        self._nodes = {node.node: node for node in retained}
 
 
 def _tell_watcher(node: Node) -> None:

@@ -1,4 +1,4 @@
-"""The parts of a run folder that come from a simulated network: its description and the states."""
+"""Records a simulated network for the run folder: its parameters, and when devices were busy."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from .networks import Network
 
 
 def add_work(states: DeviceStates, ended: Iterable[Job | Transfer]) -> None:
-    """Note jobs and transfers that have ended. A negative node, such as a server, is left out."""
-    for one in ended:
-        if isinstance(one, Transfer):
-            for end in (one.sender, one.receiver):
+    """Add ended jobs and transfers to ``states``. A negative node, such as a server, is skipped."""
+    for work in ended:
+        if isinstance(work, Transfer):
+            for end in (work.sender, work.receiver):
                 if end.node >= 0:
-                    states.add(end.node, "transfer", one.started_at, one.since)
-        elif one.trained:
-            states.add(one.node.node, "training", *one.training)
+                    states.add(end.node, "transfer", work.started_at, work.since)
+        elif work.trained:
+            states.add(work.node.node, "training", *work.training)
 
 
 def described(network: Network) -> dict[str, Any]:
@@ -33,8 +33,8 @@ def described(network: Network) -> dict[str, Any]:
 
     Tables and traces are summarized. Their checksum tells if two runs had the same one.
     """
-    found = {field.name: _described(getattr(network, field.name)) for field in fields(network)}
-    return {name: value for name, value in found.items() if value not in (None, np.inf)}
+    values = {field.name: _described(getattr(network, field.name)) for field in fields(network)}
+    return {name: value for name, value in values.items() if value not in (None, np.inf)}
 
 
 def _checksum(numbers: Floats) -> str:
@@ -53,8 +53,8 @@ def _described(value: Any) -> Any:
             "checksum": _checksum(trace_numbers(value)),
         }
     if is_dataclass(value):
-        inside = {field.name: _described(getattr(value, field.name)) for field in fields(value)}
-        return {"kind": type(value).__name__, **inside}
+        members = {field.name: _described(getattr(value, field.name)) for field in fields(value)}
+        return {"kind": type(value).__name__, **members}
     if isinstance(value, np.generic):
         return value.item()
     if value is None or isinstance(value, str | int | float):

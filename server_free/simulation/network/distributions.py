@@ -1,4 +1,4 @@
-"""Distributions of times and rates, and a counter-based random number generator.
+"""Distributions of a simulated network's times and rates, and their counter-based random numbers.
 
 A node's random numbers are a pure function of (seed, purpose, node, round). They do not depend on
 the number of nodes or the order of calls, and no state is kept. The generator is Philox4x32-10
@@ -115,8 +115,8 @@ class Choice:
         # Leave out values of weight 0: rounding at the very end of (0, 1) could select one.
         possible = [(x, w) for x, w in zip(self.values, self.weights, strict=True) if w > 0]
         steps = np.cumsum([weight for _, weight in possible])
-        places = np.searchsorted(steps[:-1], u * steps[-1], side="right")
-        values: Floats = np.array([value for value, _ in possible], dtype=np.float64)[places]
+        indices = np.searchsorted(steps[:-1], u * steps[-1], side="right")
+        values: Floats = np.array([value for value, _ in possible], dtype=np.float64)[indices]
         return values
 
 

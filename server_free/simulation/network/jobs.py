@@ -1,8 +1,8 @@
-"""The simulated work: local training, and transfers that share the nodes' bandwidth.
+"""The work in a network simulation: training jobs, and transfers that share the nodes' bandwidth.
 
 A *job* is the training of a slot in a round. A *transfer* brings one of the models that a job mixes
-before it begins. :mod:`.timeline` creates both, and :mod:`.clock` runs them. If nodes average in
-parts, :mod:`.tree_average` creates the transfers.
+before it begins. :mod:`.timeline` creates both, and :mod:`.clock` runs them. In an all-reduce,
+:mod:`.tree_average` creates the transfers, which carry parts of models.
 
 Each node divides its upload rate equally among its running uploads, and its download rate among its
 downloads. A transfer runs at the smaller of its two shares. Max-min fairness would also give the
@@ -11,10 +11,10 @@ return, a change affects only the transfers of two nodes, not all of them. Both 
 transfers have the same size and start in waves, and either all uploads or all downloads are the
 bottleneck, as is common in Gossip and Teleportation.
 
-An average in parts can fill all uploads and all downloads at once. Real connections then end at
-different times, and lines are idle while the next step waits for the last one. So a part is slower
-if it shares both the sender's and the reader's line. It loses ``CROWDING_LOSS`` of its rate, times
-the ratio of its smaller share to its larger one.
+An all-reduce can fill all uploads and all downloads at once. Real connections then end at different
+times, and links are idle while the next step waits for the last one. So a part is slower if it
+shares both the sender's and the reader's link. It loses ``CROWDING_LOSS`` of its rate, times the
+ratio of its smaller share to its larger one.
 """
 
 from __future__ import annotations
@@ -163,14 +163,14 @@ class Transfer:
     slot : int
         The slot whose model it is.
     is_part : bool
-        Whether it belongs to an average in parts.
+        Whether it belongs to an average in parts (an all-reduce).
     offered : bool
         Whether the model is trained, so that the reader can fetch it.
     fails : bool
         Whether the connection breaks just before the last byte.
     then : callable, optional
         Gets the transfer when it has ended or failed. By default the reader counts it down.
-    began, arrived : float
+    started_at, arrived : float
         Times of the request and of the arrival; NaN if there was none.
     reason : str
         Why the model is missing; empty if it is not.
@@ -224,7 +224,7 @@ class RoundJobs:
     ended_at : float
         Time at which the latest job ended or was given up.
     secure : list of Transfer
-        Those of the secure sums before the round, which belong to none of its jobs.
+        The transfers of the secure sums before the round, which belong to none of its jobs.
     """
 
     number: int
@@ -248,13 +248,13 @@ class RoundJobs:
 
 
 def mean_transfer_s(transfers: Iterable[Transfer]) -> float:
-    """Return the mean time of those transfers that have arrived from other nodes; 0 without any."""
-    times = [one.arrived - one.started_at for one in transfers]
+    """Return the mean duration of the transfers that arrived from other nodes; 0 without any."""
+    times = [transfer.arrived - transfer.started_at for transfer in transfers]
     return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])
 
 
 def direct_rate(transfer: Transfer) -> float:
-    """Return the rate that the lines of its two nodes give a running transfer."""
+    """Return the rate that the sender's and the receiver's links allow a running transfer."""
     sender, receiver = transfer.sender, transfer.receiver
     up, down = sender.up_share, receiver.down_share
     rate, other = (up, down) if up < down else (down, up)
@@ -295,7 +295,7 @@ class Flows:
             self._remove(transfer, now)
 
     def pause(self, node: Node, now: float) -> None:
-        """Take a node offline: its transfers stall, except those that end at this moment."""
+        """Take a node offline: its transfers stall, unless they end at this moment."""
         for transfer in (*node.out, *node.into):
             if transfer.due > now:
                 self._remove(transfer, now)

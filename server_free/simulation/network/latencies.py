@@ -1,8 +1,9 @@
-"""Read a matrix of latencies as public data sets have it; see docs/reference/files.md.
+"""Parses a simulated network's latency matrix, in the formats of public data sets.
 
 A zero, a negative number, ``NaN`` or an empty cell gets the value of the opposite direction, or
 else the median, with a warning. A run uses the first nodes of the matrix, and is refused if there
-are too few. A node's latency to the server is half of that to the previous node.
+are too few. A node's latency to the server is half its latency to the previous node. See
+docs/reference/files.md.
 
 If the names of rows and columns differ, the rows are the nodes. The diagonal may have ``inf`` or
 ``NaN``. If only spaces separate the cells, none may be empty, and names such as "Hospital 1" need
@@ -163,7 +164,7 @@ def _completed(path: str | PathLike[str], seconds: Floats, median_s: float) -> F
     return np.where(np.isnan(mirrored), median_s, mirrored)
 
 
-def _unit(path: str | PathLike[str], heading: str, given: str | None) -> str:
+def _unit(path: str | PathLike[str], heading: str, unit: str | None) -> str:
     """Return the unit that the user or the file states."""
     words = re.sub(r"[_ \t]+", " ", heading)
     words = re.sub(_ASIDES, "", words, flags=re.I)
@@ -171,18 +172,18 @@ def _unit(path: str | PathLike[str], heading: str, given: str | None) -> str:
     if ways != ["one-way"] and re.search(_SCALED, words, re.I):
         ways = []
     times = [time for time, pattern in _TIMES.items() if re.search(pattern, words, re.I | re.M)]
-    if given is None:
+    if unit is None:
         if len(ways) == len(times) == 1:
             return f"{ways[0]}-{times[0]}"
         raise PlanError(
             f"{path} does not say whether it has round-trip or one-way times, and in which unit. "
             f"Give one of {', '.join(UNITS)} as --latency-unit, or in Python as unit."
         )
-    way, _, time = given.rpartition("-")
+    way, _, time = unit.rpartition("-")
     if (ways and way not in ways) or (times and time not in times):
         stated = " and ".join(ways + times)
-        raise PlanError(f"the unit is {given}, but {path} says {stated}; correct one of them.")
-    return given
+        raise PlanError(f"the unit is {unit}, but {path} says {stated}; correct one of them.")
+    return unit
 
 
 def _values(path: str | PathLike[str], layout: _Layout, time: str) -> Floats:
@@ -223,10 +224,10 @@ def _layout(path: str | PathLike[str], text: str) -> _Layout:
     content = [(n, line) for n, line in lines if line.strip() and not COMMENT.match(line)]
     content = _without_markdown(content)
     # Commas and spaces come last, since they also occur in cells: "21,5" and "Hospital 1".
-    even = [one for one in (";", "|", "\t", ",", "  ") if _splits_evenly(content[-2:], one)]
-    most = max(SEPARATORS, key=lambda one: _num_numbers(content[-5:], one))
+    even = [sep for sep in (";", "|", "\t", ",", "  ") if _splits_evenly(content[-2:], sep)]
+    likeliest = max(SEPARATORS, key=lambda sep: _num_numbers(content[-5:], sep))
     layouts, errors = [], []
-    for separator in dict.fromkeys([*even[:1], most]):  # a file may mix spaces and tabs
+    for separator in dict.fromkeys([*even[:1], likeliest]):  # a file may mix spaces and tabs
         try:
             if separator == " " and (name := _NUMBERED_ROWS.search(text)):
                 raise PlanError(
@@ -238,7 +239,7 @@ def _layout(path: str | PathLike[str], text: str) -> _Layout:
     if not layouts:
         raise errors[0]
     # A header with another separator looks like a title, but it gives the order of the columns.
-    return max(layouts, key=lambda one: one.has_header)
+    return max(layouts, key=lambda layout: layout.has_header)
 
 
 def _splits_evenly(lines: list[tuple[int, str]], separator: str) -> bool:
@@ -319,8 +320,8 @@ def _may_be_header(line: _Line, width: int) -> bool:
 
 def _trimmed(lines: list[_Line]) -> list[_Line]:
     """Return the lines without the empty columns that a spreadsheet leaves around a table."""
-    used = {place for line in lines for place, cell in enumerate(line.cells) if cell}
-    table = slice(min(used), max(used) + 1)
+    filled = {i for line in lines for i, cell in enumerate(line.cells) if cell}
+    table = slice(min(filled), max(filled) + 1)
     return [_Line(line.number, line.cells[table]) for line in lines]
 
 
@@ -355,10 +356,10 @@ def _keys(names: list[str]) -> list[str]:
 
 
 def _are_pairs(header: _Line | None, rows: list[_Line]) -> bool:
-    """Return whether each row begins with two nodes. Such a list may happen to be square."""
+    """Return whether the rows are a list of node pairs, which may happen to be square."""
     if header and _PAIR_COLUMNS.match(",".join(header.cells[:2]).casefold().replace("_", " ")):
         return not _has_names(header, rows)
-    diagonal = {tuple(row.cells[place : place + 1]) for place, row in enumerate(rows)}
+    diagonal = {tuple(row.cells[i : i + 1]) for i, row in enumerate(rows)}
     pairs = {tuple(row.cells[:2]) for row in rows}
     nodes = {node for pair in pairs for node in pair}
     if len(diagonal) == 1 or len(pairs) < len(rows) or len(nodes) < 3:
@@ -402,17 +403,19 @@ def _by_name(
     columns = titles[-width:]
     if columns == names:
         return [_Line(row.number, row.cells[1:]) for row in rows]
-    odd = set(columns) ^ set(names)
-    differences = sanitize(", ".join(map(repr, sorted(odd))), 200) or "a name that is used twice"
+    unmatched = set(columns) ^ set(names)
+    differences = (
+        sanitize(", ".join(map(repr, sorted(unmatched))), 200) or "a name that is used twice"
+    )
     has_repeats = len(set(names)) < len(names) or len(set(columns)) < width
     # A node's name in the corner means that the rows lack a cell, and nothing says which.
-    is_shifted = len(titles) > width and titles[0] in odd
-    if has_repeats or is_shifted or "" in names or len(set(columns) - odd) < 2:
+    is_shifted = len(titles) > width and titles[0] in unmatched
+    if has_repeats or is_shifted or "" in names or len(set(columns) - unmatched) < 2:
         raise PlanError(
             f"{path}, line {header.number}: the names of the columns and of the rows differ in "
             f"{differences}; {_NEEDED}."
         )
-    if odd:
+    if unmatched:
         text = "%s has only a row or only a column for %s. Its %d rows are taken as the nodes."
         log(WARNING, text, path, differences, len(rows))
     by_column = [dict(zip(columns, row.cells[1:], strict=True)) for row in rows]

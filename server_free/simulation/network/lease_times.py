@@ -1,4 +1,7 @@
-"""The Flower messages of a simulated deployment: one keeps the ClientApps running for a while."""
+"""Tracks when a simulated deployment renews its leases, so that a clock can charge for that.
+
+A lease is the period for which one Flower message keeps a ClientApp running.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,14 @@ from math import inf
 
 @dataclass(frozen=True, slots=True)
 class LeaseTimes:
-    """Tells when the leases of a run are renewed, which costs a Flower message.
+    """Decides when the leases of a run are renewed, which costs a Flower message.
 
     Attributes
     ----------
-    lease_s, most_rounds
+    lease_s, max_rounds
         A lease ends before the first order after this time, or after this many rounds.
     due_s, first
-        When the current one is due, and its first round.
+        When the current lease is due for renewal, and its first round.
     """
 
     lease_s: float
@@ -27,6 +30,6 @@ class LeaseTimes:
         """Return whether the order for a round needs a new lease."""
         return now_s >= self.due_s or round - self.first >= (self.max_rounds or inf)
 
-    def renewed(self, round: int, began_s: float) -> LeaseTimes:
+    def renewed(self, round: int, start_s: float) -> LeaseTimes:
         """Return the times with a lease that begins with this round."""
-        return replace(self, due_s=began_s + self.lease_s, first=round)
+        return replace(self, due_s=start_s + self.lease_s, first=round)

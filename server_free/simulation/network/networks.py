@@ -196,8 +196,8 @@ class Network:
         ``measured_s`` are their durations on this machine. Each is one number, or one for each
         node. Raises ``PlanError`` if the time is given per example and a call reported none.
         """
-        given = {"call": 1.0, "example": examples, "measured": measured_s}[self.compute_per]
-        amounts = np.broadcast_to(np.asarray(given, np.float64), len(nodes))
+        amount = {"call": 1.0, "example": examples, "measured": measured_s}[self.compute_per]
+        amounts = np.broadcast_to(np.asarray(amount, np.float64), len(nodes))
         invalid = ~((amounts >= 0) & (amounts < inf))
         if invalid.any():
             raise PlanError(
@@ -220,11 +220,11 @@ class Network:
         return np.maximum(seconds, relayed)
 
     def _direct_latency(self, senders: Ints, receivers: Ints, round: int) -> Floats:
-        given = self.latency_s
-        if isinstance(given, np.ndarray) and given.ndim == 2:
-            seconds = given[senders, receivers]
-        elif callable(given):
-            seconds = _checked("latency_s", np.asarray(given(senders, receivers), np.float64))
+        latency = self.latency_s
+        if isinstance(latency, np.ndarray) and latency.ndim == 2:
+            seconds = latency[senders, receivers]
+        elif callable(latency):
+            seconds = _checked("latency_s", np.asarray(latency(senders, receivers), np.float64))
         else:
             ends = self._of_nodes("latency_s", np.concatenate([senders, receivers]))
             seconds = ends[: len(senders)] + ends[len(senders) :]
@@ -243,8 +243,8 @@ class Network:
 
     @property
     def _has_pair_latencies(self) -> bool:
-        given = self.latency_s
-        return callable(given) or (np.ndim(given) == 2 and np.size(given) > 1)  # type: ignore[arg-type]
+        latency = self.latency_s
+        return callable(latency) or (np.ndim(latency) == 2 and np.size(latency) > 1)  # type: ignore[arg-type]
 
     def relay_s(self, num_bytes: float) -> float:
         """Return the seconds in which so many bytes pass the relay; 0 if there is none."""
@@ -268,12 +268,12 @@ class Network:
         return self.availability.online(nodes, time_s, self.seed)
 
     def _of_nodes(self, name: str, nodes: Ints) -> Floats:
-        given = getattr(self, name)
-        if isinstance(given, np.ndarray):
-            return given[nodes]
-        if _is_distribution(given):
-            return _checked(name, given.draw(*uniforms(self.seed, name, nodes)), nodes)
-        return np.full(len(nodes), float(given))
+        quantity = getattr(self, name)
+        if isinstance(quantity, np.ndarray):
+            return quantity[nodes]
+        if _is_distribution(quantity):
+            return _checked(name, quantity.draw(*uniforms(self.seed, name, nodes)), nodes)
+        return np.full(len(nodes), float(quantity))
 
     @classmethod
     def lan(cls, **changes: Any) -> Network:
@@ -297,21 +297,24 @@ class Network:
         On average they are online for ten minutes, then offline for one. Compute times vary by
         20 %.
         """
-        more = {"availability": OnOff(600, 60), "compute_jitter": LogNormal(1.0, 0.2)}
-        return _example(more | changes, 0.025, LogNormal(1.25e6, 0.7), LogNormal(5e6, 0.7))
+        defaults = {"availability": OnOff(600, 60), "compute_jitter": LogNormal(1.0, 0.2)}
+        return _example(defaults | changes, 0.025, LogNormal(1.25e6, 0.7), LogNormal(5e6, 0.7))
 
 
 def chances(
     network: Network, pairs: Sequence[tuple[int, int]], number: int
 ) -> Iterator[tuple[float, bool]]:
-    """Return the latency of a transfer for each (sender, receiver), and whether it is lost."""
+    """Draw the latency and whether it is lost for a transfer of each (sender, receiver).
+
+    ``number`` selects the random numbers; it is a round, possibly with an offset.
+    """
     senders, receivers = np.array(pairs, np.int64).reshape(-1, 2).T
     latency = network.latency(senders, receivers, number).tolist()
     return zip(latency, network.lost(senders, receivers, number).tolist(), strict=True)
 
 
 def cutting_on(network: Network, nodes: Collection[int], sent_bytes: int) -> Cutting:
-    """Return the cutting at which a deployment arrives if these nodes send so many bytes."""
+    """Return how a deployment would split models into parts if these nodes send so many bytes."""
     upload, _ = network.rates(np.fromiter(nodes, np.int64))
     relay_share = (network.relay_bytes_per_s or inf) / max(1, len(nodes))
     return Cutting(sent_bytes=sent_bytes, line_rate=float(upload.min(initial=relay_share)))
@@ -322,25 +325,25 @@ def _example(changes: dict[str, Any], latency_s: float, up: Quantity, down: Quan
     return replace(network, **changes)
 
 
-def _is_distribution(given: object) -> bool:
-    return callable(getattr(given, "draw", None))
+def _is_distribution(quantity: object) -> bool:
+    return callable(getattr(quantity, "draw", None))
 
 
-def _as_quantity(name: str, given: Any) -> Latency:
+def _as_quantity(name: str, spec: Any) -> Latency:
     """Return a checked quantity: a float, the distribution or callable, or a read-only array.
 
     An array has one value for each node or, for latencies, for each pair.
     """
-    if _is_distribution(given) or (callable(given) and name == "latency_s"):
-        return given  # type: ignore[no-any-return]
+    if _is_distribution(spec) or (callable(spec) and name == "latency_s"):
+        return spec  # type: ignore[no-any-return]
     try:
-        values = np.array(given, dtype=np.float64)
+        values = np.array(spec, dtype=np.float64)
     except (TypeError, ValueError):
         values = np.array(nan)
     if not values.ndim:
-        if not isinstance(given, int | float | np.integer | np.floating):
+        if not isinstance(spec, int | float | np.integer | np.floating):
             raise PlanError(
-                f"{name} must be a number, one number per node, or a distribution, got {given!r}."
+                f"{name} must be a number, one number per node, or a distribution, got {spec!r}."
             )
         return float(_checked(name, values[None])[0])
     square = values.ndim == 2 and values.shape[0] == values.shape[1] and name == "latency_s"
@@ -355,9 +358,9 @@ def _checked(name: str, values: Floats, nodes: Ints | None = None) -> Floats:
     """Return the values; raise ``PlanError``, which names the first invalid one."""
     good = values > 0 if name in RATES else (values >= 0) & (values < inf)
     if not good.all():
-        place = tuple(int(index) for index in np.argwhere(~good)[0])
-        whose = place[0] if nodes is None else int(nodes[place[0]])
-        where = f" of node {whose}" if values.size > 1 or nodes is not None else ""
+        position = tuple(int(index) for index in np.argwhere(~good)[0])
+        node = position[0] if nodes is None else int(nodes[position[0]])
+        where = f" of node {node}" if values.size > 1 or nodes is not None else ""
         allowed = "above 0 bytes per second" if name in RATES else "a finite number of at least 0"
-        raise PlanError(f"{name}{where} must be {allowed}, got {float(values[place])!r}.")
+        raise PlanError(f"{name}{where} must be {allowed}, got {float(values[position])!r}.")
     return values

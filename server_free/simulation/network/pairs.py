@@ -1,4 +1,7 @@
-"""Mappings over pairs of slots, which stay small if thousands of nodes average the same models."""
+"""Compact mappings for a simulated round's outcome: when models arrived, and which were missing.
+
+They are keyed by pairs of slots, but stay small if thousands of nodes average the same models.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class Average(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ArrivalTimes(Mapping[Pair, float]):
-    """``Step.arrivals``: a model that has not come ``direct`` has come in the reader's average."""
+    """``Step.arrivals``: a model arrived at its ``direct`` time, or with the reader's average."""
 
     direct: Mapping[Pair, float]
     averages: Mapping[int, Average]
@@ -42,8 +45,8 @@ class ArrivalTimes(Mapping[Pair, float]):
             yield from ((reader, source) for source in sorted(average.slots))
 
     def __len__(self) -> int:
-        whole = sum(reader not in self.averages for reader, _ in self.direct)
-        return whole + sum(len(average.slots) for average in self.averages.values())
+        num_direct = sum(reader not in self.averages for reader, _ in self.direct)
+        return num_direct + sum(len(average.slots) for average in self.averages.values())
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -1,4 +1,8 @@
-"""The averages in parts, or the secure sums, that the rounds of a timeline begin with."""
+"""Sets up the simulated all-reduces and secure sums with which a timeline's rounds begin.
+
+Either is an *exchange*: a group of slots computes one average together, instead of each slot
+fetching whole models. The timeline asks here for their arrival times and missing models.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +39,15 @@ class SlotBytes(NamedTuple):
 
 @dataclass(slots=True)
 class PlannedAverages:
-    """The exchanges of the rounds in progress; ``whole_bytes`` is as in :class:`.Timeline`."""
+    """The exchanges of the rounds in progress.
+
+    ``whole_bytes`` is the size of an uncompressed model, or 0 to disable the all-reduce.
+    """
 
     whole_bytes: int
     speeds: KnownSpeeds
     is_final: bool = True
-    """False if the plan's last round is only that before a pause."""
+    """False if the plan's last round is followed by a pause, not by the end of the run."""
     _by_round: dict[int, dict[int, Exchange]] = field(default_factory=dict)  # then by slot
 
     def emptied(self, speeds: KnownSpeeds) -> PlannedAverages:
@@ -48,14 +55,14 @@ class PlannedAverages:
         return PlannedAverages(self.whole_bytes, speeds, self.is_final)
 
     def add(
-        self, plan: Plan, clock: Clock, before: RoundJobs, round: RoundJobs, sizes: SlotBytes
+        self, plan: Plan, clock: Clock, previous: RoundJobs, round: RoundJobs, sizes: SlotBytes
     ) -> dict[int, Exchange]:
         """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
         averages = self._by_round[round.number] = {}
-        is_last = before.number == plan.num_rounds
-        if not self.whole_bytes or (is_last and not plan._is_global(before.number)):
+        is_last = previous.number == plan.num_rounds
+        if not self.whole_bytes or (is_last and not plan._is_global(previous.number)):
             return averages
-        holders = [job.node.node for job in before.jobs.values()]
+        holders = [job.node.node for job in previous.jobs.values()]
         cutting = cutting_on(clock.network, holders, max(sizes.exact))
         is_uncompressed = max(sizes.model) >= max(sizes.exact)
         for slot in round.jobs:
@@ -64,32 +71,32 @@ class PlannedAverages:
             if slots := parts.group(
                 plan,
                 slot,
-                before.number,
+                previous.number,
                 self.whole_bytes,
                 cutting,
                 is_uncompressed=is_uncompressed,
             ):
                 num_parts = parts.count_in_group(len(slots), self.whole_bytes, cutting)
-                averages |= self._of_group(plan, clock, slots, num_parts, before, round, sizes)
+                averages |= self._of_group(plan, clock, slots, num_parts, previous, round, sizes)
         return averages
 
     def add_secure(
         self,
         clock: Clock,
-        before: RoundJobs,
+        previous: RoundJobs,
         round: RoundJobs,
         sizes: SlotBytes,
         secure: SumSizes,
-        played: SumEnd | None,
+        sum_end: SumEnd | None,
     ) -> dict[int, Exchange]:
-        """Do the same for a secure run; the sums may have been ``played`` already."""
-        holders = {slot: job.node for slot, job in before.jobs.items()}
+        """Like :meth:`add` for a secure run; ``sum_end`` is given if the sums ran already."""
+        holders = {slot: job.node for slot, job in previous.jobs.items()}
         members = {
             s: GroupMember(s, holders.get(s), round.jobs.get(s), sizes.model[s], sizes.own[s])
             for s in sorted({*holders, *round.jobs})
         }
-        messages = Messages(clock, before.number, round.secure)
-        average = SecureAverage(messages, secure, members, max(sizes.exact), played)
+        messages = Messages(clock, previous.number, round.secure)
+        average = SecureAverage(messages, secure, members, max(sizes.exact), sum_end)
         self._by_round[round.number] = dict.fromkeys(members, average)
         return self._by_round[round.number]
 
@@ -116,21 +123,19 @@ class PlannedAverages:
     def transfer_s(self, round: int) -> dict[int, float]:
         """Return slot -> :meth:`.TreeAverage.transfer_s` of its exchange before ``round``."""
         averages = self.before(round)
-        seconds = {one: one.transfer_s() for one in set(averages.values())}
-        return {slot: seconds[one] for slot, one in averages.items()}
+        seconds = {average: average.transfer_s() for average in set(averages.values())}
+        return {slot: seconds[average] for slot, average in averages.items()}
 
     def repeated_s(self, round: int) -> float:
         """Return the longest :meth:`.TreeAverage.repeated_s` of the exchanges before ``round``."""
         averages = set(self.before(round).values())
-        return max(
-            (one.repeated_s() for one in averages if isinstance(one, TreeAverage)), default=0
-        )
+        return max((a.repeated_s() for a in averages if isinstance(a, TreeAverage)), default=0)
 
     def arrivals(self, round: int, readers: Sequence[Job]) -> Mapping[Pair, float]:
         """Return ``Step.arrivals`` for these jobs of a round."""
         by_slot = self.before(round)
-        whole = (one for job in readers if job.slot not in by_slot for one in job.inputs)
-        direct = {(one.reader.slot, one.slot): one.arrived for one in whole}
+        transfers = (t for job in readers if job.slot not in by_slot for t in job.inputs)
+        direct = {(t.reader.slot, t.slot): t.arrived for t in transfers}
         direct = {pair: seconds for pair, seconds in direct.items() if not isnan(seconds)}
         if not by_slot:
             return direct
@@ -146,7 +151,7 @@ class PlannedAverages:
             if average := self.of(round, job.slot):
                 reasons = average.missing(job.slot)
             else:
-                reasons = {one.slot: one.reason for one in job.inputs if one.reason}
+                reasons = {t.slot: t.reason for t in job.inputs if t.reason}
             if reasons:
                 by_reader[job.slot] = reasons
         return MissingEdges(round - 1, by_reader)
@@ -157,26 +162,26 @@ class PlannedAverages:
         clock: Clock,
         slots: Sequence[int],
         num_parts: int,
-        before: RoundJobs,
+        previous: RoundJobs,
         round: RoundJobs,
         sizes: SlotBytes,
     ) -> dict[int, TreeAverage]:
         members = [
-            GroupMember(s, before.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.own[s])
+            GroupMember(s, previous.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.own[s])
             for s in slots
         ]
         exact = max(sizes.exact[slot] for slot in slots)
-        sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
+        sent = ceil(fmean([m.model_bytes for m in members if m.model_bytes] or [0]))
         # An algorithm with state would keep a codec's error, and so would the final model.
         is_final = self.is_final and round.number > plan.num_rounds
         is_exact = plan.algorithm._gossip_needs_exact_mean or is_final
-        is_exact = is_exact or plan._averages(before.number)
+        is_exact = is_exact or plan._averages(previous.number)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))
         # Nodes that return fetch the averages too, unless peers keep those only for the owners.
-        readers = {place for place, member in enumerate(members) if member.reader}
-        if plan._is_global(before.number) and (top.children or not readers <= set(top.owners)):
-            returned = (job for slot, job in round.jobs.items() if slot not in before.jobs)
+        readers = {index for index, member in enumerate(members) if member.reader}
+        if plan._is_global(previous.number) and (top.children or not readers <= set(top.owners)):
+            returned = (job for slot, job in round.jobs.items() if slot not in previous.jobs)
             group = group._replace(guests=[GroupMember(job.slot, None, job, 0) for job in returned])
-        average = TreeAverage(clock, group, top, before.number, clock.count_down)
+        average = TreeAverage(clock, group, top, previous.number, clock.count_down)
         return {member.slot: average for member in (*members, *group.guests)}

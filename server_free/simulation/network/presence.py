@@ -1,4 +1,4 @@
-"""Keeps track of which nodes are online, and finds the next time at which enough of them are."""
+"""Tracks which simulated nodes are online, and finds the next time at which enough of them are."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ class Presence:
         """Return the earliest time after the last call at which a node may come or go."""
         return float(self._until.min(initial=inf))
 
-    def time_with(self, wanted: int, time_s: float) -> float:
+    def time_with(self, min_nodes: int, time_s: float) -> float:
         """Return the first time from ``time_s`` on with this many nodes online, or infinity."""
         polls = 0
         while time_s < inf and polls < MAX_POLLS:
             count = self.at(time_s).sum()
-            if count >= wanted:
+            if count >= min_nodes:
                 return time_s
             polls += bool(count)
             time_s = self.next_change()

@@ -1,4 +1,4 @@
-"""Plays some rounds of a finished run again, with and without overlap, to advise on that option.
+"""Advises on ``overlap`` (training while fetching) by simulating a finished run's rounds again.
 
 The clock replays up to 17 rounds with and without overlap, and runs no client. It assumes that
 outages and the server cost each round what they did in the run.
@@ -21,7 +21,7 @@ _MOST_ROUNDS, _MOST_STEPS = 17, 20_000
 
 
 def affordable_rounds(plan: Plan) -> int:
-    """Return how many rounds of a plan the clock plays in about a second."""
+    """Return how many rounds of a plan the clock simulates in about a second."""
     steps = plan.num_slots * (1 + fetches_per_node(replace(plan, live=()), 1))
     return int(_MOST_STEPS / steps)
 
@@ -46,8 +46,8 @@ def replayed_advice(
     network = replace(network, availability=None, message_s=0.0, server_bytes_per_s=None)
     count = min(len(times), _MOST_ROUNDS, max(2, affordable_rounds(plan)))
 
-    def pace_s(of: Plan) -> float:
-        timeline = new_timeline(network, replace(of, live=()))
+    def pace_s(candidate: Plan) -> float:
+        timeline = new_timeline(network, replace(candidate, live=()))
         ends = [timeline.play(round).seconds for round in range(1, count + 1)]
         return (ends[-1] - ends[0]) / (count - 1)
 

@@ -1,9 +1,10 @@
-"""The secure sums of a round on a simulated clock; :mod:`...secure.protocol` has their steps.
+"""Simulates the time and traffic of a round's secure aggregation (masked sums among the nodes).
 
-They begin when the last member has trained or is given up. In each step, all members send to all,
-and the next one begins when all have their messages. A lost message is sent again after the
-timeout. A member that is given up costs that timeout, and the others begin the current sum anew,
-unless it was in the first or the last step. The time for computing masks is not counted.
+:mod:`flwr_gossip.addons.secure.protocol` defines the steps. The sums begin when the last member has
+trained or is given up. In each step, all members send to all, and the next step begins when all
+have their messages. A lost message is sent again after the timeout. A member that is given up costs
+that timeout, and the others restart the current sum, unless that happened in the first or the last
+step. The time for computing masks is not counted.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ _MAX_TRIES = 20
 
 
 class SumEnd(NamedTuple):
-    """The nodes whose inputs count, if there are enough, and those that stayed to the end."""
+    """The outcome of a round's secure sums.
+
+    The inputs of ``members`` count, unless ``is_skipped``. ``holders`` stayed to the end.
+    """
 
     members: frozenset[int]
     holders: frozenset[int]
@@ -40,7 +44,10 @@ class SumEnd(NamedTuple):
 
 
 class SumWork(NamedTuple):
-    """The sums of a round with ``num_planned`` nodes, of which some have a model to add."""
+    """The inputs to the sums of a round with ``num_planned`` nodes.
+
+    Only the nodes ``with_model`` have a model to add, and only those in ``hiding`` a real input.
+    """
 
     sizes: SumSizes
     body_bytes: int
@@ -58,7 +65,7 @@ class SumWork(NamedTuple):
 
 @dataclass(slots=True)
 class Messages:
-    """Plays the transfers of a ``round``, and repeats lost ones; each is added to ``transfers``."""
+    """Simulates the transfers of a round, retries lost ones, and adds each to ``transfers``."""
 
     clock: Clock
     round: int
@@ -84,7 +91,7 @@ class Messages:
 
         network = self.clock.network
         draw = self.round + step * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
-        drawn = chances(network, [(one.node, other.node) for one, other in pairs], draw)
+        drawn = chances(network, [(src.node, dst.node) for src, dst in pairs], draw)
         # A member may have no job in the next round, or lose it while the others still need it.
         readers = {node: Job(RoundJobs(0), 0, node, 0.0) for node in {pair[1] for pair in pairs}}
         for (sender, receiver), (seconds, fails) in zip(pairs, drawn, strict=True):
@@ -97,7 +104,7 @@ class Messages:
 
 @dataclass(slots=True)
 class SimulatedSum:
-    """Plays the sums of the ``nodes`` that are there; ``transfer_s`` is the time of their parts."""
+    """Simulates the sums of the available ``nodes``; ``transfer_s`` is the time of their parts."""
 
     messages: Messages
     nodes: Mapping[int, Node]
@@ -113,23 +120,23 @@ class SimulatedSum:
     def _steps(self) -> Generator[tuple[frozenset[int], Step, int], frozenset[int], SumEnd]:
         """Yield the members, the step and its bytes; receive the members lost in that step."""
         work, members = self.work, frozenset(self.nodes)
-        counted = members
+        included = members
         for number in range(len(self._sums(members))):
             for _ in range(ATTEMPTS):
                 for step in self._sums(members)[number]:
                     if self._are_too_few(members):
                         return SumEnd(members, members, is_skipped=True)
-                    counted = members
+                    included = members
                     members -= yield members, step, self._sums(members)[number][step]
-                    if members != counted and step not in (Step.HELLO, Step.RELEASE):
+                    if members != included and step not in (Step.HELLO, Step.RELEASE):
                         break
                 else:
                     break
             else:
                 return SumEnd(frozenset(), members, is_skipped=True)
-            if len(counted - members) > 1:  # a sum can be opened without one member's release
+            if len(included - members) > 1:  # a sum can be opened without one member's release
                 return SumEnd(frozenset(), members, is_skipped=True)
-        return SumEnd(counted, members.intersection(work.with_model))
+        return SumEnd(included, members.intersection(work.with_model))
 
     def _sums(self, members: Collection[int]) -> list[StepBytes]:
         return self.work.sizes.of_training(max(1, len(members)), self.work.body_bytes)
@@ -169,20 +176,21 @@ class SimulatedSum:
 
 @dataclass(slots=True, eq=False)
 class SecureAverage:
-    """Takes the place of a :class:`.TreeAverage`: the sums, and then the mean for those without it.
+    """A round's secure sums, after which readers without the mean fetch it.
 
-    The ``model_bytes`` of the ``members`` are those of their updates, and 0 without a model. If the
-    sums were played before, as in a pause, their ``end`` is given.
+    A timeline uses this instead of a :class:`.TreeAverage`. A member's ``model_bytes`` is the size
+    of its update, and 0 without a model. If the sums were simulated already, as in a pause, their
+    ``end`` is given.
     """
 
     messages: Messages
     sizes: SumSizes
     members: Mapping[int, GroupMember]
-    """By slot; also those that have only a reader."""
+    """By slot, including slots that have only a reader."""
     mean_bytes: int
     end: SumEnd | None = None
     direct: dict[Pair, float] = field(default_factory=dict)
-    """No reader gets a single model."""
+    """Always empty, since no reader gets an individual model."""
     _trained: dict[int, bool] = field(default_factory=dict)
     _sum: SimulatedSum | None = None
     _begun: dict[int, None] = field(default_factory=dict)
@@ -193,7 +201,7 @@ class SecureAverage:
     def offer(self, slot: int, is_trained: bool) -> None:
         """Take note that a slot's training has ended; after the last one, the sums begin."""
         self._trained[slot] = is_trained
-        holders = {slot: one.holder for slot, one in self.members.items() if one.holder}
+        holders = {slot: m.holder for slot, m in self.members.items() if m.holder}
         if len(self._trained) < len(holders) or self._sum or self.end:
             return
         nodes = {node.node: node for slot, node in holders.items() if self._trained[slot]}
@@ -215,12 +223,12 @@ class SecureAverage:
 
     def average(self, slot: int) -> Average:
         """Return the average that the reader of a slot has got."""
-        held = {slot for slot, one in self.members.items() if one.holder}
-        return Average(self._ended_at[slot], held - self.missing(slot).keys())
+        occupied = {slot for slot, m in self.members.items() if m.holder}
+        return Average(self._ended_at[slot], occupied - self.missing(slot).keys())
 
     def missing(self, slot: int) -> Mapping[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
-        holders = {slot: one.holder.node for slot, one in self.members.items() if one.holder}
+        holders = {slot: m.holder.node for slot, m in self.members.items() if m.holder}
         if slot in self._cut_off:
             return dict.fromkeys(holders, self._cut_off[slot])
         if self._absent is None:  # one mapping for all readers
@@ -263,8 +271,8 @@ class SecureAverage:
             self._arrive(slot, "sender offline")
         elif slot not in self._ended_at:
             # The state of a server optimizer, which each node of the round has.
-            is_new = all(one.holder is not reader.node for one in self.members.values())
-            size = self.mean_bytes + is_new * max(one.own_bytes for one in self.members.values())
+            is_new = all(m.holder is not reader.node for m in self.members.values())
+            size = self.mean_bytes + is_new * max(m.own_bytes for m in self.members.values())
             self.messages.send([(sources[0], reader.node)], size, 0, ended)
 
     def _arrive(self, slot: int, reason: str = "") -> None:

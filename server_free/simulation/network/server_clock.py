@@ -1,4 +1,8 @@
-"""The clock of a training with a server: each message is a download, a job and an upload."""
+"""Discrete-event simulation of server-based training, such as FedAvg.
+
+Each message to a node is a round trip: a download, a training job and an upload. The clock for
+``serverless`` runs shares the base class :class:`WaitingClock`.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,7 @@ class WaitingClock(Clock):
         lost = self.network.lost
         return lost(server, devices, round).tolist(), lost(devices, server, round).tolist()
 
-    def await_nodes(self, wanted: int) -> None:
+    def await_nodes(self, min_nodes: int) -> None:
         """Advance until this many nodes are online; raise ``NoNodesLeft`` if they do not come."""
         time = self.now
         for _ in range(MAX_POLLS):
@@ -127,22 +131,22 @@ class WaitingClock(Clock):
                 self.run_until(time)  # raises OutOfTime
             if time == inf:
                 break
-            if self.online(time).sum() >= wanted:
-                began = self.now
+            if self.online(time).sum() >= min_nodes:
+                started_at = self.now
                 self.run_until(time)
-                self.waited_s += (time - began) * (wanted > 1)
+                self.waited_s += (time - started_at) * (min_nodes > 1)
                 return
             time = max(time + 1.0, self._presence.next_change())  # Flower looks once a second
         how_long = "again" if time == inf else f"in the next {time_text(time - self.now)}"
         raise NoNodesLeft(
             f"after {time_text(self.now)} of simulated time the server waits for more nodes, but "
-            f"{wanted} of {len(self._devices)} are never online at once {how_long}. Lower the "
+            f"{min_nodes} of {len(self._devices)} are never online at once {how_long}. Lower the "
             "strategy's minimum numbers of nodes."
         )
 
 
 class ServerClock(WaitingClock):
-    """Plays exchanges, and calls ``on_end`` with each when the server has its reply or gives up.
+    """Simulates round trips, and calls ``on_end`` when the server has a reply or gives up on it.
 
     Like a SuperNode, a node fetches its next message only when it is done with the one before, even
     if nobody waits for that reply any more. Like a SuperLink, the server does not hand out a
@@ -160,79 +164,79 @@ class ServerClock(WaitingClock):
         self._on_end = on_end
         self._queues: dict[int, deque[RoundTrip]] = {}  # by node, which works on the first one
 
-    def send(self, exchanges: Sequence[RoundTrip]) -> None:
-        """Send messages now. Their order matters only among those to the same node."""
+    def send(self, trips: Sequence[RoundTrip]) -> None:
+        """Send messages now. Their order matters only among messages to the same node."""
         if self.is_out_of_time:
             raise OutOfTime
-        exchanges = sorted(exchanges, key=lambda one: one.node)
+        trips = sorted(trips, key=lambda trip: trip.node)
         network, server = self.network, self._server
-        nodes = np.array([one.node for one in exchanges], np.int64)
-        examples, measured = np.array([(one.examples, one.measured_s) for one in exchanges]).T
+        nodes = np.array([trip.node for trip in trips], np.int64)
+        examples, measured = np.array([(trip.examples, trip.measured_s) for trip in trips]).T
         seconds = network.training_seconds(nodes, self.round, examples, measured).tolist()
         latency = network.server_latency(nodes, self.round).tolist()
         lost_down, lost_up = self.lost(nodes.tolist(), self.round)
-        devices = [self._devices[one.node] for one in exchanges]
+        devices = [self._devices[trip.node] for trip in trips]
         self.nodes.update_online([node for node in devices if node.next_change <= self.now])
         round = RoundJobs(self.round)
         self.round += 1
-        for i, (one, node) in enumerate(zip(exchanges, devices, strict=True)):
+        for i, (trip, node) in enumerate(zip(trips, devices, strict=True)):
             reader = Job(round, i, server, 0.0)
-            down = Transfer(server, node, one.message_bytes + network.overhead_bytes, reader, i)
-            up = Transfer(node, server, one.reply_bytes + network.overhead_bytes, reader, i)
+            down = Transfer(server, node, trip.message_bytes + network.overhead_bytes, reader, i)
+            up = Transfer(node, server, trip.reply_bytes + network.overhead_bytes, reader, i)
             # Nodes poll out of step, so their downloads begin within one interval. The rest of
             # message_s comes after the upload.
-            before_s = min(network.message_s, _NODE_POLL_S) * (i + 0.5) / len(exchanges)
+            before_s = min(network.message_s, _NODE_POLL_S) * (i + 0.5) / len(trips)
             down.latency, down.fails = latency[i] + before_s, lost_down[i]
             up.latency, up.fails = latency[i], lost_up[i]
-            down.then = partial(self._train, seconds[i] * one.trains)
+            down.then = partial(self._train, seconds[i] * trip.trains)
             up.then = partial(self._reply, network.message_s - before_s)
-            one.transfers = down, up
-            queue = self._queues.setdefault(one.node, deque())
-            queue.append(one)
+            trip.transfers = down, up
+            queue = self._queues.setdefault(trip.node, deque())
+            queue.append(trip)
             if len(queue) == 1:
-                self._download(one)
+                self._download(trip)
 
-    def _download(self, exchange: RoundTrip) -> None:
-        if self.now < exchange.expires:
-            self.fetch(exchange.transfers[0])
+    def _download(self, trip: RoundTrip) -> None:
+        if self.now < trip.expires:
+            self.fetch(trip.transfers[0])
         else:
-            self._end(exchange, TOO_LATE)
+            self._end(trip, TOO_LATE)
 
     def _train(self, seconds: float, down: Transfer) -> None:
-        exchange = self._queues[down.receiver.node][0]
+        trip = self._queues[down.receiver.node][0]
         if down.reason:
-            self._end(exchange, LOST_MESSAGE if down.reason == "lost" else OFFLINE)
+            self._end(trip, LOST_MESSAGE if down.reason == "lost" else OFFLINE)
         else:
-            exchange.job = down.reader.round.add(down.slot, down.receiver, seconds)
-            self.schedule(exchange.job)
+            trip.job = down.reader.round.add(down.slot, down.receiver, seconds)
+            self.schedule(trip.job)
 
     def _upload(self, job: Job) -> None:
-        exchange = self._queues[job.node.node][0]
+        trip = self._queues[job.node.node][0]
         del job.round.jobs[job.slot]  # or else they would form a cycle that holds all of the round
         if not job.trained:
-            self._end(exchange, OFFLINE)
-        elif self.now > exchange.expires:
-            self._end(exchange, TOO_LATE)
+            self._end(trip, OFFLINE)
+        elif self.now > trip.expires:
+            self._end(trip, TOO_LATE)
         else:
-            self.fetch(exchange.transfers[1])
+            self.fetch(trip.transfers[1])
 
     def _reply(self, after_s: float, up: Transfer) -> None:
-        exchange = self._queues[up.sender.node][0]
+        trip = self._queues[up.sender.node][0]
         if up.reason:
-            self._end(exchange, LOST_REPLY if up.reason == "lost" else OFFLINE)
+            self._end(trip, LOST_REPLY if up.reason == "lost" else OFFLINE)
         else:
-            self.at(self.now + after_s, self._end, exchange)
+            self.at(self.now + after_s, self._end, trip)
 
-    def _end(self, exchange: RoundTrip, failure: str = "") -> None:
-        exchange.failure = failure or (TOO_LATE if self.now > exchange.expires else "")
-        queue = self._queues[exchange.node]
+    def _end(self, trip: RoundTrip, failure: str = "") -> None:
+        trip.failure = failure or (TOO_LATE if self.now > trip.expires else "")
+        queue = self._queues[trip.node]
         queue.popleft()
         if queue:
             # As an event, not a call: many expired messages would exceed the recursion limit.
             self.at(self.now, self._download, queue[0])
         else:
-            del self._queues[exchange.node]
-        self._on_end(exchange)
+            del self._queues[trip.node]
+        self._on_end(trip)
 
 
 def warn_of_absent_model(waited_s: float) -> None:

@@ -1,9 +1,10 @@
-"""The links of a server and of a relay, which thousands of transfers share as in :mod:`.jobs`.
+"""Simulates how thousands of transfers share the bandwidth of a server's or a relay's link.
 
-:class:`.Flows` updates all transfers of a node whenever one of them begins or ends, which takes
-quadratic time at a server. But all transfers that the server's share limits have the same rate. So
-one counter of the bytes that each of them has got is enough, and a transfer needs an update only
-when the other end becomes its limit, or ceases to be.
+As in :mod:`.jobs`, each transfer gets an equal share. :class:`.Flows` updates all transfers of a
+node whenever one of them begins or ends, which takes quadratic time at a server. But all transfers
+that the server's share limits have the same rate. So one counter of the bytes that each of them has
+got is enough, and a transfer needs an update only when the other end becomes its limit, or ceases
+to be.
 
 A relay forwards the bytes as they come, so its two directions carry the same transfers, and count
 as one. A transfer runs at the smallest of three shares: the sender's, the relay's and the reader's.
@@ -75,12 +76,12 @@ class _Direction:
         self.served = self.served_at(now)
         self.since = now
         self.share = share
-        moved = []
+        switched = []
         while self.limits.entries and self.limits.least() <= share:
-            moved.append(self.limits.pop())
+            switched.append(self.limits.pop())
         while -self.slower.least() > share:
-            moved.append(self.slower.pop())
-        return moved
+            switched.append(self.slower.pop())
+        return switched
 
     def remove(self, transfer: Transfer, now: float) -> None:
         if transfer in self.ends.entries:
@@ -102,10 +103,10 @@ class ServerFlows(Flows):
         self._relay = _Direction() if relay_rate else None
         self._relay_rate = relay_rate or inf
         self._num_relayed = 0
-        self._directions = [one for one in (self._out, self._into, self._relay) if one]
+        self._directions = [d for d in (self._out, self._into, self._relay) if d]
 
     def pause(self, node: Node, now: float) -> None:
-        """Take a device offline: its transfers stall, except those that end at this moment."""
+        """Take a device offline: its transfers stall, unless they end at this moment."""
         for transfer in (*node.out, *node.into):
             direction = self._direction(transfer)
             if direction and (entry := direction.ends.entries.get(transfer)):
@@ -115,7 +116,7 @@ class ServerFlows(Flows):
     def next_end(self, now: float) -> float:
         """Return the time at which the next transfer ends, infinity if none is running."""
         end = super().next_end(now)
-        return min(end, *(one.time_of(one.ends.least()) for one in self._directions))
+        return min(end, *(d.time_of(d.ends.least()) for d in self._directions))
 
     def ended(self, now: float) -> list[Transfer]:
         """Remove and return the transfers that have ended by ``now``, in a reproducible order."""
@@ -148,10 +149,10 @@ class ServerFlows(Flows):
 
     def _divide_bandwidth(self, now: float) -> None:
         server = self._server
-        changed = [one for node in self._up if node is not server for one in node.out]
-        changed += [one for node in self._down if node is not server for one in node.into]
+        changed = [t for node in self._up if node is not server for t in node.out]
+        changed += [t for node in self._down if node is not server for t in node.into]
         self._update_shares()
-        self._update_rates([one for one in changed if not self._direction(one)], now)
+        self._update_rates([t for t in changed if not self._direction(t)], now)
         changed += self._out.change_share(server.up_share, now)
         changed += self._into.change_share(server.down_share, now)
         if self._relay:
@@ -182,13 +183,13 @@ class ServerFlows(Flows):
             direction.slower.put(transfer, -limit)
 
 
-def simultaneous_s(rate: float, others: Floats, size: int) -> Floats:
-    """Return the times of simultaneous transfers between one link and each of the ``others``."""
+def simultaneous_s(rate: float, node_rates: Floats, size: int) -> Floats:
+    """Return the durations of simultaneous transfers from one link to nodes with these rates."""
     hub = Node(-1, rate, rate)
     flows, job = ServerFlows(hub), Job(RoundJobs(0), 0, hub, 0.0)
-    for place, other in enumerate(others.tolist()):
-        flows.start(Transfer(hub, Node(place, other, other), size, job, place), 0.0)
-    times, now = np.zeros(len(others)), 0.0
+    for index, node_rate in enumerate(node_rates.tolist()):
+        flows.start(Transfer(hub, Node(index, node_rate, node_rate), size, job, index), 0.0)
+    times, now = np.zeros(len(node_rates)), 0.0
     while (now := flows.next_end(now)) < inf:
         times[[transfer.slot for transfer in flows.ended(now)]] = now
     return times

@@ -1,4 +1,4 @@
-"""The transfers of a timeline whose nodes do not wait for each other.
+"""Simulates bounded staleness: which models a timeline's nodes fetch if they do not wait.
 
 With ``max_staleness``, a node begins a round with the newest models that exist. If it is slow, it
 first skips the rounds that a neighbour has already trained. This is the rule of a deployment (see
@@ -27,7 +27,8 @@ class StaleFetcher:
         self._max_staleness = max_staleness
         self._last = last
         self._used: dict[MissingEdge, int] = {}
-        self._awaited = defaultdict[Node, list[Transfer]](list)  # they wait for a newer model of it
+        # transfers that wait for a newer model of the node
+        self._awaited = defaultdict[Node, list[Transfer]](list)
         self._waited_s = defaultdict[Node, float](float)  # for models that were not trained
 
     def on(self, clock: Clock) -> StaleFetcher:
@@ -57,10 +58,10 @@ class StaleFetcher:
                 self._fetch_newest(transfer)
 
     def take(self, round: int) -> dict[MissingEdge, int]:
-        """Return the round of each older model that was mixed; forget those before ``round``."""
-        used = self._used
-        self._used = {edge: older for edge, older in used.items() if edge[1] >= round}
-        return used
+        """Return the round of each stale model that was mixed; forget edges before ``round``."""
+        stale = self._used
+        self._used = {edge: older for edge, older in stale.items() if edge[1] >= round}
+        return stale
 
     def _join(self, job: Job) -> None:
         """Fetch the models for a node's next job, or skip the rounds that others have trained."""
@@ -69,10 +70,10 @@ class StaleFetcher:
         newest = max((transfer.sender.newest for transfer in job.inputs), default=0)
         # Only nodes that are slow themselves skip rounds, not those that have waited for them.
         if newest > job.round.number and self._waited_s[job.node] <= self._clock.now / 2:
-            for earlier in tuple(job.node.jobs):
-                if earlier.round.number < min(newest + 1, self._last):
-                    earlier.skipped = True
-                    self._clock.end_job(earlier, trained=False)
+            for queued in tuple(job.node.jobs):
+                if queued.round.number < min(newest + 1, self._last):
+                    queued.skipped = True
+                    self._clock.end_job(queued, trained=False)
         if not job.skipped:
             for transfer in job.inputs:
                 self._fetch_newest(transfer)
@@ -82,25 +83,29 @@ class StaleFetcher:
         reader, sender, round = transfer.reader, transfer.sender, transfer.reader.round.number - 1
         if reader.trained is not None:  # given up while it waited
             return
-        least = round if round == self._last else 1
+        min_round = round if round == self._last else 1
         source = self._clock.rounds[round].jobs[transfer.slot]
         # If the sender has skipped the round, its next model is waited for as in a deployment, but
         # belongs to a later round, so that an older one is mixed.
         more_to_come = source.trained is None or (source.skipped and sender.jobs)
         # Nodes wait only for others that have trained less. So they never wait for each other.
         up_to_date = transfer.receiver.newest == round
-        if more_to_come and up_to_date and sender.newest < max(least, round - self._max_staleness):
+        if (
+            more_to_come
+            and up_to_date
+            and sender.newest < max(min_round, round - self._max_staleness)
+        ):
             transfer.since = self._clock.now
             self._awaited[sender].append(transfer)
             return
-        used = sender.newest if source.trained is None else source.newest
-        if used < least:
+        model_round = sender.newest if source.trained is None else source.newest
+        if model_round < min_round:
             # No node skips a segment's last round, so a reader that lacks it has been offline.
             is_early = more_to_come and round == self._last
             self._clock.mark_missing(transfer, "receiver offline" if is_early else "untrained")
             return
-        if used < round:
-            self._used[reader.slot, round, transfer.slot] = used
+        if model_round < round:
+            self._used[reader.slot, round, transfer.slot] = model_round
         if sender is transfer.receiver:
             self._clock.arrive(transfer)
         else:

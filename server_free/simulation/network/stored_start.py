@@ -1,4 +1,7 @@
-"""The start of a round from the averages of a pause; see :mod:`...stored_averages`.
+"""Simulates the start of a round from the averages that nodes stored during a pause.
+
+If a run pauses to evaluate the average of all nodes, the next round fetches that average instead of
+mixing again. :mod:`...plans.stored_averages` says from which holders.
 
 A real node that gets the average from none of its sources fetches the models of all other holders.
 Here it has their average at once. A slot also keeps its momentum if that transfer fails.
@@ -19,7 +22,7 @@ from .planned_averages import SlotBytes
 
 @dataclass(slots=True)
 class StoredStart:
-    """Brings each job its average. ``missing_models`` is slot -> what the stored average lacks."""
+    """Brings each job its average. ``missing_models`` is slot -> the models missing from it."""
 
     clock: Clock
     previous_jobs: RoundJobs
@@ -28,7 +31,7 @@ class StoredStart:
     unstored: Collection[int]
     missing_models: Mapping[int, Mapping[int, str]]
     missing: dict[int, Mapping[int, str]] = field(default_factory=dict)
-    """Slot -> the models that its job does without, and the reasons."""
+    """Slot -> the models missing from its job's average, and the reasons."""
 
     def begin(self, job: Job) -> None:
         """Let a job fetch the average and its slot's state, unless its node has them."""
@@ -46,14 +49,14 @@ class StoredStart:
         source = sources[0]
 
         def ended(transfer: Transfer) -> None:
-            lacking = self.missing_models[source]
+            missing = self.missing_models[source]
             if transfer.reason:
                 failed[source] = transfer.reason
                 if sources[1:]:
                     self._ask(job, sources[1:], failed)
                     return
-                lacking = {**lacking, **failed}
-            self.missing[job.slot] = lacking
+                missing = {**missing, **failed}
+            self.missing[job.slot] = missing
             self.clock.count_down(job)
 
         self._fetch(job, source, max(self.sizes.exact), ended)
@@ -68,8 +71,8 @@ class StoredStart:
         if sender is job.node:
             clock.at(clock.now, clock.arrive, transfer)
             return
-        link = sender.node, job.node.node
+        pair = sender.node, job.node.node
         ((transfer.latency, transfer.fails),) = chances(
-            clock.network, [link], self.previous_jobs.number
+            clock.network, [pair], self.previous_jobs.number
         )
         clock.at(clock.now, clock.fetch, transfer)

@@ -1,4 +1,4 @@
-"""Predict the time and the traffic of decentralized training on a simulated network.
+"""Predicts the time and the traffic of decentralized training by discrete-event simulation.
 
 There is no barrier between rounds. When a node has finished its earlier round, it fetches the
 models of round t - 1 that its slot mixes in round t. It asks for all at once, and waits for those
@@ -6,16 +6,17 @@ that are still being trained. It trains when all have arrived or are given up. A
 latency, and then the time for its bytes at the rate that :mod:`.jobs` determines. Transfers within
 a node take no time. :mod:`.clock` describes the effect of offline nodes.
 
-Nodes that average exactly share the work, as in a deployment; see :mod:`.tree_average`. After the
-last round, they do so only on a complete graph. They divide the work by the speeds of their lines
-from the segment after their first exchange.
+Nodes that average exactly run an all-reduce, as in a deployment; see :mod:`.tree_average`. After
+the last round, they do so only on a complete graph. They divide the work by the speeds of their
+links from the segment after their first exchange.
 
-With overlap, a node that has published its model of round t - 1 begins to train round t at once,
-or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
-Other nodes see no difference to a shorter training after the transfers, so it is played as one.
+With overlap, a node that has published its model of round t - 1 begins to train round t at once, or
+at the start of the segment. It fetches as above meanwhile, and publishes when both are done. To
+other nodes this looks like a shorter training after the transfers, so it is simulated as one.
 
-Along a contact trace, each round is planned by itself, with the nodes that are online when its
-window begins. The models of the round before travel then, except to a node that has missed it.
+With a contact trace (a record of which moving devices meet when), each round is planned by itself,
+with the nodes that are online when its time window begins. The models of the previous round travel
+then, except to a node that has missed that round.
 
 :mod:`.staleness` describes ``max_staleness``.
 """
@@ -107,7 +108,7 @@ class Step(OldStep):
 
     @property
     def bytes(self) -> int:
-        """Bytes sent by all nodes, including those that did not arrive."""
+        """Bytes sent by all nodes, including bytes that did not arrive."""
         return sum(self.sent.values())
 
     @property
@@ -138,7 +139,7 @@ class Step(OldStep):
 
 
 def untrained_edges(step: Step) -> frozenset[MissingEdge]:
-    """Return those of a step's ``absent_edges`` that the topology has, which are far fewer.
+    """Return the edges in ``step.absent_edges`` that the topology has, which are far fewer.
 
     Along a contact trace, the edges to a slot that has not trained are missing as well.
     """
@@ -166,13 +167,13 @@ class NodeUsage:
 
 
 class Timeline:
-    """Plays a plan on a simulated network, round by round.
+    """Simulates the time and the traffic of a plan on a network, round by round.
 
     Parameters
     ----------
     network : Network
     plan : Plan
-        The plan to play. If it is one of ``Gossip(overlap=True)``, nodes fetch while they train.
+        The plan to simulate. With a plan of ``Gossip(overlap=True)``, nodes fetch while they train.
     model_bytes : int
         Size of one model as it is sent, 0 or more.
     slot_bytes : int (default: 0)
@@ -272,7 +273,7 @@ class Timeline:
         self._rounds = self._clock.rounds
         self._stale_fetcher = StaleFetcher(self._clock, max_staleness)
         self.states: DeviceStates | None = None  # if set, it gets the work of every round
-        self._is_recorded = True  # False for a round that will be played again
+        self._is_recorded = True  # False for a round that will be simulated again
 
     @property
     def plan(self) -> Plan:
@@ -280,7 +281,7 @@ class Timeline:
         return replace(self._plan, live=tuple(self._lives))
 
     def play(self, round: int) -> Step:
-        """Play ``round`` and return its outcome. Rounds must be played in order, from 1.
+        """Simulate ``round`` and return its outcome. Rounds must be played in order, from 1.
 
         Raises
         ------
@@ -296,7 +297,7 @@ class Timeline:
         return self._play(round)
 
     def finish(self) -> Step:
-        """Play the exchange after the last round, and return it as a round without training.
+        """Simulate the exchange after the last round, and return it as a round without training.
 
         The nodes that were active last mix the final models. All rounds must have been played.
         """
@@ -308,9 +309,9 @@ class Timeline:
         return self._play(self._played + 1)
 
     def rounds_within(self, seconds: float) -> int:
-        """Play all rounds, and return how many are over, with their exchange, within a time.
+        """Simulate the run, and return how many rounds end, with their exchange, in ``seconds``.
 
-        The rounds after that are not played.
+        Later rounds are not simulated.
         """
         for round in range(1, self._plan.num_rounds + 1):
             if self.play(round).mixed_s > seconds:  # the exchange after the round before
@@ -333,8 +334,10 @@ class Timeline:
     # --- segments and rounds ------------------------------------------------------------------
 
     def _begin_segment(self, first: int) -> None:
-        before = self._rounds[first - 1]
-        time_s = max(self._ordered_at(first, before.ended_at), (first - 1) * self._gossip_window_s)
+        previous = self._rounds[first - 1]
+        time_s = max(
+            self._ordered_at(first, previous.ended_at), (first - 1) * self._gossip_window_s
+        )
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
         self._last = self._segment_end(first)
         self._averages.speeds.begin_order(first)
@@ -345,11 +348,11 @@ class Timeline:
         self._stale_fetcher.begin_segment(last=min(self._last, self._plan.num_rounds))
         self._round(first)
         # The readers of the previous segment's last models exist only now.
-        for job in before.jobs.values():
+        for job in previous.jobs.values():
             self._publish(job)
 
     def _ordered_at(self, first: int, ended_s: float) -> float:
-        """Return when the nodes have the order for a segment, given the end of the one before."""
+        """Return when the nodes have a segment's order, given the previous segment's end."""
         return ended_s + self._segment_s
 
     def _segment_end(self, first: int) -> int:
@@ -397,9 +400,9 @@ class Timeline:
         self._rounds[number] = round = RoundJobs(number)
         is_final = number > self._plan.num_rounds
         active = enumerate(self._plan.active(number - is_final))
-        held = {slot: node for slot, node in active if node != VACANT}
-        seconds = np.zeros(len(held)) if is_final else self._seconds(held, number)
-        nodes = dict(zip(held, self._clock.nodes.get(list(held.values())), strict=True))
+        holders = {slot: node for slot, node in active if node != VACANT}
+        seconds = np.zeros(len(holders)) if is_final else self._seconds(holders, number)
+        nodes = dict(zip(holders, self._clock.nodes.get(list(holders.values())), strict=True))
         for (slot, node), needed in zip(nodes.items(), seconds.tolist(), strict=True):
             round.add(slot, node, needed)
         self._add_inputs(round)
@@ -414,9 +417,11 @@ class Timeline:
                 average.begin(job.slot)
         return round
 
-    def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
-        """Return the training times of a round; ``held`` is slot -> node."""
-        return self._local_steps * self.network.compute(np.array([*held.values()], np.int64), round)
+    def _seconds(self, holders: Mapping[int, int], round: int) -> Floats:
+        """Return the training times of a round; ``holders`` is slot -> node."""
+        return self._local_steps * self.network.compute(
+            np.array([*holders.values()], np.int64), round
+        )
 
     def _sizes(self, round: int) -> SlotBytes:
         """Return the sizes of what the slots have published in a round."""
@@ -431,31 +436,35 @@ class Timeline:
         """Add the models that the jobs of a round read, according to W of the round before."""
         if round.number == 1:
             return
-        before = self._rounds[round.number - 1]
-        self._gossip_connect_all(before, round, self._sizes(before.number))
-        remote = [one for one in round.transfers if one.sender is not one.receiver]
-        pairs = [(one.sender.node, one.receiver.node) for one in remote]
-        for one, drawn in zip(remote, chances(self.network, pairs, before.number), strict=True):
-            one.latency, one.fails = drawn
+        previous = self._rounds[round.number - 1]
+        self._gossip_connect_all(previous, round, self._sizes(previous.number))
+        remote = [t for t in round.transfers if t.sender is not t.receiver]
+        pairs = [(t.sender.node, t.receiver.node) for t in remote]
+        for transfer, drawn in zip(
+            remote, chances(self.network, pairs, previous.number), strict=True
+        ):
+            transfer.latency, transfer.fails = drawn
 
-    def _gossip_connect_all(self, before: RoundJobs, round: RoundJobs, sizes: SlotBytes) -> None:
-        averages = self._add_averages(before, round, sizes)
-        topology, own_round = self._plan.topology_in(before.number)
+    def _gossip_connect_all(self, previous: RoundJobs, round: RoundJobs, sizes: SlotBytes) -> None:
+        averages = self._add_averages(previous, round, sizes)
+        topology, own_round = self._plan.topology_in(previous.number)
         phase = topology.phase(own_round)
         for slot, job in round.jobs.items():
             if slot in averages:
                 job.pending += 1
             elif (
-                self._gossip_window_s and slot in before.jobs and before.jobs[slot].trained is False
+                self._gossip_window_s
+                and slot in previous.jobs
+                and previous.jobs[slot].trained is False
             ):
-                self._connect(before.jobs, [slot], job, sizes)  # it has missed its contacts
+                self._connect(previous.jobs, [slot], job, sizes)  # it has missed its contacts
             else:
-                self._connect(before.jobs, self._sources(topology, phase, slot), job, sizes)
+                self._connect(previous.jobs, self._sources(topology, phase, slot), job, sizes)
 
     def _add_averages(
-        self, before: RoundJobs, round: RoundJobs, sizes: SlotBytes
+        self, previous: RoundJobs, round: RoundJobs, sizes: SlotBytes
     ) -> dict[int, Exchange]:
-        return self._averages.add(self._plan, self._clock, before, round, sizes)
+        return self._averages.add(self._plan, self._clock, previous, round, sizes)
 
     def _connect(
         self, jobs: Mapping[int, Job], slots: Sequence[int], reader: Job, sizes: SlotBytes
@@ -499,17 +508,17 @@ class Timeline:
         jobs = map(round.jobs.get, range(self._plan.num_slots))
         trained = [job if job and job.trained else None for job in jobs]
         readers = [job for job in round.jobs.values() if job.trained]
-        needed = [one for reader in readers for one in reader.inputs]
+        needed = [t for reader in readers for t in reader.inputs]
         given_up = [job for job in round.jobs.values() if not (job.trained or job.skipped)]
         offline = {job.node.node for job in given_up}
-        offline |= {one.sender.node for one in needed if one.reason == "sender offline"}
-        offline |= {one.receiver.node for one in needed if one.reason == "receiver offline"}
+        offline |= {t.sender.node for t in needed if t.reason == "sender offline"}
+        offline |= {t.receiver.node for t in needed if t.reason == "receiver offline"}
         sent, received = Counter[int](), Counter[int]()
-        for one in round.transfers:
-            if one.sender is not one.receiver and one.sent:
-                sent[one.sender.node] += one.sent
-                if not isnan(one.arrived):
-                    received[one.receiver.node] += one.sent
+        for transfer in round.transfers:
+            if transfer.sender is not transfer.receiver and transfer.sent:
+                sent[transfer.sender.node] += transfer.sent
+                if not isnan(transfer.arrived):
+                    received[transfer.receiver.node] += transfer.sent
         times = [(*job.training, job.start) if job else (nan, nan, nan) for job in trained]
         start, finish, mixed = np.array(times).T
         return Step(

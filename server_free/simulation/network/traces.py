@@ -1,4 +1,4 @@
-"""Read networks and availability traces from CSV files.
+"""Reads a simulated network's node speeds and availability traces from CSV files.
 
 A network file has one line for each node, with the columns of :data:`NETWORK_COLUMNS`. Times are in
 seconds, rates in bytes per second (1 Mbit/s is 125,000; ``inf`` for no limit)::
@@ -89,7 +89,7 @@ def read_availability(path: str | PathLike[str]) -> OnlineTrace:
         return OnlineTrace(intervals)
     except PlanError:  # only overlaps are left; looking for their line now saves memory above
         pairs = ((node, *pair) for node in intervals for pair in pairwise(sorted(intervals[node])))
-        node, _, later = next(one for one in pairs if one[2][0] < one[1][1])
+        node, _, later = next(pair for pair in pairs if pair[2][0] < pair[1][1])
     *_, row = (r for r in table if _node(r) == node and r.number("from_s") == later[0])
     raise row.error("from_s", "times that do not overlap those of the node's other lines")
 

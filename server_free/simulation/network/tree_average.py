@@ -1,8 +1,10 @@
-"""An exact average in parts on a simulated clock, for planned runs and for ordered ones.
+"""Simulates the time and traffic of a hierarchical all-reduce, in planned and server-directed runs.
 
-:mod:`.tree_steps` says what each member fetches. There is no barrier between these steps. All parts
-that a step gets from one node are one transfer, and partial sums travel without a codec. A member
-that is given up while it fetches, or while others wait for it, does no further work.
+Models are split into parts, and each part is reduced along its own tree. :mod:`.tree_steps` says
+what each member of the group fetches, and this module turns that into transfers on the clock. There
+is no barrier between the steps. All parts that a step gets from one node are one transfer, and
+partial sums travel without a codec. A member that is given up while it fetches, or while others
+wait for it, does no further work.
 """
 
 from __future__ import annotations
@@ -29,14 +31,14 @@ DRAWS_PER_TRY, DRAWS_PER_STEP = 1 << 26, 1 << 20
 """Added to a round, so that repeated transfers and its other steps get other random numbers."""
 
 _OWN = -1
-"""In the place of a part: the arrays that only the next holder of a slot fetches."""
+"""A pseudo part index for the arrays that only the next holder of a slot fetches."""
 
 _KEPT_ORDERS = 3
-"""A timeline is at most this many orders ahead of a round whose exchange is played again."""
+"""A timeline is at most this many orders ahead of a round whose exchange is simulated again."""
 
 
 class GroupMember(NamedTuple):
-    """A slot of a group.
+    """One slot of a group that averages together.
 
     Attributes
     ----------
@@ -70,7 +72,7 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class KnownSpeeds:
-    """The speeds of the lines as the ServerApp knows them from the reports of earlier orders."""
+    """The nodes' link speeds as the ServerApp knows them from the reports of earlier orders."""
 
     _rates: dict[int, float] = field(default_factory=dict)
     _orders: tuple[tuple[int, dict[int, float]], ...] = ((0, {}),)  # by their first round
@@ -88,19 +90,19 @@ class KnownSpeeds:
         return speeds.unusual(self._rates)
 
     def begin_order(self, first: int) -> None:
-        """Use all exchanges so far from round ``first`` on."""
-        earlier = [order for order in self._orders if order[0] < first]
-        self._orders = (*earlier[-_KEPT_ORDERS:], (first, self.latest()))
+        """Begin an order at round ``first``, which uses the speeds from all exchanges so far."""
+        previous = [order for order in self._orders if order[0] < first]
+        self._orders = (*previous[-_KEPT_ORDERS:], (first, self.latest()))
 
     def in_order(self, round: int) -> dict[int, float]:
         """Return the speeds that go with the order that has ``round``."""
-        return next((one for first, one in reversed(self._orders) if first <= round), {})
+        return next((by_node for first, by_node in reversed(self._orders) if first <= round), {})
 
     def tree(self, group: Group, round: int) -> Subgroup:
         """Return the trees of a group that averages in the order that has ``round``."""
-        known = self.in_order(round)
+        by_node = self.in_order(round)
         readers = (member.reader for member in group.members)
-        of_members = tuple(known.get(job.node.node, 1.0) if job else 0.0 for job in readers)
+        of_members = tuple(by_node.get(job.node.node, 1.0) if job else 0.0 for job in readers)
         return trees.tree(of_members, group.num_parts)
 
 
@@ -114,7 +116,7 @@ class _Fetch:
 
 
 class _Request(NamedTuple):
-    """One transfer of a fetch; ``parts`` is part -> its place among the answers."""
+    """One transfer of a fetch; ``parts`` is part -> its index among the answers."""
 
     fetch: _Fetch
     step: int
@@ -125,12 +127,12 @@ class _Request(NamedTuple):
 
 
 class TreeAverage:
-    """Plays the exchange of one group. Its transfers become ``inputs`` of the readers' jobs.
+    """Simulates the all-reduce of one group. Its transfers become ``inputs`` of the readers' jobs.
 
     Parameters
     ----------
-    top : Cell
-        The trees of the group.
+    top : Subgroup
+        The root of the group's trees.
     round : int
         Selects the random numbers.
     on_end : callable
@@ -152,11 +154,11 @@ class TreeAverage:
         self._group = group
         self._on_end = on_end
         self._repeats = repeats
-        # A member is known by its place in this list.
+        # A member is identified by its index in this list.
         self._members = members = [*group.members, *group.guests]
-        self._places = {one.slot: place for place, one in enumerate(members)}
-        self._holders = {place: one.holder for place, one in enumerate(members) if one.holder}
-        self._readers = {place: one.reader for place, one in enumerate(members) if one.reader}
+        self._places = {m.slot: i for i, m in enumerate(members)}
+        self._holders = {i: m.holder for i, m in enumerate(members) if m.holder}
+        self._readers = {i: m.reader for i, m in enumerate(members) if m.reader}
         self._steps = TreeSteps(top, self._holders, self._publish, self._note_repeat)
         self._repeated_at = inf
         self._working: dict[int, Work[MissingBySlot]] = {}
@@ -173,32 +175,34 @@ class TreeAverage:
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
         self._timed: dict[tuple[int, int], speeds.TimedParts] = {}  # by reader and holder
         self._links = _Links(clock.network, round, is_repeated=repeats > 0)
-        nodes = {place: job.node for place, job in self._readers.items()}
+        nodes = {index: job.node for index, job in self._readers.items()}
         self._links.draw_edges(top, self._holders, nodes)
 
     def offer(self, slot: int, is_trained: bool) -> None:
-        """Let the readers fetch the model of a slot, or tell them that there is none."""
-        place = self._places[slot]
-        self._trained[place] = is_trained
-        self._serve_waiting(place, MODEL)
+        """Let the readers fetch the model of a slot, or notify them that there is none."""
+        index = self._places[slot]
+        self._trained[index] = is_trained
+        self._serve_waiting(index, MODEL)
 
     def begin(self, slot: int) -> None:
-        """Let the reader of a slot begin its work, unless it has."""
-        place, members = self._places[slot], self._group.members
-        if place in self._working or place in self._ended:
+        """Let the reader of a slot begin its work, unless it has begun already."""
+        index, members = self._places[slot], self._group.members
+        if index in self._working or index in self._ended:
             return
-        beside = min(bisect_left(members, slot, key=lambda one: one.slot), len(members) - 1)
-        has_own = self._members[place].own_bytes and place in self._holders
-        self._working[place] = self._steps.of(place, beside, [(MODEL, place, _OWN)] * bool(has_own))
-        if any((place, step) in self._waiting for step in self._steps.all):
+        nearest = min(bisect_left(members, slot, key=lambda m: m.slot), len(members) - 1)
+        has_own = self._members[index].own_bytes and index in self._holders
+        self._working[index] = self._steps.of(
+            index, nearest, [(MODEL, index, _OWN)] * bool(has_own)
+        )
+        if any((index, step) in self._waiting for step in self._steps.all):
             self.watch(slot)
-        self._continue(place, None)
+        self._continue(index, None)
 
     def watch(self, slot: int) -> None:
         """Let the timeout of a working reader run whenever it is offline, since others wait."""
-        place = self._places[slot]
-        if place in self._working and not self._readers[place].node.on_give_up:
-            self._clock.nodes.watch(self._readers[place].node, partial(self._fail, place))
+        index = self._places[slot]
+        if index in self._working and not self._readers[index].node.on_give_up:
+            self._clock.nodes.watch(self._readers[index].node, partial(self._fail, index))
 
     def give_up(self, slot: int) -> None:
         """End the work of a reader whose job has ended, if it still has any."""
@@ -210,29 +214,32 @@ class TreeAverage:
         return self._ended.get(self._places[slot]) is not None
 
     def missing_models(self, slot: int) -> MissingBySlot:
-        """Return the members whose models the reader of a slot has to do without."""
-        place = self._places[slot]
-        if (lacking := self._ended.get(place)) is not None:
-            return lacking
-        node, holders = self._readers[place].node, self._holders
+        """Return the indices of the members whose models are missing for the reader of a slot."""
+        index = self._places[slot]
+        if (missing := self._ended.get(index)) is not None:
+            return missing
+        node, holders = self._readers[index].node, self._holders
         return frozenset(n for n in holders if holders[n] is not node or not self._trained.get(n))
 
     def average(self, slot: int) -> Average:
         """Return the average that the reader of a slot has got."""
-        lacking = self.missing_models(slot)
-        if lacking not in self._present:  # one set for all readers
-            places = self._holders.keys() - lacking
-            self._present[lacking] = frozenset(self._members[place].slot for place in places)
-        return Average(self._ended_at[self._places[slot]], self._present[lacking])
+        missing = self.missing_models(slot)
+        if missing not in self._present:  # one set for all readers
+            indices = self._holders.keys() - missing
+            self._present[missing] = frozenset(self._members[i].slot for i in indices)
+        return Average(self._ended_at[self._places[slot]], self._present[missing])
 
     def missing(self, slot: int) -> Mapping[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
-        lacking, own = self.missing_models(slot), self._reasons[self._places[slot]]
+        missing, reasons = self.missing_models(slot), self._reasons[self._places[slot]]
         if not self.has_average(slot):
-            return self._explained(lacking, own)
-        if lacking not in self._missing:
-            self._missing[lacking] = self._explained(lacking, self._reasons[NOBODY])
-        shared, seen = self._missing[lacking], self._explained(lacking.intersection(own), own)
+            return self._explained(missing, reasons)
+        if missing not in self._missing:
+            self._missing[missing] = self._explained(missing, self._reasons[NOBODY])
+        shared, seen = (
+            self._missing[missing],
+            self._explained(missing.intersection(reasons), reasons),
+        )
         return shared if seen.items() <= shared.items() else shared | seen
 
     def transfer_s(self) -> float:
@@ -245,36 +252,36 @@ class TreeAverage:
 
     def rates(self) -> dict[int, dict[int, float]]:
         """Return the reader's node -> the holder -> the bytes per second of its parts."""
-        found = defaultdict[int, dict[int, float]](dict)
+        rates = defaultdict[int, dict[int, float]](dict)
         for (reader, holder), timed in self._timed.items():
-            found[reader][holder] = timed.rate
-        return found
+            rates[reader][holder] = timed.rate
+        return rates
 
-    def _explained(self, lacking: MissingBySlot, reasons: Mapping[int, str]) -> dict[int, str]:
-        found = {}
-        for source in sorted(lacking):
+    def _explained(self, missing: MissingBySlot, reasons: Mapping[int, str]) -> dict[int, str]:
+        by_slot = {}
+        for source in sorted(missing):
             reason = "untrained" if self._trained.get(source) is False else reasons.get(source)
-            found[self._members[source].slot] = reason or "receiver offline"
-        return found
+            by_slot[self._members[source].slot] = reason or "receiver offline"
+        return by_slot
 
     # --- the members on the clock ---------------------------------------------------------------
 
-    def _continue(self, place: int, answers: list[MissingBySlot | None] | None) -> None:
+    def _continue(self, member: int, answers: list[MissingBySlot | None] | None) -> None:
         """Let a member work until it needs further parts, and ask for them."""
-        if place in self._ended:
+        if member in self._ended:
             return
-        work = self._working[place]
+        work = self._working[member]
         try:
             asks = next(work) if answers is None else work.send(answers)
         except StopIteration as end:
-            lacks_own = self._members[place].own_bytes and place in self._reasons[place]
-            self._end(place, end.value | {place} if lacks_own else end.value)
-            self._on_end(self._readers[place])
+            lacks_own = self._members[member].own_bytes and member in self._reasons[member]
+            self._end(member, end.value | {member} if lacks_own else end.value)
+            self._on_end(self._readers[member])
             return
         by_source = defaultdict[tuple[int, int], dict[int, int]](dict)
-        for index, (step, source, part) in enumerate(asks):
-            by_source[step, source][part] = index
-        fetch = _Fetch(place, [None] * len(asks), pending=len(by_source) + 1)
+        for position, (step, source, part) in enumerate(asks):
+            by_source[step, source][part] = position
+        fetch = _Fetch(member, [None] * len(asks), pending=len(by_source) + 1)
         for (step, source), parts in by_source.items():
             request = _Request(fetch, step, source, parts, self._is_decided(source, step))
             if request.is_ready:
@@ -295,41 +302,41 @@ class TreeAverage:
             return source in self._trained
         return source == NOBODY or source in self._ended or (source, step) in self._published
 
-    def _publish(self, place: int, step: int, parts: dict[int, MissingBySlot]) -> None:
-        self._published[place, step] = parts
-        self._serve_waiting(place, step)
+    def _publish(self, index: int, step: int, parts: dict[int, MissingBySlot]) -> None:
+        self._published[index, step] = parts
+        self._serve_waiting(index, step)
 
     def _note_repeat(self) -> None:
         self._repeated_at = min(self._repeated_at, self._clock.now)
 
-    def _end(self, place: int, lacking: MissingBySlot | None) -> None:
-        self._ended[place] = lacking
-        self._ended_at[place] = self._clock.now
-        if self._working.pop(place, None):
-            self._clock.nodes.unwatch(self._readers[place].node)
+    def _end(self, index: int, missing: MissingBySlot | None) -> None:
+        self._ended[index] = missing
+        self._ended_at[index] = self._clock.now
+        if self._working.pop(index, None):
+            self._clock.nodes.unwatch(self._readers[index].node)
         for step in self._steps.all:  # it will not do these steps any more
-            self._serve_waiting(place, step)
+            self._serve_waiting(index, step)
 
-    def _fail(self, place: int) -> None:
-        self._end(place, None)
-        self._on_end(self._readers[place])
+    def _fail(self, index: int) -> None:
+        self._end(index, None)
+        self._on_end(self._readers[index])
 
-    def _serve_waiting(self, place: int, step: int) -> None:
-        for request in self._waiting.pop((place, step), ()):
+    def _serve_waiting(self, index: int, step: int) -> None:
+        for request in self._waiting.pop((index, step), ()):
             self._serve(request)
 
     def _serve(self, request: _Request, tries: int = 0) -> None:
-        """Begin the transfer of those requested parts that the source has."""
+        """Begin the transfer of the requested parts, as far as the source has them."""
         fetch, step, source, parts, _ = request
         if fetch.place in self._ended:
             return
         if step != MODEL:
-            there = self._published.get((source, step), {})
+            available = self._published.get((source, step), {})
         elif self._trained[source] and source not in self._reasons[fetch.place]:
-            there = dict.fromkeys(parts, NONE)
+            available = dict.fromkeys(parts, NONE)
         else:
-            there = {}
-        sent = {part: there[part] for part in parts if part in there}
+            available = {}
+        sent = {part: available[part] for part in parts if part in available}
         if not sent:
             self._settle(fetch)
             return
@@ -359,8 +366,8 @@ class TreeAverage:
             self._serve(request, tries + 1)
             return
         if not transfer.reason:
-            for part, lacking in sent.items():
-                fetch.answers[parts[part]] = lacking
+            for part, missing in sent.items():
+                fetch.answers[parts[part]] = missing
             if step == MODEL:
                 pair = (self._members[fetch.place].slot, transfer.slot)
                 self.direct.setdefault(pair, self._clock.now)
@@ -379,13 +386,13 @@ class TreeAverage:
         elif request.step != MODEL or not request.is_ready:
             return
         pair = (transfer.receiver.node, transfer.sender.node)
-        before = self._timed.get(pair, speeds.TimedParts())
-        self._timed[pair] = before.plus(transfer.size, since, transfer.arrived, count)
+        timed = self._timed.get(pair, speeds.TimedParts())
+        self._timed[pair] = timed.plus(transfer.size, since, transfer.arrived, count)
 
     def _size(self, source: GroupMember, step: int, parts: dict[int, MissingBySlot]) -> int:
         group = self._group
-        whole = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
-        part_bytes = ceil((source.model_bytes if step == MODEL else whole) / group.num_parts)
+        total_bytes = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
+        part_bytes = ceil((source.model_bytes if step == MODEL else total_bytes) / group.num_parts)
         return sum(source.own_bytes if part == _OWN else part_bytes for part in parts)
 
 
@@ -403,11 +410,11 @@ class _Links:
     ) -> None:
         """Draw the numbers of all edges at once, which is much faster than one at a time."""
         up, down = [], []
-        for level, term, owner, _ in edges(top):
-            if sender := (nodes if level else holders).get(term):
+        for level, member, owner, _ in edges(top):
+            if sender := (nodes if level else holders).get(member):
                 up.append((sender.node, nodes[owner].node))
-            if term in nodes:
-                down.append((nodes[owner].node, nodes[term].node))
+            if member in nodes:
+                down.append((nodes[owner].node, nodes[member].node))
         self._draw(up, self._number(False, 0))
         self._draw(down, self._number(True, 0))
 

@@ -1,9 +1,11 @@
-"""The steps of one member in an exact average, as a real client takes them, but without numbers.
+"""The steps of one member in a simulated hierarchical all-reduce: what it fetches, and from whom.
 
-A member adds up its parts level by level (:mod:`...arrays.trees`), and then fetches the averages
-from the top level down. It waits only for earlier steps of others, so there is no deadlock.
+The steps are those of a real client, but track only which models are missing from each sum.
+:mod:`.tree_average` times them. In each subgroup, one member *owns* a part of the model. A member
+adds up its parts level by level (:mod:`...arrays.trees`), and then fetches the averages from the
+top level down. It waits only for earlier steps of others, so there is no deadlock.
 
-- If an owner does not deliver a sum, its parent fetches the terms of that cell itself.
+- If an owner does not deliver a sum, its parent fetches the inputs of that subgroup itself.
 - If it does not deliver an average, its children ask the next ancestor. If none delivers, they
   compute the top sum themselves.
 - With levels, a model that is missing in any part is left out of all. The trees run again for
@@ -12,7 +14,8 @@ from the top level down. It waits only for earlier steps of others, so there is 
   were averaged from other models. If they still differ, it fetches whole models.
 
 With levels, real clients also fetch whole models if the parts still differ after the last pass, or
-differ while most models are missing. That is rare, and not played: it would take quadratic time.
+differ while most models are missing. That is rare, and would take quadratic time to simulate, so it
+is left out.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ Work = Generator[list[Ask], list[MissingBySlot | None], T]
 
 @dataclass(slots=True)
 class TreeSteps:
-    """The work of a group's members.
+    """The all-reduce steps of a group's members, as generators.
 
     The ``included`` members have a model that goes into the average. ``publish`` gets a member, a
     step that it has done, and the parts that others can fetch from then on. ``on_repeat`` is called
@@ -71,26 +74,26 @@ class TreeSteps:
         """Return whether the result of a step is an average, and not a model or a partial sum."""
         return step != MODEL and step % (2 * self._depth) >= self.top.level
 
-    def of(self, member: int, beside: int, further: Sequence[Ask] = ()) -> Work[MissingBySlot]:
-        """Do all steps of a member, and return what its average lacks.
+    def of(self, member: int, nearest: int, extra: Sequence[Ask] = ()) -> Work[MissingBySlot]:
+        """Do all steps of a member, and return the models missing from its average.
 
-        One that is not in the trees fetches the averages in the cell of the member ``beside`` it.
-        The ``further`` parts are fetched in the first step.
+        A member outside the trees fetches the averages in the subgroup of the member ``nearest``.
+        The ``extra`` parts are fetched in the first step.
         """
-        path, everything = self.top.path(beside), range(len(self.top.owners))
-        parts = yield from self._run(member, path, 0, everything, NONE, further)
+        path, everything = self.top.path(nearest), range(len(self.top.owners))
+        parts = yield from self._run(member, path, 0, everything, NONE, extra)
         for number in range(1, trees.MAX_PASSES):
-            lacking = self._union(parts.values())
-            again = [part for part in everything if parts[part] is not lacking]
-            if not again:
+            missing = self._union(parts.values())
+            retry = [part for part in everything if parts[part] is not missing]
+            if not retry:
                 break
             self.on_repeat()
             if not self.top.children:
                 parts = yield from self._agree_alone(member, parts)
                 break
             if trees.needs_one_tree(number, self._num_disputed(parts.values())):
-                path, again = trees.one_tree(self.top, lacking).path(beside), list(everything)
-            parts |= yield from self._run(member, path, number * 2 * self._depth, again, lacking)
+                path, retry = trees.one_tree(self.top, missing).path(nearest), list(everything)
+            parts |= yield from self._run(member, path, number * 2 * self._depth, retry, missing)
         return self._union(parts.values())
 
     def _run(
@@ -99,57 +102,59 @@ class TreeSteps:
         path: Sequence[Subgroup],
         first: int,
         parts: Sequence[int],
-        left_out: MissingBySlot,
-        further: Sequence[Ask] = (),
+        excluded: MissingBySlot,
+        extra: Sequence[Ask] = (),
     ) -> Work[dict[int, MissingBySlot]]:
-        """Go up and down the trees from the step ``first`` on; return what each average lacks."""
-        found: dict[int, MissingBySlot] = {}
-        for cell in path:
-            owned = [part for part in parts if cell.owners[part] == member]
-            found = yield from self._sums(first, cell, owned, left_out, further)
-            further = ()
-            self.publish(member, first + cell.level, found)
-        for cell in reversed(path):
-            needed = [part for part in parts if part not in found]
-            if cell.level:
-                needed = [part for part in needed if path[cell.level - 1].owners[part] == member]
-            found = found | (yield from self._averages(first, path[cell.level :], needed))
-            lost = [part for part in needed if part not in found]
-            found |= yield from self._sums(first, path[-1], lost, left_out)
-            self.publish(member, self._step_down(first, cell.level - 1), found)
-        return found
+        """Go up and down the trees from step ``first`` on; return part -> its missing models."""
+        done: dict[int, MissingBySlot] = {}
+        for subgroup in path:
+            owned = [part for part in parts if subgroup.owners[part] == member]
+            done = yield from self._sums(first, subgroup, owned, excluded, extra)
+            extra = ()
+            self.publish(member, first + subgroup.level, done)
+        for subgroup in reversed(path):
+            needed = [part for part in parts if part not in done]
+            if subgroup.level:
+                needed = [
+                    part for part in needed if path[subgroup.level - 1].owners[part] == member
+                ]
+            done = done | (yield from self._averages(first, path[subgroup.level :], needed))
+            lost = [part for part in needed if part not in done]
+            done |= yield from self._sums(first, path[-1], lost, excluded)
+            self.publish(member, self._step_down(first, subgroup.level - 1), done)
+        return done
 
     def _sums(
         self,
         first: int,
-        cell: Subgroup,
+        subgroup: Subgroup,
         parts: Sequence[int],
-        left_out: MissingBySlot,
-        further: Sequence[Ask] = (),
+        excluded: MissingBySlot,
+        extra: Sequence[Ask] = (),
     ) -> Work[dict[int, MissingBySlot]]:
-        """Add up parts of a cell, and return what each sum lacks."""
-        found = {part: [left_out] for part in parts}
-        wanted = [(cell, part) for part in parts]
-        while wanted or further:
-            terms = [term for one in wanted for term in self._terms(first, *one, left_out)]
-            answers = yield [*(ask for ask, _ in terms), *further]
-            wanted, further = [], ()
-            for ((_, source, part), child), answer in zip(terms, answers, strict=False):
+        """Add up parts in a subgroup, and return part -> the models missing from its sum."""
+        missing = {part: [excluded] for part in parts}
+        pending = [(subgroup, part) for part in parts]
+        while pending or extra:
+            inputs = [pair for task in pending for pair in self._terms(first, *task, excluded)]
+            answers = yield [*(ask for ask, _ in inputs), *extra]
+            pending, extra = [], ()
+            for ((_, source, part), child), answer in zip(inputs, answers, strict=False):
                 if answer is None and child:
-                    wanted.append((child, part))
+                    pending.append((child, part))
                 elif answer is None:
-                    found[part].append(frozenset([source]))
+                    missing[part].append(frozenset([source]))
                 elif answer:
-                    found[part].append(answer)
-        return {part: self._union(lacking) for part, lacking in found.items()}
+                    missing[part].append(answer)
+        return {part: self._union(sets) for part, sets in missing.items()}
 
     def _terms(
-        self, first: int, cell: Subgroup, part: int, left_out: MissingBySlot
+        self, first: int, subgroup: Subgroup, part: int, excluded: MissingBySlot
     ) -> list[tuple[Ask, Subgroup | None]]:
-        """Return the terms of a sum, each with the cell of which it is the sum, if it is one."""
-        if cell.children:
-            return [((first + one.level, one.owners[part], part), one) for one in cell.children]
-        sources = (one for one in cell.members if one in self.included and one not in left_out)
+        """Return the inputs of a sum, each with its child subgroup if it is a partial sum."""
+        if subgroup.children:
+            return [((first + sub.level, sub.owners[part], part), sub) for sub in subgroup.children]
+        sources = (m for m in subgroup.members if m in self.included and m not in excluded)
         return [((MODEL, source, part), None) for source in sources]
 
     def _averages(
@@ -158,24 +163,23 @@ class TreeSteps:
         """Fetch averages, each from the lowest owner among the ``ancestors`` that delivers it."""
         # An owner has an average after the step for the highest level on which it owns that part.
         owners = {
-            part: list({cell.owners[part]: cell.level for cell in ancestors}.items())
-            for part in parts
+            part: list({sub.owners[part]: sub.level for sub in ancestors}.items()) for part in parts
         }
-        found: dict[int, MissingBySlot] = {}
-        while left := [part for part in parts if owners[part] and part not in found]:
-            asked = [(part, *owners[part].pop(0)) for part in left]
-            answers = yield [(self._step_down(first, level), n, part) for part, n, level in asked]
-            pairs = zip(left, answers, strict=True)
-            found |= {part: answer for part, answer in pairs if answer is not None}
-        return found
+        averages: dict[int, MissingBySlot] = {}
+        while pending := [part for part in parts if owners[part] and part not in averages]:
+            asks = [(part, *owners[part].pop(0)) for part in pending]
+            answers = yield [(self._step_down(first, level), n, part) for part, n, level in asks]
+            pairs = zip(pending, answers, strict=True)
+            averages |= {part: answer for part, answer in pairs if answer is not None}
+        return averages
 
     def _agree_alone(
         self, member: int, parts: dict[int, MissingBySlot]
     ) -> Work[dict[int, MissingBySlot]]:
-        """Bring the averages of one cell to the same models, without the help of others."""
-        own = [lacking for part, lacking in parts.items() if self.top.owners[part] == member]
-        usual = mode(own or parts.values())
-        differing = [part for part, lacking in parts.items() if lacking != usual]
+        """In a single-level group, recompute averages locally so that all have the same models."""
+        owned = [missing for part, missing in parts.items() if self.top.owners[part] == member]
+        most_common = mode(owned or parts.values())
+        differing = [part for part, missing in parts.items() if missing != most_common]
         parts = parts | (yield from self._sums(0, self.top, differing, NONE))
         if len(set(parts.values())) > 1:
             parts = yield from self._sums(0, self.top, list(parts), NONE)
