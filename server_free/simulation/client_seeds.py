@@ -1,11 +1,12 @@
-"""Keeps a simulated client's ``random.seed`` from freezing the ServerApp's samples.
+"""Isolates the ServerApp's ``random`` state from simulated clients that call ``random.seed``.
 
-Flower samples its nodes with Python's ``random``, which clients in the same process share. If they
-seed it in each call, the same few nodes would train for ever. Clients that only draw from it go on
-sharing it, so that one seed in the ServerApp repeats the whole run.
+Flower samples its nodes with Python's ``random``, which the clients of an ``InProcessGrid`` share.
+If they seed it in each call, the same few nodes would train for ever, so such clients get a
+separate state. Clients that only draw from the generator go on sharing it, so that one seed in the
+ServerApp reproduces the whole run.
 
-Only a strategy that samples gets a warning. It shows by calling just some of the nodes between two
-of its draws.
+A warning is logged only if the strategy samples, which shows in its calling just some of the nodes
+between two of its draws.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 
 from flwr_gossip.server_free.support.logs import log
 
-_MOST_STATES = 100_000
+_MAX_STATES = 100_000
 _SEPARATED = (
     "Your clients seed Python's random module, from which the ServerApp in this process draws its "
     "samples too. From now on they have a generator of their own, but the first rounds may have "
@@ -29,7 +30,10 @@ _SEPARATED = (
 
 @dataclass(slots=True)
 class ClientSeeds:
-    """Gives the clients a state of their own once two different states have led to the same one."""
+    """Detects that clients seed ``random``, and from then on swaps its state around their calls.
+
+    Seeding is detected when two calls start from different states and end in the same state.
+    """
 
     num_nodes: int
     _origins: dict[int, int] = field(default_factory=dict)  # hashes: after a call -> before it
@@ -41,8 +45,8 @@ class ClientSeeds:
     @contextmanager
     def call(self, node_id: int) -> Iterator[None]:
         """Run one client, while no other code uses the generator."""
-        before = random.getstate()
-        if before != self._left:
+        old_state = random.getstate()
+        if old_state != self._left:
             if self._own and len(self._called) < self.num_nodes and not self._has_warned:
                 log(WARNING, _SEPARATED)
                 self._has_warned = True
@@ -51,13 +55,15 @@ class ClientSeeds:
         if self._own:
             random.setstate(self._own)
         yield
-        after = random.getstate()
-        if self._own or (after != before and self._is_seeded(hash(before), hash(after))):
-            self._own = after
-            random.setstate(before)
-        self._left = before if self._own else after
+        new_state = random.getstate()
+        if self._own or (
+            new_state != old_state and self._is_seeded(hash(old_state), hash(new_state))
+        ):
+            self._own = new_state
+            random.setstate(old_state)
+        self._left = old_state if self._own else new_state
 
-    def _is_seeded(self, before: int, after: int) -> bool:
-        if len(self._origins) >= _MOST_STATES:
+    def _is_seeded(self, old_hash: int, new_hash: int) -> bool:
+        if len(self._origins) >= _MAX_STATES:
             self._origins.clear()
-        return self._origins.setdefault(after, before) != before
+        return self._origins.setdefault(new_hash, old_hash) != old_hash

@@ -50,19 +50,19 @@ from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.networks import Network
 
 KEPT_ROUNDS = 2
-"""Rounds whose models a shard keeps from the others."""
+"""How many rounds of other shards' models a shard keeps."""
 
 _POLL_S = 0.5
 """Longest time to wait for a reply in one call of ``pull_messages``."""
 
 READING = "reading"
-"""The thread of a shard in which others read its models, even while its clients run."""
+"""Ray's concurrency group in which a shard serves its models, even while its clients run."""
 
 _MAX_ARRIVING = 1_000
-"""References to models that wait for a shard. One that rarely works does not need the old ones."""
+"""Limit of the model references queued for a shard. A rarely used shard needs no old models."""
 
 Export = dict[tuple[str, ModelId], tuple[dict[str, Any], dict[str, str]]]
-"""Training and id -> arrays and metadata of a model that other shards may read."""
+"""(training, model id) -> arrays and metadata of a model that other shards may read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +76,7 @@ class Training:
 
 
 class ShardMailbox(Mailbox):
-    """The mailbox of a shard. It also has the models that came from other shards.
+    """A shard's store of published models, which also caches the models of other shards.
 
     The models of its own ``nodes`` may take ``max_bytes``. ``ask(training, key, id, reader)`` asks
     another shard for a model.
@@ -96,7 +96,7 @@ class ShardMailbox(Mailbox):
         readers: Collection[int] = (),
         **options: Any,
     ) -> None:
-        """Store a model, and note it for the other shards if they will read it.
+        """Store a model, and queue it for export if nodes of other shards will read it.
 
         After the last round, any node may read any model.
         """
@@ -126,7 +126,7 @@ class ShardMailbox(Mailbox):
         return Ready(self._arrived[training, id], state)
 
     def receive(self, exports: Iterable[Export]) -> None:
-        """Add the models of other shards, and forget old ones and those of earlier trainings."""
+        """Add other shards' models, and evict such models from old rounds or earlier trainings."""
         for export in exports:
             self._add(export)
         rounds = {key: key[1].round for key in self._arrived if key[0] in self._states}
@@ -159,7 +159,7 @@ class Shard:
     ends : list of int
         The end of each shard's range of nodes.
     number : int
-        The place of this shard in that list.
+        The index of this shard in that list.
     address : str
         The address that the clients' peer has in all shards.
     """
@@ -177,7 +177,7 @@ class Shard:
         self._shards: Any = None
 
     def machine(self) -> str:
-        """Return the name of the machine, which shows that the shard is ready."""
+        """Return the host name. The driver calls this to learn that the shard has started."""
         return socket.gethostname()
 
     def play(
@@ -188,8 +188,8 @@ class Shard:
     ) -> tuple[list[Message], Export]:
         """Run the clients; return their replies, and the models for other shards.
 
-        The first reference is to the list of all shards. The others are to models from them; those
-        of a machine that is gone are missing.
+        The first reference is to the list of all shards, and the others are to their exports. An
+        export is skipped if its machine is gone.
         """
         self._shards, *arriving = references
         if training and training.name != self._training:
@@ -215,20 +215,20 @@ class Shard:
             if shard is None:
                 return {}
             read = shard.read.options(concurrency_group=READING)
-            found: Export = ray.get(read.remote(training, key, id, reader))
-            return found
+            export: Export = ray.get(read.remote(training, key, id, reader))
+            return export
         except ray.exceptions.RayError:  # it has died
             return {}
 
     def read(self, training: str, key: bytes, id: ModelId, reader: int) -> Export:
-        """Return a model for another shard, while this one may be at work."""
+        """Serve a model to another shard, possibly while this shard's clients are running."""
         answer = Mailbox.get(self._mailbox, training, key, id, reader, "")
         return exported(training, id, answer.model) if isinstance(answer, Ready) else {}
 
 
 @dataclass(slots=True)
 class _Worker:
-    """A shard as the driver sees it.
+    """The driver's handle on a shard. The driver is the process that runs the ServerApp.
 
     Attributes
     ----------
@@ -292,7 +292,7 @@ class ShardedGrid(InProcessGrid):
             max_seconds=max_seconds,
         )
         start_ray()
-        num = _num_shards(shards, self.num_nodes, cpus_per_shard, gpus_per_shard)
+        num_shards = _num_shards(shards, self.num_nodes, cpus_per_shard, gpus_per_shard)
         self.peer = _Peer()
         options = {"run_config": run_config, "node_config": node_config}
         try:
@@ -309,8 +309,8 @@ class ShardedGrid(InProcessGrid):
             scheduling_strategy="SPREAD",
             concurrency_groups={READING: 1},
         )(Shard)
-        self._ends = [shard * self.num_nodes // num for shard in range(1, num + 1)]
-        self._workers = [self._start(number) for number in range(num)]
+        self._ends = [shard * self.num_nodes // num_shards for shard in range(1, num_shards + 1)]
+        self._workers = [self._start(number) for number in range(num_shards)]
         # By the reference to the replies.
         self._calls: dict[Any, tuple[_Worker, list[Message]]] = {}
         self._replies: dict[str, Message] = {}
@@ -332,47 +332,48 @@ class ShardedGrid(InProcessGrid):
 
     def _send(self, messages: Iterable[Message]) -> list[str]:
         """Send the messages to the shards of their nodes."""
-        of_shard: dict[int, list[Message]] = {}
+        by_shard: dict[int, list[Message]] = {}
         ids = []
         for message in messages:
             ids.append(message.metadata.message_id)
             shard = bisect_right(self._ends, message.metadata.dst_node_id - FIRST_NODE_ID)
-            of_shard.setdefault(shard, []).append(message)
+            by_shard.setdefault(shard, []).append(message)
         exports = []
-        for shard, own in of_shard.items():
+        for shard, batch in by_shard.items():
             worker = self._workers[shard]
             if worker.started and ray.wait([worker.started], timeout=0)[0]:
                 worker.started = None
                 self._share_actors()
             if worker.started:
-                self._refuse(own, "its shard is starting again")
+                self._refuse(batch, "its shard is starting again")
                 continue
             references = [self._actors, *worker.arriving]
             worker.arriving.clear()
             play = worker.actor.play.options(num_returns=2)
-            replies, export = play.remote(self.peer.training, own, references)
-            self._calls[replies] = worker, own
+            replies, export = play.remote(self.peer.training, batch, references)
+            self._calls[replies] = worker, batch
             exports.append((worker, export))
-        # Not before all have started: a shard would wait for the models of this round.
+        # Queue the exports only after all calls have started, or a shard would wait for the models
+        # of this round.
         for worker in self._workers:
             worker.arriving += [export for owner, export in exports if owner is not worker]
         return ids
 
-    def _pull(self, wanted: list[str] | None) -> list[Message]:
+    def _pull(self, ids: list[str] | None) -> list[Message]:
         """Return the replies that are ready; wait up to half a second for the first one."""
-        if wanted is None:
+        if ids is None:
             sent = (message for _, messages in self._calls.values() for message in messages)
-            wanted = [*self._replies, *(message.metadata.message_id for message in sent)]
-        if wanted and not any(identifier in self._replies for identifier in wanted):
+            ids = [*self._replies, *(message.metadata.message_id for message in sent)]
+        if ids and not any(identifier in self._replies for identifier in ids):
             with self._only_worker:
                 self._receive()
-        return [self._replies.pop(i) for i in wanted if i in self._replies]
+        return [self._replies.pop(i) for i in ids if i in self._replies]
 
     def _wait(self, ids: list[str], timeout: float | None) -> None:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        while not all(one in self._replies for one in ids) and time.monotonic() < deadline:
+        while not all(i in self._replies for i in ids) and time.monotonic() < deadline:
             with self._only_worker:
-                if not all(one in self._replies for one in ids):  # another thread may have got them
+                if not all(i in self._replies for i in ids):  # another thread may have got them
                     self._receive()
 
     def _receive(self) -> None:
@@ -397,7 +398,7 @@ class ShardedGrid(InProcessGrid):
                 self._replies[reply.metadata.reply_to_message_id] = reply
 
     def _refuse(self, messages: Iterable[Message], reason: str) -> None:
-        """Answer messages that no client will get."""
+        """Reply with an error to messages that cannot be delivered."""
         for message in messages:
             self._replies[message.metadata.message_id] = unavailable(message, reason)
 
@@ -407,7 +408,7 @@ class ShardedGrid(InProcessGrid):
         return _Worker(actor, actor.machine.remote(), deque(maxlen=_MAX_ARRIVING))
 
     def _replace(self, worker: _Worker, error: Exception) -> None:
-        """Start a shard again, unless that has been done."""
+        """Restart a dead shard, unless it has been replaced already."""
         if worker in self._workers:
             number = self._workers.index(worker)
             text = "Shard %d has died, and starts again: %s"
@@ -417,7 +418,7 @@ class ShardedGrid(InProcessGrid):
             self._share_actors()
 
     def _share_actors(self) -> None:
-        """Tell the shards about each other. One that has not started is None: it cannot answer."""
+        """Publish the shards' actor handles. A shard that is starting cannot answer, so is None."""
         actors = [None if worker.started else worker.actor for worker in self._workers]
         self._actors = ray.put(actors)
 
@@ -442,7 +443,10 @@ class ShardedGrid(InProcessGrid):
 
 
 class _Peer:
-    """Tells the shards about the training; each of them holds the models of its own nodes."""
+    """The ServerApp's view of the shards' peers: it only records the training for the shards.
+
+    Each shard stores the models of its own nodes.
+    """
 
     def __init__(self) -> None:
         self.address = self.local_address = new_address()
@@ -465,7 +469,7 @@ class _Peer:
         self.training = Training(*self._opened, ray.put(dict(model)))
 
     def pin(self, training: str, ids: Collection[ModelId]) -> None:
-        """Tell all shards with their next messages which old models to keep."""
+        """Record which old models the shards must keep. They learn it with their next messages."""
         self.training = self.training and replace(self.training, pinned=ids)
 
 
@@ -511,17 +515,17 @@ def _init_ray(paths: Sequence[str], environment: dict[str, Any], options: dict[s
         ray.init(runtime_env=environment, logging_level=WARNING, **options)
 
 
-def _num_shards(wanted: int | None, num_nodes: int, cpus: float, gpus: float) -> int:
+def _num_shards(requested: int | None, num_nodes: int, cpus: float, gpus: float) -> int:
     """Return the number of shards; raise ``PlanError`` if the cluster cannot hold them."""
-    has = ray.cluster_resources()
-    limits = {"CPU": (has.get("CPU", 0), cpus), "GPU": (has.get("GPU", 0), gpus)}
-    most = min((int(have / need) for have, need in limits.values() if need), default=num_nodes)
-    if wanted is None:
-        wanted = min(most, num_nodes)
-    if not 1 <= wanted <= min(most, num_nodes):
+    pool = ray.cluster_resources()
+    limits = {"CPU": (pool.get("CPU", 0), cpus), "GPU": (pool.get("GPU", 0), gpus)}
+    capacity = min((int(have / need) for have, need in limits.values() if need), default=num_nodes)
+    if requested is None:
+        requested = min(capacity, num_nodes)
+    if not 1 <= requested <= min(capacity, num_nodes):
         raise PlanError(
-            f"shards must be between 1 and {min(most, num_nodes)}, got {wanted}: there are "
-            f"{num_nodes} nodes, and Ray has {has.get('CPU', 0):g} cores and {has.get('GPU', 0):g} "
-            f"GPUs, of which each shard takes {cpus:g} and {gpus:g}."
+            f"shards must be between 1 and {min(capacity, num_nodes)}, got {requested}: there are "
+            f"{num_nodes} nodes, and Ray has {pool.get('CPU', 0):g} cores and "
+            f"{pool.get('GPU', 0):g} GPUs, of which each shard takes {cpus:g} and {gpus:g}."
         )
-    return wanted
+    return requested

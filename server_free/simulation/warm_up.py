@@ -1,8 +1,9 @@
-"""Measured training times without the warm-up of a process, such as imports and loading data.
+"""Removes a process's warm-up, such as imports and loading data, from measured training times.
 
-With ``--slowdown``, a run's first training in each process or worker thread counts as the median of
-the other trainings of its round, or else of the round before. If there are none yet, it counts as 0
-s, and the log says so. What an app loads once for each node is not discounted.
+With ``--slowdown``, the simulated clock uses the measured durations of local updates. A run's first
+update in each process or worker thread then counts as the median of the other updates of its round,
+or else of the round before. If there are none yet, it counts as 0 s, and the log says so. What an
+app loads once for each node is not discounted.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from flwr_gossip.server_free.support.logs import log
 K = TypeVar("K")
 
 CALL = "_call"
-"""Attribute of a reply: the :class:`TimedCall` of the ClientApp that has made it."""
+"""The attribute of a reply that holds the :class:`TimedCall` that produced it."""
 
 
 class TimedCall(NamedTuple):
-    """The process or thread that ran a ClientApp, when it began by that clock, and its duration."""
+    """A ClientApp call: its process or thread, its start by that worker's clock, its duration."""
 
     worker: Hashable = None
     started_at: float = 0.0
@@ -31,25 +32,25 @@ class TimedCall(NamedTuple):
 
 
 def call_of(reply: Message | None) -> TimedCall:
-    """Return the call that has made a reply; it is empty if no ClientApp has."""
+    """Return the call that produced a reply, or an empty call if no ClientApp did."""
     return getattr(reply, CALL, TimedCall())
 
 
 class WarmUp:
-    """Discounts each worker's first training in a run, so that the order of runs does not count."""
+    """Discounts each worker's first training in a run, so that the order of runs is irrelevant."""
 
     def __init__(self) -> None:
         self._warm: set[Hashable] = {None}
         self._usual_s = 0.0
 
     def discounted(self, calls: Mapping[K, TimedCall]) -> dict[K, float]:
-        """Return the seconds of a round's trainings, with the others' median for the first ones."""
+        """Return the seconds of a round's trainings; warm-up calls get the median of the others."""
         seconds: dict[K, float] = {}
         for key, call in sorted(calls.items(), key=lambda item: item[1].started_at):
             if call.worker in self._warm:
                 seconds[key] = call.seconds
             self._warm.add(call.worker)
-        if measured := [one for one in seconds.values() if one]:
+        if measured := [s for s in seconds.values() if s]:
             self._usual_s = median(measured)
         elif len(seconds) < len(calls) and not self._usual_s:
             log(

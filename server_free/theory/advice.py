@@ -1,10 +1,11 @@
-"""Recommend a strategy and a topology: candidates ranked by predicted rounds or time, and why.
+"""Recommends a strategy and a topology: ranks candidates by predicted rounds or time, with reasons.
 
-:mod:`~.candidates` describes the predictions and their sources. The user can limit the cost of a
-round; then the fastest candidate within the limit comes first. Without a limit the complete graph
-would always win, because it needs only a round or two on quadratics. So without a limit, candidates
-with more neighbours than an exponential graph come last, and among those that are nearly as fast as
-the fastest, traffic decides. If the speed of the links is known, the predicted time decides.
+:mod:`~.candidates` predicts the rounds on quadratic objectives, and gives its sources. The user can
+limit the cost of a round; then the fastest candidate within the limit comes first. Without a limit
+the complete graph would always win, because it needs only a round or two on quadratics. So without
+a limit, candidates with more neighbours than an exponential graph come last, and among those that
+are nearly as fast as the fastest, traffic decides. If the speed of the links is known, the
+predicted time decides.
 """
 
 from __future__ import annotations
@@ -157,7 +158,7 @@ def recommend(
     num_nodes = check_size("num_nodes", check_int("num_nodes", num_nodes))
     budget = max_degree, max_bytes, model_bytes
     scenario = Scenario(num_nodes, heterogeneity, target, *budget, train_s, latency_s, bytes_per_s)
-    if isinstance(candidates, str) or not all(isinstance(one, str) for one in candidates or ()):
+    if isinstance(candidates, str) or not all(isinstance(spec, str) for spec in candidates or ()):
         raise PlanError(
             f"candidates must be a list of specs, such as ['ring'], got {candidates!r}."
         )
@@ -171,7 +172,7 @@ def recommend(
     advice = " (the number of nodes)"
     actives = {check_int("num_active", k, most=num_nodes, advice=advice) for k in num_active}
 
-    found: list[Candidate] = []
+    feasible: list[Candidate] = []
     excluded: list[Excluded] = []
     # The list is complete before the predictions begin, so that a wrong spec is reported at once.
     for option in list(possible(num_nodes, sorted(actives), candidates)):
@@ -180,7 +181,7 @@ def recommend(
             continue
         strategy, topology = option
         try:
-            found.append(predicted(strategy, topology, scenario, decay))
+            feasible.append(predicted(strategy, topology, scenario, decay))
         except PlanError as error:
             excluded.append(Excluded(strategy, topology.spec, topology.num_nodes, str(error)))
 
@@ -188,18 +189,18 @@ def recommend(
     is_limited = max_degree is not None or max_bytes is not None or scenario.is_timed
     # log2 n, rounded up, is the degree of the exponential graph, which averages nearly as well as
     # the complete graph (Ying et al. 2021, arXiv:2110.13363).
-    usual_degree = (num_nodes - 1).bit_length()
+    degree_limit = (num_nodes - 1).bit_length()
     if is_limited or candidates is not None:
-        usual_degree = num_nodes
+        degree_limit = num_nodes
     tie = TIE if is_limited else WIDE_TIE
-    few = [one for one in found if one.degree <= usual_degree]
-    many = [one for one in found if one.degree > usual_degree]
-    never = [one for one in found if one.rounds is None]
-    ranked = [*_rank(few, tie), *_rank(many, tie), *never]
+    sparse = [c for c in feasible if c.degree <= degree_limit]
+    dense = [c for c in feasible if c.degree > degree_limit]
+    never = [c for c in feasible if c.rounds is None]
+    ranked = [*_rank(sparse, tie), *_rank(dense, tie), *never]
     if not ranked or ranked[0].rounds is None:
         raise PlanError(_why_none(ranked, excluded))
     if not is_limited:
-        notes.append(_ranking_note(ranked, tie, usual_degree))
+        notes.append(_ranking_note(ranked, tie, degree_limit))
     if scenario.is_timed:
         notes.append(_SPEED)
     return Recommendation(
@@ -209,7 +210,7 @@ def recommend(
         target,
         tuple(ranked),
         tuple(excluded),
-        _why_best(ranked, heterogeneity, usual_degree),
+        _why_best(ranked, heterogeneity, degree_limit),
         (*notes, *_prediction_notes(ranked, excluded, heterogeneity)),
     )
 
@@ -239,19 +240,19 @@ def _choose_gamma(
         f"gamma = {fitted.gamma:.4g} is fitted; the predicted losses deviate by "
         f"{fitted.residual:.2g} (rms)."
     )
-    doubts = [str(one.message) for one in caught if issubclass(one.category, UserWarning)]
+    doubts = [str(w.message) for w in caught if issubclass(w.category, UserWarning)]
     return fitted.gamma, [fit, *doubts]
 
 
-def _rank(found: Iterable[Candidate], tie: float) -> list[Candidate]:
-    """Rank the candidates that reach the target by cost, and those in a tie by traffic."""
-    left = sorted((c for c in found if c.rounds is not None), key=lambda c: c.cost)
+def _rank(candidates: Iterable[Candidate], tie: float) -> list[Candidate]:
+    """Rank the candidates that reach the target by cost; within the factor ``tie``, by traffic."""
+    remaining = sorted((c for c in candidates if c.rounds is not None), key=lambda c: c.cost)
     ranked: list[Candidate] = []
-    while left:
-        limit = left[0].cost * tie
-        equal = [c for c in left if c.cost <= limit]
+    while remaining:
+        limit = remaining[0].cost * tie
+        equal = [c for c in remaining if c.cost <= limit]
         ranked += sorted(equal, key=lambda c: (c.total_models, c.cost))
-        left = left[len(equal) :]
+        remaining = remaining[len(equal) :]
     return ranked
 
 
@@ -263,25 +264,25 @@ def _why_none(ranked: Sequence[Candidate], excluded: Sequence[Excluded]) -> str:
             f"none of the {len(ranked)} candidates within the budget ({specs}) reaches the target; "
             "allow a larger degree, more bytes or more topologies, or a larger target."
         )
-    reasons = "; ".join(dict.fromkeys(f"{one.spec}: {one.reason}" for one in excluded[:3]))
+    reasons = "; ".join(dict.fromkeys(f"{e.spec}: {e.reason}" for e in excluded[:3]))
     return f"no candidate is left: {reasons or 'none was given'}"
 
 
-def _why_best(ranked: Sequence[Candidate], heterogeneity: float, usual_degree: int) -> str:
+def _why_best(ranked: Sequence[Candidate], heterogeneity: float, degree_limit: int) -> str:
     """Return one or two sentences on the first candidate."""
-    best, most = ranked[0], max(ranked[0].degree, usual_degree)
-    least = min(one.cost for one in ranked if one.degree <= most)
-    excess = best.cost / least - 1 if least else 0.0
+    best, max_degree = ranked[0], max(ranked[0].degree, degree_limit)
+    min_cost = min(c.cost for c in ranked if c.degree <= max_degree)
+    excess = best.cost / min_cost - 1 if min_cost else 0.0
     text = f"{best.code} needs about {_rounds(best)}, "
     text += (
         f"{excess:.0%} more than the fastest, and has the least traffic among the fast ones"
         if excess
         else ("the fewest" if best.seconds is None else "the shortest time")
     )
-    if any(one.cost < least for one in ranked):  # a denser graph, which the ranking puts last
-        text += f" (among graphs with up to {most} neighbours)"
+    if any(c.cost < min_cost for c in ranked):  # a denser graph, which the ranking puts last
+        text += f" (among graphs with up to {max_degree} neighbours)"
     gossips = best.strategy == "Gossip"
-    rival = next((one for one in ranked if one.strategy != best.strategy), None)
+    rival = next((c for c in ranked if c.strategy != best.strategy), None)
     if rival is not None and rival.rounds is not None:
         active = f" with {rival.num_active} active" if gossips else ""
         text += f"; the best {rival.strategy}, over {rival.spec}{active}, about {rival.rounds:,}"
@@ -308,17 +309,17 @@ def _why_best(ranked: Sequence[Candidate], heterogeneity: float, usual_degree: i
     )
 
 
-def _ranking_note(ranked: Sequence[Candidate], tie: float, usual_degree: int) -> str:
+def _ranking_note(ranked: Sequence[Candidate], tie: float, degree_limit: int) -> str:
     """Return how candidates are ranked if no limit was given."""
     note = (
         f"No limit was given, so candidates that need up to {tie:g} times the fewest rounds are "
         "ranked by traffic; with a limit on neighbours or bytes per round, the fastest comes first."
     )
-    many = [one for one in ranked if one.degree > usual_degree and one.rounds is not None]
-    if many and ranked[0] not in many:
-        fastest = min(many, key=lambda one: one.rounds or 0)
+    dense = [c for c in ranked if c.degree > degree_limit and c.rounds is not None]
+    if dense and ranked[0] not in dense:
+        fastest = min(dense, key=lambda c: c.rounds or 0)
         note += (
-            f" Candidates with more than {usual_degree} neighbours (log2 of the nodes) come last; "
+            f" Candidates with more than {degree_limit} neighbours (log2 of the nodes) come last; "
             f"the fastest of these, {fastest.code}, needs about {_rounds(fastest)}, and a node "
             f"receives {fastest.models_received} models per round."
         )
@@ -339,25 +340,25 @@ def _prediction_notes(
             notes.append(_EXACT_DIFFUSION)
     if heterogeneity == 0.0 or best.strategy == "Teleportation":
         notes.append(_TIME_PER_ROUND)
-    least = min(ranked, key=_total)
-    if _total(least) < _total(best):
+    leanest = min(ranked, key=_total)
+    if _total(leanest) < _total(best):
         notes.append(
-            f"Least traffic in total: {least.code}, {_total(least):,.0f} models in about "
-            f"{_rounds(least)}; the first candidate needs {_total(best):,.0f}."
+            f"Least traffic in total: {leanest.code}, {_total(leanest):,.0f} models in about "
+            f"{_rounds(leanest)}; the first candidate needs {_total(best):,.0f}."
         )
-    left_out = sorted({one.spec for one in excluded if one.is_skipped})
-    if left_out:
+    skipped = sorted({e.spec for e in excluded if e.is_skipped})
+    if skipped:
         notes.append(
             "Left out, because predictions for them take long with so many nodes: "
-            f"{', '.join(left_out)}; name them as candidates to include them."
+            f"{', '.join(skipped)}; name them as candidates to include them."
         )
     return notes
 
 
-def _rounds(one: Candidate) -> str:
-    time = "" if one.seconds is None else f" in {time_text(one.seconds)}"
-    return format_count(f"{one.rounds:,}", "round") + time
+def _rounds(candidate: Candidate) -> str:
+    time = "" if candidate.seconds is None else f" in {time_text(candidate.seconds)}"
+    return format_count(f"{candidate.rounds:,}", "round") + time
 
 
-def _total(one: Candidate) -> float:
-    return inf if one.total_models is None else one.total_models
+def _total(candidate: Candidate) -> float:
+    return inf if candidate.total_models is None else candidate.total_models

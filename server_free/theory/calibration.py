@@ -1,10 +1,11 @@
 """Fit gamma, the memory decay of a training, to measured losses.
 
-Vogels, Hendrikx & Jaggi, "Beyond spectral gap (extended)", arXiv:2301.02151, Section 5. A complete
-graph of n workers has n effective neighbors for every gamma. So the losses of complete graphs of 1,
-2, 4, 8, ... workers give a curve loss(n_W). Gamma is chosen such that the losses of other
-topologies lie on this curve at their n_W(gamma). The same gamma then predicts topologies that were
-not trained.
+Gamma states how long a model remembers old gradients, and determines a topology's effective number
+of neighbors n_W. The method is from Vogels, Hendrikx & Jaggi, "Beyond spectral gap (extended)",
+arXiv:2301.02151, Section 5. A complete graph of n workers has n effective neighbors for every
+gamma. So the losses of complete graphs of 1, 2, 4, 8, ... workers give a curve loss(n_W). Gamma is
+chosen such that the losses of other topologies lie on this curve at their n_W(gamma). The same
+gamma then predicts topologies that were not trained.
 """
 
 from __future__ import annotations
@@ -111,14 +112,14 @@ def fit_gamma(
             "number of workers, so gamma is uncertain: average over more seeds.",
             stacklevel=2,
         )
-    pieces = PchipInterpolator(np.log(workers), np.asarray(values, dtype=np.float64))
+    curve = PchipInterpolator(np.log(workers), np.asarray(values, dtype=np.float64))
     measured = np.array([loss for _, loss in pairs])
     variances = [noise_variance(topology, mode) for topology, _ in pairs]
 
     def fitted(time: float) -> tuple[Vector, Vector]:
         """Return n_W at gamma = 1 - exp(-time), and the losses there, constant beyond the ends."""
-        neighbors = np.array([effective_neighbors(one, 1.0 - exp(-time)) for one in variances])
-        return neighbors, pieces(np.log(np.clip(neighbors, workers[0], workers[-1])))
+        neighbors = np.array([effective_neighbors(v, 1.0 - exp(-time)) for v in variances])
+        return neighbors, curve(np.log(np.clip(neighbors, workers[0], workers[-1])))
 
     def squares(time: float) -> float:
         return float(np.square(fitted(time)[1] - measured).sum())
@@ -134,8 +135,8 @@ def fit_gamma(
         )
     best = step * int(np.argmin(grid))
     bounds = max(best - step, 0.0), min(best + step, _LONGEST)
-    found = minimize_scalar(squares, bounds=bounds, method="bounded", options={"xatol": 1e-9})
-    time = float(found.x)
+    optimum = minimize_scalar(squares, bounds=bounds, method="bounded", options={"xatol": 1e-9})
+    time = float(optimum.x)
     if not _EDGE < time < _LONGEST - _EDGE:
         warnings.warn(
             f"gamma is {1.0 - exp(-time):.6g}, which is at the end of the searched range: no gamma "

@@ -1,4 +1,4 @@
-"""The strategies and topologies to choose from, with their cost and their predicted rounds.
+"""Lists the strategies and topologies that ``recommend`` ranks, and predicts their cost and rounds.
 
 Gossip is decentralized SGD over all n nodes (Lian et al. 2017, arXiv:1705.09056). In Teleportation,
 only k nodes are active, over a topology of k slots (Takezawa & Stich, ICLR 2025, arXiv:2501.15259).
@@ -103,12 +103,12 @@ class Scenario:
                 f"target must be above 0 and below the starting value of {START:g}, "
                 f"got {self.target}."
             )
-        for name, least in (("max_degree", 0), ("max_bytes", 0), ("model_bytes", 1)):
+        for name, minimum in (("max_degree", 0), ("max_bytes", 0), ("model_bytes", 1)):
             if getattr(self, name) is not None:
-                check_int(name, getattr(self, name), least)
-        for name, least in (("train_s", 0), ("latency_s", 0), ("bytes_per_s", 1)):
+                check_int(name, getattr(self, name), minimum)
+        for name, minimum in (("train_s", 0), ("latency_s", 0), ("bytes_per_s", 1)):
             if getattr(self, name) is not None:
-                check_number(name, getattr(self, name), least, infinite=name == "bytes_per_s")
+                check_number(name, getattr(self, name), minimum, infinite=name == "bytes_per_s")
         for name in ("max_bytes", "bytes_per_s"):
             if getattr(self, name) is not None and self.model_bytes is None:
                 raise PlanError(f"{name} needs model_bytes, the size of a model in bytes.")
@@ -123,8 +123,7 @@ class Scenario:
         latency_s, size = self.latency_s or 0.0, self.model_bytes or 0
         rate = self.bytes_per_s or inf
         slowest = (
-            max(one.steps * latency_s + one.awaited * size / rate for one in nodes)
-            for nodes in exchanges
+            max(e.steps * latency_s + e.awaited * size / rate for e in nodes) for nodes in exchanges
         )
         return (self.train_s or 0.0) + fmean(slowest)
 
@@ -264,9 +263,9 @@ def predicted(
     if scenario.max_degree is not None and degree > scenario.max_degree:
         raise PlanError(f"degree {degree} is above {scenario.max_degree}")
     exchanges = _exchanges(topology, teleports, model_bytes)
-    most = max(one.received for nodes in exchanges for one in nodes)
-    total = slots * fmean(fmean(one.received for one in nodes) for nodes in exchanges)
-    received_bytes = None if model_bytes is None else round(most * model_bytes)
+    max_received = max(e.received for nodes in exchanges for e in nodes)
+    total = slots * fmean(fmean(e.received for e in nodes) for nodes in exchanges)
+    received_bytes = None if model_bytes is None else round(max_received * model_bytes)
     if max_bytes is not None and received_bytes is not None and received_bytes > max_bytes:
         raise PlanError(f"a node receives {received_bytes} bytes a round, above {max_bytes}")
     noise = 1.0 / (1.0 - gamma)
@@ -287,7 +286,7 @@ def predicted(
         strategy=strategy,
         num_active=slots,
         degree=degree,
-        models_received=ceil(most),
+        models_received=ceil(max_received),
         models_per_round=total,
         bytes_received=received_bytes,
         bytes_per_round=None if model_bytes is None else round(total * model_bytes),
@@ -307,10 +306,10 @@ def _sized(num_nodes: int) -> list[str]:
     """
     rows = max(side for side in range(1, isqrt(num_nodes) + 1) if num_nodes % side == 0)
     sides = f"{rows}x{num_nodes // rows}"
-    formed = [f"torus:{sides}", f"grid:{sides}"] if rows > 1 else []
+    specs = [f"torus:{sides}", f"grid:{sides}"] if rows > 1 else []
     if num_nodes >= 8:
-        formed.append(f"erdos-renyi:{min(1.0, 2 * log(num_nodes) / num_nodes):.2g}")
-    return formed
+        specs.append(f"erdos-renyi:{min(1.0, 2 * log(num_nodes) / num_nodes):.2g}")
+    return specs
 
 
 def _fingerprint(topology: Topology) -> object:
@@ -332,7 +331,7 @@ def _fingerprint(topology: Topology) -> object:
 
 
 class _Exchange(NamedTuple):
-    """The models that a node receives in a round, and the steps and models that it waits for."""
+    """A node's traffic in a round: models received, and the steps and models that it waits for."""
 
     received: float
     steps: int
@@ -348,7 +347,7 @@ def _exchanges(
     one group.
     """
     rounds, modes = range(1, (topology.period or _DRAWS) + 1), all_modes(topology) or ()
-    are_alike = topology.period is not None and any(one.vertex_transitive for one in modes)
+    are_alike = topology.period is not None and any(m.vertex_transitive for m in modes)
     nodes = range(1 if are_alike else topology.num_nodes)
     plan, size = Plan(topology, AllActive(topology.num_nodes), 0), model_bytes or _USUAL_BYTES
 
@@ -363,17 +362,17 @@ def _exchanges(
         received = degree + teleports
         return [_Exchange(received, min(received, 1), received)]
 
-    return [[one for node in nodes for one in exchange(node, round)] for round in rounds]
+    return [[e for node in nodes for e in exchange(node, round)] for round in rounds]
 
 
 @lru_cache(maxsize=64)
 def _in_trees(num_slots: int, num_parts: int, teleports: bool) -> tuple[_Exchange, ...]:
-    """Return the exchange of each member of a group; each step waits for its busiest line."""
+    """Return each member's exchange in a tree all-reduce; each step waits for its busiest link."""
     top = trees.tree((1.0,) * num_slots, num_parts)
     received, sent = Counter[tuple[int, int]](), Counter[tuple[int, int]]()  # by step and member
-    for level, term, owner, count in edges(top):
-        ways = [(level, term, owner), (-1 - level, owner, term)]
-        for step, sender, reader in ways if term != owner else ways[:teleports]:
+    for level, contributor, owner, count in edges(top):
+        ways = [(level, contributor, owner), (-1 - level, owner, contributor)]
+        for step, sender, reader in ways if contributor != owner else ways[:teleports]:
             sent[step, sender] += count
             received[step, reader] += count
     busiest, by_member = Counter[int](), Counter[int]()

@@ -4,7 +4,7 @@ Node i minimizes ``f_i(x) = 1/2 |x - b_i|^2``. Its gradients have noise of total
 the optima differ by ``zeta2 = (1/n) sum_i |b_i - mean b|^2``, and all nodes start at the same x0. A
 round is ``h = x - eta (x - b_i + noise)``, then ``x <- W h``. Errors are those of the mixed models.
 
-The methods differ in what the differences between the nodes do:
+The methods differ in the effect of this heterogeneity (a *mode* is an eigenvector of W):
 
 - In gossip (Lian et al. 2017, arXiv:1705.09056) a slot always has the same node, and its difference
   from the mean adds up. This *drift* is of order ``eta^2 zeta2 / (1 - mu)^2`` in each mode mu of W.
@@ -62,7 +62,7 @@ class Quadratics(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """The quadratics and the method: all that the errors depend on besides the learning rate.
+    """The quadratics and the method: everything but the learning rate that the errors depend on.
 
     :func:`rounds_to_reach` describes the fields.
     """
@@ -87,11 +87,11 @@ class Problem:
         """Return the expected squared error of the mean model, (R, L)."""
         slots = self.topology.num_nodes
         # In gossip all nodes take part, and their differences add up to 0: zeta2 has no influence.
-        left_out = (self.num_nodes or slots) - slots
-        variance = self.sigma2 + self.zeta2 * left_out / max(1, (self.num_nodes or slots) - 1)
-        left = (1.0 - rates) ** (2 * rounds[:, None])
-        noise = rates / (2.0 - rates) * (1.0 - left)  # eta^2 (1 + (1 - eta)^2 + ...)
-        return np.asarray(self.start * left + noise * variance / slots)
+        num_idle = (self.num_nodes or slots) - slots
+        variance = self.sigma2 + self.zeta2 * num_idle / max(1, (self.num_nodes or slots) - 1)
+        decay = (1.0 - rates) ** (2 * rounds[:, None])
+        noise = rates / (2.0 - rates) * (1.0 - decay)  # eta^2 (1 + (1 - eta)^2 + ...)
+        return np.asarray(self.start * decay + noise * variance / slots)
 
     def errors(self, responds: Response, rounds: Counts, rates: Vector) -> Vector:
         """Return the expected squared error of a slot, (R, L), of rounds (R,) and rates (L,)."""

@@ -58,8 +58,8 @@ def effective_neighbors_estimate(
     """
     check_gamma(gamma)
     variance = noise_variance(topology, mode) if isinstance(topology, Topology) else topology
-    found = variance(gamma)
-    return Estimate(1.0 / (1.0 - gamma) / found.value, found.relative_error, found.method)
+    estimate = variance(gamma)
+    return Estimate(1.0 / (1.0 - gamma) / estimate.value, estimate.relative_error, estimate.method)
 
 
 def effective_neighbors_limit(topology: str, gamma: float) -> float:
@@ -73,14 +73,14 @@ def effective_neighbors_limit(topology: str, gamma: float) -> float:
     if topology not in ("ring", "torus"):
         raise PlanError(f"topology must be 'ring' or 'torus', got {topology!r}.")
     root = sqrt(gamma)
-    degree, rest = 3, np.array([1.0])
+    degree, offset = 3, np.array([1.0])
     if topology == "torus":  # trapezoidal sum over b, which converges exponentially
         degree, count = 5, ceil(20 / sqrt(1.0 - root))
-        rest = 1.0 + 2.0 * np.cos(2 * pi * np.arange(count) / count)
+        offset = 1.0 + 2.0 * np.cos(2 * pi * np.arange(count) / count)
 
     def resolvent(root: float) -> float:
         """Return the mean of 1 / (1 - root x); over a by residues: 1 / sqrt(p^2 - q^2)."""
-        p, q = 1.0 - root * rest / degree, 2.0 * root / degree
+        p, q = 1.0 - root * offset / degree, 2.0 * root / degree
         return float(np.mean(1.0 / np.sqrt((p - q) * (p + q))))
 
     # x^2 / (1 - gamma x^2) = [(1/2) (1 / (1 - root x) + 1 / (1 + root x)) - 1] / gamma

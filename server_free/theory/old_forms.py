@@ -1,4 +1,9 @@
-"""The functions of ``theory`` with their old arguments ``method``, ``seed`` and ``mode``."""
+"""Backward compatibility for the old arguments ``method``, ``seed`` and ``mode`` of ``theory``.
+
+A call that passes one of them is redirected by ``@old_arguments`` to the function of the same name
+here. The methods that only these arguments select, Monte Carlo walks and the exact covariance, are
+here too. n_W is the effective number of neighbors, and gamma the memory decay.
+"""
 
 from __future__ import annotations
 
@@ -129,9 +134,9 @@ def _covariance_radius(topology: Topology, keep: float, noise: float) -> float:
 
     n = topology.num_nodes
     modes = variances.all_modes(topology)
-    if modes is not None and all(one.vertex_transitive for one in modes):
+    if modes is not None and all(m.vertex_transitive for m in modes):
         # C is diagonal in the basis of the modes, and equal modes need only one entry.
-        stacked = np.stack([one.energies for one in modes]).clip(max=1.0).round(15)
+        stacked = np.stack([m.energies for m in modes]).clip(max=1.0).round(15)
         energies, counts = np.unique(stacked, axis=1, return_counts=True)
         start = np.ones(len(counts))
 
@@ -158,7 +163,7 @@ def _covariance_radius(topology: Topology, keep: float, noise: float) -> float:
     if not period(start).any():
         return 0.0
     if start.size <= 64:
-        return float(np.abs(np.linalg.eigvals([period(one) for one in np.eye(start.size)])).max())
+        return float(np.abs(np.linalg.eigvals([period(unit) for unit in np.eye(start.size)])).max())
     operator = LinearOperator((start.size,) * 2, lambda c: period(c.ravel()), dtype=np.float64)
     try:
         return float(abs(eigs(operator, k=1, v0=start, tol=1e-10, return_eigenvectors=False)[0]))

@@ -1,4 +1,8 @@
-"""Plot a topology as graph, matrix and curve, or compare the curves of several topologies."""
+"""Plots for ``flwr-gossip topology``: a topology's graph, mixing matrix W and effective neighbours.
+
+A *curve* shows the effective number of neighbours over gamma, the memory decay of a training. The
+curves of several topologies can share a plot.
+"""
 
 from __future__ import annotations
 
@@ -54,18 +58,18 @@ def draw_topology(topology: Topology, *, gamma: float = 0.95) -> Figure:
         The value to mark on the curve, at least 0 and below 1.
     """
     check_drawable(topology)
-    shown = min(topology.period or 1, MAX_PHASES)
-    bands = 1 if shown <= 4 else 2
-    across = -(-shown // bands)
-    width, height = (8.0, 4.6) if shown == 1 else (max(6.0, 3.1 * across), 5.6 * bands)
+    num_drawn = min(topology.period or 1, MAX_PHASES)
+    bands = 1 if num_drawn <= 4 else 2
+    across = -(-num_drawn // bands)
+    width, height = (8.0, 4.6) if num_drawn == 1 else (max(6.0, 3.1 * across), 5.6 * bands)
     figure = new_figure(width + 5.0, height)
     figure.suptitle(_title(topology), fontsize=13)
     left, right = figure.subfigures(1, 2, squeeze=False, width_ratios=(width, 5.0))[0]
-    if shown == 1:
+    if num_drawn == 1:
         panels = left.subplots(1, 2, width_ratios=(1, 1.1)).reshape(2, 1)
     else:
         panels = left.subplots(2 * bands, across)
-    phases = [edges(topology, phase + 1) for phase in range(shown)]
+    phases = [edges(topology, phase + 1) for phase in range(num_drawn)]
     points = positions(topology, [edge for pair in phases for both in pair for edge in both])
     for axes in panels.flat:
         axes.set_axis_off()
@@ -75,7 +79,7 @@ def draw_topology(topology: Topology, *, gamma: float = 0.95) -> Figure:
         _draw_graph(graph, topology, phase + 1, points, color_of(phase))
         _draw_matrix(matrix, topology.matrix(phase + 1))
         arrows = ", sender to receiver" if single and across < 3 else ""
-        name = f"round {phase + 1}" if shown > 1 or topology.period is None else "each round"
+        name = f"round {phase + 1}" if num_drawn > 1 or topology.period is None else "each round"
         graph.set_title(f"{name}{arrows}", fontsize=10)
         matrix.set_title(f"W of {name}", fontsize=10)
     curves = [(topology.spec, topology), ("ring", from_spec("ring", topology.num_nodes))]
@@ -173,8 +177,8 @@ def _draw_matrix(axes: Axes, matrix: Points) -> None:
     from matplotlib.colors import LinearSegmentedColormap
 
     shades = LinearSegmentedColormap.from_list("weights", ["#b8cfe0", "#08306b"])
-    shown = np.ma.masked_equal(matrix, 0.0)
-    image = axes.imshow(shown, cmap=shades, vmin=0.0, interpolation="nearest")
+    masked = np.ma.masked_equal(matrix, 0.0)
+    image = axes.imshow(masked, cmap=shades, vmin=0.0, interpolation="nearest")
     axes.set_axis_on()
     axes.set(xlabel="sender", ylabel="receiver")
     axes.locator_params(nbins=5, integer=True)
@@ -186,25 +190,27 @@ def _draw_curves(
     axes: Axes, curves: Sequence[tuple[str, Topology]], gamma: float, worst: bool
 ) -> None:
     """Draw the curves. With ``worst``, add the first topology's worst node and grey the others."""
-    most = max(topology.num_nodes for _, topology in curves)
-    for place, (label, topology) in enumerate(curves):
-        color = _GREY if worst and place else color_of(place)
-        style = "--" if place % 2 and not worst else "-"  # keeps identical curves visible
+    max_nodes = max(topology.num_nodes for _, topology in curves)
+    for index, (label, topology) in enumerate(curves):
+        color = _GREY if worst and index else color_of(index)
+        style = "--" if index % 2 and not worst else "-"  # keeps identical curves visible
         mean = _counts(topology, "mean")
         axes.plot(MEMORIES, mean, color=color, linestyle=style, label=label, linewidth=1.8)
-        if worst and not place:
+        if worst and not index:
             _draw_extremes(axes, topology, label, color, mean)
-    for bound, name in ((1, "alone"), (most, f"complete, n = {most}")):
+    for bound, name in ((1, "alone"), (max_nodes, f"complete, n = {max_nodes}")):
         axes.axhline(bound, color="black", linewidth=0.7, zorder=0)
-        beside = axes.get_yaxis_transform()
-        axes.text(0.99, bound * 1.02, name, transform=beside, ha="right", fontsize=8)
+        transform = axes.get_yaxis_transform()
+        axes.text(0.99, bound * 1.02, name, transform=transform, ha="right", fontsize=8)
     if (memory := 1 / (1 - gamma)) <= MEMORIES[-1]:
         axes.axvline(memory, color=_GREY, linewidth=0.8, linestyle="--", zorder=0)
         above, name = axes.get_xaxis_transform(), f" $\\gamma$ = {gamma:g}"
         axes.text(memory, 0.99, name, transform=above, va="top", color=_GREY, fontsize=8)
-    doublings = [2**power for power in range(0, most.bit_length(), 1 if most <= 256 else 2)]
+    doublings = [
+        2**power for power in range(0, max_nodes.bit_length(), 1 if max_nodes <= 256 else 2)
+    ]
     axes.set(xscale="log", yscale="log")
-    axes.set(xlim=(1, MEMORIES[-1]), ylim=(0.85, max(most, 2) * 1.35))
+    axes.set(xlim=(1, MEMORIES[-1]), ylim=(0.85, max(max_nodes, 2) * 1.35))
     axes.set_xticks([1, 10, 100, 1000, 10000], ["0", "0.9", "0.99", "0.999", "0.9999"])
     axes.set_yticks(doublings, [str(tick) for tick in doublings])
     axes.minorticks_off()
@@ -220,11 +226,11 @@ def _draw_extremes(
 ) -> None:
     """Draw the worst node's curve if it differs, and the limit of infinitely many nodes."""
     try:
-        least = _counts(topology, "worst")
+        worst = _counts(topology, "worst")
     except PlanError:  # too many nodes to compute the worst one
-        least = mean
-    if not np.allclose(mean, least, rtol=0.02):
-        axes.plot(MEMORIES, least, color=color, linestyle=":", label=f"{label}, worst node")
+        worst = mean
+    if not np.allclose(mean, worst, rtol=0.02):
+        axes.plot(MEMORIES, worst, color=color, linestyle=":", label=f"{label}, worst node")
     kind = topology.spec.partition(":")[0]
     if kind == "ring" or kind == "torus":
         limit = [effective_neighbors_limit(kind, 1.0 - 1.0 / memory) for memory in MEMORIES]
@@ -241,7 +247,7 @@ def _counts(topology: Topology, mode: Mode) -> list[float]:
 
 
 def edges(topology: Topology, round: int) -> tuple[list[Edge], list[Edge]]:
-    """Return the mutual and the one-way edges of a round, each as (sender, receiver).
+    """Return a round's mutual edges and its one-way edges, each as (sender, receiver).
 
     A mutual edge is listed once, with the smaller node first.
     """
@@ -264,8 +270,8 @@ def positions(topology: Topology, drawn: Iterable[Edge]) -> Points:
     count = topology.num_nodes
     kind, _, argument = topology.spec.partition(":")
     if kind in ("grid", "torus"):
-        rows, places = np.divmod(np.arange(count), int(argument.split("x")[1]))
-        return _fitted(np.column_stack([places, -rows]).astype(np.float64))
+        rows, columns = np.divmod(np.arange(count), int(argument.split("x")[1]))
+        return _fitted(np.column_stack([columns, -rows]).astype(np.float64))
     if kind == "chain":
         return _circle(count + 1)[:count]  # leaves a gap between the ends
     if kind == "star":

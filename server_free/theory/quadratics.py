@@ -104,7 +104,7 @@ def best_learning_rate(topology: Topology | Variance, noise_ratio: float) -> flo
 
 @old_arguments(mode=None)
 def best_rate(topology: Topology | Variance, noise_ratio: float) -> float:
-    """Return the largest :func:`quadratic_rate`, which is the one at :func:`best_learning_rate`."""
+    """Return the largest :func:`quadratic_rate`, reached at :func:`best_learning_rate`."""
     return _best(topology, noise_ratio)[1]
 
 
@@ -128,13 +128,13 @@ def _best(topology: Topology | Variance, noise_ratio: float) -> tuple[float, flo
     times = [log(1e3 * noise_ratio) * i / _GRID for i in range(_GRID + 1)]
     best = min(times, key=lambda time: solved(time)[1])
     step = times[1]
-    found = minimize_scalar(
+    optimum = minimize_scalar(
         lambda time: solved(time)[1],
         bounds=(max(best - step, 0.0), best + step),
         method="bounded",
         options={"xatol": 1e-9},
     )
-    learning_rate, factor = solved(float(found.x))
+    learning_rate, factor = solved(float(optimum.x))
     return learning_rate, 1.0 - factor
 
 

@@ -69,20 +69,20 @@ def balancing_num_active(
     first, then values ever closer to the best. Sizes that the topology does not allow are left out.
     """
     _warn_deprecated("balancing_num_active", "best_num_active")
-    known: dict[int, float] = {}
+    rates: dict[int, float] = {}
     sizes, span = candidates, 1
     if sizes is None and num_nodes <= _EXHAUSTIVE:
         sizes = range(1, num_nodes + 1)
     elif sizes is None:
         sizes, span = [*(1 << j for j in range(num_nodes.bit_length())), num_nodes], num_nodes
     while True:
-        new = [size for size in sizes if size not in known]
-        for made in candidate_topologies(topology, num_nodes, new, strict=candidates is not None):
-            k, p = made.num_nodes, spectra.consensus_rate(made)
-            known[k] = _rate(num_rounds, num_nodes, k, p, **objective)
-        if not known:
+        new = [size for size in sizes if size not in rates]
+        for graph in candidate_topologies(topology, num_nodes, new, strict=candidates is not None):
+            k, p = graph.num_nodes, spectra.consensus_rate(graph)
+            rates[k] = _rate(num_rounds, num_nodes, k, p, **objective)
+        if not rates:
             raise PlanError("there is no candidate to choose the number of active nodes from.")
-        best = min(known, key=lambda size: (known[size], size))
+        best = min(rates, key=lambda size: (rates[size], size))
         if span <= 1:
             return best
         span = min(span // 2, best)
@@ -125,6 +125,6 @@ def _rate(
     if num_active is None:
         averaged, apart = sigma2 / num_nodes, sigma2 + zeta2 / p
     else:  # the active nodes are drawn without replacement; a single node has no heterogeneity
-        left_out = (num_nodes - num_active) / max(1, num_nodes - 1)
-        averaged, apart = (sigma2 + left_out * zeta2) / num_active, sigma2 + zeta2
+        idle_share = (num_nodes - num_active) / max(1, num_nodes - 1)
+        averaged, apart = (sigma2 + idle_share * zeta2) / num_active, sigma2 + zeta2
     return sqrt(scale * averaged) + cbrt(scale**2 * (1.0 - p) * apart / p) + scale / p

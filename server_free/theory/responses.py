@@ -1,4 +1,4 @@
-"""The response of a topology to gradient noise and to fixed differences between the nodes.
+"""The consensus distance that gradient noise and data heterogeneity cause under a topology.
 
 On ``f_i(x) = 1/2 |x - b_i|^2`` the error of D-SGD (arXiv:1705.09056) is linear in its input u:
 
@@ -12,7 +12,9 @@ is the same u in all rounds. With ``J = 11^T / k``:
     noise = eta^2 sum_j (1 - eta)^(2j) |P_{t,j} - J|_F^2 / k                                  (2)
     drift = eta^2 |sum_j (1 - eta)^j (P_{t,j} - J)|_F^2 / k                                   (3)
 
-The error of the mean model is left out, because it is the same for every topology.
+The error of the mean model is left out, because it is the same for every topology; :mod:`~.moments`
+adds it. eta is the learning rate, and k the number of slots. A *phase* is one W of a periodic
+topology, and a *mode* an eigenvector that all phases share.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ _DENSE = 4_096
 _EXACT = 256
 _PROBED_NUMBERS = 1 << 18
 _KEPT_NUMBERS = 1 << 25
-_MOST_PRODUCTS = 2_048
+_MAX_PRODUCTS = 2_048
 _NEGLIGIBLE = 1e-20
 
 
@@ -86,8 +88,8 @@ def response(topology: Topology, num_rounds: int) -> Response:
         )
     # Subtracting J gives the constant vector the eigenvalue 0, so one eigenvalue 0 is removed.
     values = np.linalg.eigvalsh(topology.sparse(1).toarray() - 1.0 / topology.num_nodes)
-    others = np.delete(values, np.abs(values).argmin())
-    return mode_response([Modes.of(np.append(1.0, others))])
+    nontrivial = np.delete(values, np.abs(values).argmin())
+    return mode_response([Modes.of(np.append(1.0, nontrivial))])
 
 
 def mode_response(phases: Sequence[Modes]) -> Response:
@@ -103,8 +105,8 @@ def mode_response(phases: Sequence[Modes]) -> Response:
     mirrored = values.imag[first, np.arange(values.shape[1])] < 0
     values = np.where(mirrored, values.conj(), values)
     keys = np.concatenate([values.real, values.imag, energies]).round(13)
-    _, chosen, counts = np.unique(keys, axis=1, return_index=True, return_counts=True)
-    values, energies = values[:, chosen], energies[:, chosen]
+    _, distinct, counts = np.unique(keys, axis=1, return_index=True, return_counts=True)
+    values, energies = values[:, distinct], energies[:, distinct]
     shares = counts / len(phases[0].eigenvalues)
     is_random = bool((energies - np.abs(values) ** 2 > _ROUNDING).any())
     factors: Numbers = values.real if np.abs(values.imag).max(initial=0.0) < _ROUNDING else values
@@ -155,10 +157,10 @@ def product_response(topology: Topology, num_rounds: int) -> Response:
     once for each phase and serve every learning rate and round.
     """
     phases, probes = matrices(topology), _probes(topology.num_nodes)
-    most = min(_MOST_PRODUCTS, _KEPT_NUMBERS // probes.size, max(1, num_rounds))
-    grams = [_gram(phases, end, probes, most) for end in range(len(phases))]
+    max_products = min(_MAX_PRODUCTS, _KEPT_NUMBERS // probes.size, max(1, num_rounds))
+    grams = [_gram(phases, end, probes, max_products) for end in range(len(phases))]
     # The diagonal has the products' squared norms: are those after the last one negligible?
-    last = num_rounds if all(gram[-1, -1] < _NEGLIGIBLE for gram in grams) else most
+    last = num_rounds if all(gram[-1, -1] < _NEGLIGIBLE for gram in grams) else max_products
 
     def each(form: Callable[[Vector, Vector], Vector], rounds: Counts, rates: Vector) -> Vector:
         """Return eta^2 times a quadratic form of each round's Gram matrix, (R, L)."""
@@ -168,16 +170,16 @@ def product_response(topology: Topology, num_rounds: int) -> Response:
                 f"single symmetric W: its errors are known for up to {last} rounds, not "
                 f"{rounds.max()}. Ask for fewer rounds, or simulate it."
             )
-        known: dict[tuple[int, int], Vector] = {}
+        cache: dict[tuple[int, int], Vector] = {}
         kinds = []  # the phase and the number of products determine the response of a round
         for t in rounds.tolist():
             phase = (t - 1) % len(grams)
             count = min(t, len(grams[phase]))
             kinds.append((phase, count))
-            if kinds[-1] not in known:
+            if kinds[-1] not in cache:
                 powers = (1.0 - rates)[:, None] ** np.arange(count)
-                known[kinds[-1]] = form(grams[phase][:count, :count], powers)
-        return np.stack([known[kind] for kind in kinds]) * np.square(rates)
+                cache[kinds[-1]] = form(grams[phase][:count, :count], powers)
+        return np.stack([cache[kind] for kind in kinds]) * np.square(rates)
 
     def noise(gram: Vector, powers: Vector) -> Vector:
         return np.asarray(powers**2 @ gram.diagonal())
@@ -199,13 +201,13 @@ def _probes(num_slots: int) -> Vector:
     return np.asarray(probes - probes.mean(axis=0))
 
 
-def _gram(phases: list[csr_array | Vector], end: int, probes: Vector, most: int) -> Vector:
+def _gram(phases: list[csr_array | Vector], end: int, probes: Vector, max_products: int) -> Vector:
     """Return the Gram matrix of the products that end in phase ``end``, computed from P^T U.
 
-    It has the first ``most`` products, or fewer if the others are negligible.
+    It has the first ``max_products`` products, or fewer if the others are negligible.
     """
     product, products = probes, []
-    for back in range(most):
+    for back in range(max_products):
         product = np.asarray(phases[(end - back) % len(phases)].T @ product)
         products.append(product)
         if np.square(product).sum() < _NEGLIGIBLE * len(product):

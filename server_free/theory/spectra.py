@@ -56,7 +56,7 @@ def _shrinkage(topology: Topology, squared: bool) -> float:
     """
     modes = all_modes(topology)
     if modes is not None:
-        phases = [one.energies if squared else np.abs(one.eigenvalues) for one in modes]
+        phases = [m.energies if squared else np.abs(m.eigenvalues) for m in modes]
         # Rounding errors are set to 0, because a p-th root would magnify them.
         product = reduce(np.multiply, [np.where(values < _ZERO, 0.0, values) for values in phases])
         factor = float(product[1:].max(initial=0.0))  # the constant vector is first
@@ -103,17 +103,17 @@ def _largest(topology: Topology, singular: bool) -> float:
     settings: dict[str, Any] = {"k": 1, "ncv": 60, "maxiter": 200, "tol": 1e-9, "v0": start}
     try:
         if symmetric:
-            found = linalg.eigsh(operator, return_eigenvectors=False, **settings)
+            values = linalg.eigsh(operator, return_eigenvectors=False, **settings)
         elif singular:
-            found = linalg.svds(operator, return_singular_vectors=False, **settings)
+            values = linalg.svds(operator, return_singular_vectors=False, **settings)
         else:
-            found = linalg.eigs(operator, return_eigenvectors=False, **settings)
+            values = linalg.eigs(operator, return_eigenvectors=False, **settings)
     except linalg.ArpackNoConvergence as error:
         raise PlanError(
             f"the largest eigenvalue of {n} nodes did not converge, because the spectral gap is "
             "too close to 0. Compute effective_neighbors instead."
         ) from error
-    return float(np.abs(found).max())
+    return float(np.abs(values).max())
 
 
 def _vanishes(action: Any, x: Vector, rounds: int) -> bool:
@@ -123,8 +123,8 @@ def _vanishes(action: Any, x: Vector, rounds: int) -> bool:
     eps^(1 / power).
     """
     for _ in range(rounds):
-        before, x = np.linalg.norm(x), action(x)
-        if np.linalg.norm(x) < _ZERO * before:
+        old_norm, x = np.linalg.norm(x), action(x)
+        if np.linalg.norm(x) < _ZERO * old_norm:
             return True
         x = x / np.linalg.norm(x)
     return False

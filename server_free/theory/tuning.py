@@ -1,4 +1,6 @@
-"""The number of rounds that D-SGD and Teleportation need on the quadratics of :mod:`~.moments`.
+"""The rounds that D-SGD and Teleportation need to reach a target error on quadratic objectives.
+
+:mod:`~.moments` computes the exact expected errors, and this module searches over them.
 
 The learning rate is tuned: a number of rounds is enough if there is a constant rate with which the
 expected error of a slot is then below the target. Only rates in (0, 1] are searched, because a rate
@@ -102,9 +104,9 @@ def rounds_to_reach(
         rates = grid if allowed is None else allowed
         for _ in range(_NUM_GRIDS if allowed is None else 1):
             errors = problem.errors(responds, np.array([round]), rates)[0]
-            least = int(errors.argmin())
-            yield float(errors[least]), float(rates[least])
-            ends = rates[max(least - 1, 0)], rates[min(least + 1, len(rates) - 1)]
+            best = int(errors.argmin())
+            yield float(errors[best]), float(rates[best])
+            ends = rates[max(best - 1, 0)], rates[min(best + 1, len(rates) - 1)]
             rates = np.geomspace(*ends, _RATES_PER_ZOOM)
 
     def is_enough(round: int) -> bool:
@@ -155,11 +157,11 @@ def best_num_active(
     if sizes is None:
         sizes = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
     best: Tuned | None = None
-    for made in candidate_topologies(topology, num_nodes, sizes, strict=candidates is not None):
-        most = max_rounds if best is None or best.rounds is None else best.rounds - 1
-        found = rounds_to_reach(target, made, num_nodes=num_nodes, max_rounds=most, **quadratics)
-        if best is None or found.rounds is not None:
-            best = found
+    for graph in candidate_topologies(topology, num_nodes, sizes, strict=candidates is not None):
+        limit = max_rounds if best is None or best.rounds is None else best.rounds - 1
+        tuned = rounds_to_reach(target, graph, num_nodes=num_nodes, max_rounds=limit, **quadratics)
+        if best is None or tuned.rounds is not None:
+            best = tuned
     if best is None:
         raise PlanError("there is no candidate to choose the number of active nodes from.")
     return best

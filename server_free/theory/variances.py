@@ -7,9 +7,10 @@ With the products ``P_k = W_t W_{t-1} ... W_{t-k}`` the variance of node i is
     Var z_i = sum_k gamma^k |row i of P_k|^2,        k = 0, 1, 2, ...
 
 Its mean over the nodes, V(gamma) = sum_k gamma^k N_k, is the generating function of the *mixing
-energies* ``N_k = |P_k|_F^2 / n``, averaged over the phase t. The constant vector always has energy
-1, which adds ``1 / (n (1 - gamma))`` to V. The functions below compute V from eigenvalues, from
-products of all matrices, or from products with random vectors.
+energies* ``N_k = |P_k|_F^2 / n``, averaged over the phase t (the position in the topology's
+period). The constant vector always has energy 1, which adds ``1 / (n (1 - gamma))`` to V. The
+functions below compute V from eigenvalues, from products of all matrices, or from products with
+random vectors. The effective number of neighbors is ``1 / ((1 - gamma) V)``.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ DENSE_LIMIT = 4_000
 """Maximum number of nodes for dense (n, n) matrices: 128 MB each, and up to minutes on one core."""
 
 _FAST_DENSE = 2_000
-_MOST_WEIGHTS = 2e7
+_MAX_WEIGHTS = 2e7
 _NUM_PRODUCTS = 256
 _TOLERANCE = 1e-12
 _FOREVER = 1 << 62  # rounds after which the walk is stationary for every gamma
@@ -133,8 +134,8 @@ def choose_variance(topology: Topology, mode: Mode, seed: int = 0) -> Variance:
 def closed_variance(topology: Topology, mode: Mode) -> Variance | None:
     """Return the variance from eigenvalues in closed form, or None if they do not determine it."""
     modes = all_modes(topology)
-    if modes is not None and (mode == "mean" or all(one.vertex_transitive for one in modes)):
-        return _mode_variance([one.energies for one in modes], "closed form")
+    if modes is not None and (mode == "mean" or all(m.vertex_transitive for m in modes)):
+        return _mode_variance([m.energies for m in modes], "closed form")
     return None
 
 
@@ -185,7 +186,7 @@ def matrices(topology: Topology) -> list[csr_array | Matrix]:
     """Return W of each phase, (n, n), or of 32 rounds if each round draws a new one.
 
     They are sparse, or dense if that is faster. Raises ``PlanError`` for more than about
-    ``_MOST_WEIGHTS`` weights in total.
+    ``_MAX_WEIGHTS`` weights in total.
     """
     if topology._sums != "both":
         raise PlanError(
@@ -193,15 +194,15 @@ def matrices(topology: Topology) -> list[csr_array | Matrix]:
             "needs a doubly stochastic W. Simulate the run instead."
         )
     n, num_rounds = topology.num_nodes, topology.period or _WINDOW
-    if n * topology.max_degree * num_rounds > _MOST_WEIGHTS:
+    if n * topology.max_degree * num_rounds > _MAX_WEIGHTS:
         # The maximum degree says little if only a few nodes have many neighbors (as in a star), so
         # take the median of a few nodes.
         degrees = sorted(len(topology.readers(node, 1)) for node in range(0, n, -(-n // 9)))
         weights = n * (1 + degrees[len(degrees) // 2]) * num_rounds
-        if weights > _MOST_WEIGHTS:
+        if weights > _MAX_WEIGHTS:
             raise PlanError(
                 f"topology {topology.spec!r} has about {weights:.1g} weights in {num_rounds} "
-                f"rounds, above the limit of {_MOST_WEIGHTS:.0g} for a topology without a closed "
+                f"rounds, above the limit of {_MAX_WEIGHTS:.0g} for a topology without a closed "
                 "form. Ask for fewer nodes."
             )
     sparse = [topology.sparse(round) for round in range(1, num_rounds + 1)]
@@ -221,10 +222,10 @@ def recursion(phases: Numbers, keep: Matrix) -> Callable[[Counts], Numbers]:
         gains[r + 1] = phase * (keep * gains[r] + 1.0)
 
     def after(rounds: Counts) -> Numbers:
-        whole, rest = np.divmod(rounds, len(phases))
-        powers = factors[-1] ** whole[:, None, None]
+        periods, phase = np.divmod(rounds, len(phases))
+        powers = factors[-1] ** periods[:, None, None]
         at_start = gains[-1] * (1.0 - powers) / (1.0 - factors[-1])
-        return np.asarray(factors[rest] * at_start + gains[rest])
+        return np.asarray(factors[phase] * at_start + gains[phase])
 
     return after
 
@@ -254,11 +255,11 @@ def product_variance(topology: Topology, mode: Mode, num_products: int = _NUM_PR
     """
     phases, n = matrices(topology), topology.num_nodes
     length = max(2 * len(phases), num_products // len(phases))
-    found = [
+    series = [
         _energies(phases, start, np.eye(n), length, axis=1, negligible=1e-20)
         for start in range(len(phases))
     ]
-    energies = _padded(found).mean(axis=0)
+    energies = _padded(series).mean(axis=0)
 
     def compute(gamma: float) -> Estimate:
         powers = gamma ** np.arange(len(energies))
@@ -287,11 +288,11 @@ def probed_variance(
         num_probes = min(max(_PROBED_NUMBERS // n, 32), 128)
     rng, per_phase = np.random.default_rng(seed), max(ceil(num_probes / len(phases)), 2)
     probes = [rng.choice([-1.0, 1.0], (n, per_phase)) for _ in phases]
-    found = [
+    series = [
         _energies(phases, start, signs, max_rounds, axis=0, negligible=1e-4) / n
         for start, signs in enumerate(probes)
     ]
-    energies = np.concatenate(_padded(found), axis=1)
+    energies = np.concatenate(_padded(series), axis=1)
 
     def compute(gamma: float) -> Estimate:
         powers = gamma ** np.arange(len(energies))
@@ -329,7 +330,7 @@ def _energies(
 def _padded(series: Sequence[Matrix]) -> Matrix:
     """Stack series of different lengths; the shorter ones continue with zeros."""
     length = max(map(len, series))
-    return np.stack([np.pad(one, [(0, length - len(one)), (0, 0)]) for one in series])
+    return np.stack([np.pad(s, [(0, length - len(s)), (0, 0)]) for s in series])
 
 
 def _stationary(phases: list[csr_array | Matrix], gamma: float) -> Matrix:

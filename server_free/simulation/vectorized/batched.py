@@ -1,4 +1,8 @@
-"""Evaluate a torch model and its gradients for many parameter vectors at once."""
+"""Evaluate a torch model and its gradients for many parameter vectors at once, with ``vmap``.
+
+The vectorized simulation stores each slot's model as a flat row of one matrix. :class:`Layout` maps
+a row to the parameters, and :class:`BatchedModel` runs the user's module on c rows in one call.
+"""
 
 from __future__ import annotations
 
@@ -76,11 +80,11 @@ class TracedFunction:
         return result
 
 
-def _equal(one: Any, other: Any) -> bool:
+def _equal(first: Any, second: Any) -> bool:
     """Return whether two results, tensors or tuples of them, have the same values."""
-    if isinstance(one, Tensor):
-        return isinstance(other, Tensor) and one.equal(other)
-    return len(one) == len(other) and all(map(_equal, one, other))
+    if isinstance(first, Tensor):
+        return isinstance(second, Tensor) and first.equal(second)
+    return len(first) == len(second) and all(map(_equal, first, second))
 
 
 def _trace(function: Function, arguments: tuple[Any, ...]) -> Function:
@@ -88,7 +92,7 @@ def _trace(function: Function, arguments: tuple[Any, ...]) -> Function:
     from torch.fx.experimental.proxy_tensor import make_fx
 
     try:
-        module = make_fx(lambda *given: function(*given))(*arguments)
+        module = make_fx(lambda *args: function(*args))(*arguments)
     except Exception:  # a model that cannot be traced still works, only slower
         return function
     for node in list(module.graph.nodes):
@@ -102,11 +106,11 @@ def _trace(function: Function, arguments: tuple[Any, ...]) -> Function:
 def _is_identity(node: fx.Node) -> bool:
     """Return whether a reshaping node leaves the shape and the strides as they are."""
     source = node.args[0]
-    before = source.meta.get("val") if isinstance(source, fx.Node) else None
-    after = node.meta.get("val")
-    if not isinstance(before, Tensor) or not isinstance(after, Tensor):
+    input_value = source.meta.get("val") if isinstance(source, fx.Node) else None
+    output_value = node.meta.get("val")
+    if not isinstance(input_value, Tensor) or not isinstance(output_value, Tensor):
         return False
-    return before.shape == after.shape and before.stride() == after.stride()
+    return input_value.shape == output_value.shape and input_value.stride() == output_value.stride()
 
 
 _ALIGNMENT = 64  # bytes: one cache line, and the widest vector instructions
@@ -211,9 +215,9 @@ def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
         )
     dtypes = {parameter.dtype for parameter in trained.values()}
     if len(dtypes) > 1 or not dtypes <= {torch.float32, torch.float64}:
-        found = ", ".join(sorted(map(str, dtypes)))
+        dtype_names = ", ".join(sorted(map(str, dtypes)))
         raise ModelError(
-            f"the model's parameters must be all float32 or all float64, got {found}: use "
+            f"the model's parameters must be all float32 or all float64, got {dtype_names}: use "
             "model.float() or model.double()."
         )
     return trained
@@ -274,14 +278,14 @@ class BatchedModel:
 
         ``inputs`` and ``targets`` are a few samples to try them on.
         """
-        before = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
+        old_buffers = {name: buffer.clone() for name, buffer in self.model.named_buffers()}
         devices = [inputs.device] if inputs.is_cuda else []
         with fork_rng(devices), torch.enable_grad():
             states = _random_states(inputs)
-            value = self._try(inputs, targets)
+            loss = self._try(inputs, targets)
             drew = any(not a.equal(b) for a, b in zip(states, _random_states(inputs), strict=True))
-        after = dict(self.model.named_buffers())
-        changed = [name for name, old in before.items() if not after[name].equal(old)]
+        new_buffers = dict(self.model.named_buffers())
+        changed = [name for name, old in old_buffers.items() if not new_buffers[name].equal(old)]
         if changed:
             raise ModelError(
                 f"the model's forward changes its buffers {changed}, but only parameters are "
@@ -292,7 +296,7 @@ class BatchedModel:
                 "the model's forward draws random numbers (Dropout?), so a run could not be "
                 "repeated from its seed: remove that layer, set its p to 0, or call model.eval()."
             )
-        _check_loss(value)
+        _check_loss(loss)
         try:
             self.gradients(
                 self.layout.views(self.start.repeat(2, 1)),
@@ -309,9 +313,9 @@ class BatchedModel:
         """Warn of parameters that get no gradient, which torch's optimizers would leave alone."""
         trained = trained_parameters(self.model)
         with torch.enable_grad():
-            value = self._try(inputs, targets)
-            gradients = torch.autograd.grad(value, list(trained.values()), allow_unused=True)
-        if unused := [name for name, one in zip(trained, gradients, strict=True) if one is None]:
+            loss = self._try(inputs, targets)
+            gradients = torch.autograd.grad(loss, list(trained.values()), allow_unused=True)
+        if unused := [name for name, grad in zip(trained, gradients, strict=True) if grad is None]:
             text = (
                 "Weight decay and codecs also change the parameters that get no gradient: %s. To "
                 "keep them as they are, set their requires_grad to False."
@@ -334,14 +338,14 @@ class BatchedModel:
         inputs, targets = (values.expand(2, *values.shape) for values in (inputs, targets))
         more_inputs, more_targets = (torch.cat([v, v[:, :3]], dim=1) for v in (inputs, targets))
         try:
-            wanted, losses = self.gradients(views, inputs, targets)
-            given, given_losses = self.gradients(views, more_inputs, more_targets, counts)
+            expected, losses = self.gradients(views, inputs, targets)
+            padded, padded_losses = self.gradients(views, more_inputs, more_targets, counts)
         except Exception:  # some losses cannot be computed for each sample
             return False
         tolerance = math.sqrt(torch.finfo(self.layout.dtype).eps)
         return all(
-            bool((one - other).abs().max() <= tolerance * one.abs().max())
-            for one, other in zip((*wanted, losses), (*given, given_losses), strict=True)
+            bool((a - b).abs().max() <= tolerance * a.abs().max())
+            for a, b in zip((*expected, losses), (*padded, padded_losses), strict=True)
         )
 
     @torch.no_grad()
@@ -350,8 +354,8 @@ class BatchedModel:
 
         ``inputs`` and ``targets`` are (c, batch, ...), one batch for each of the c nodes.
         """
-        for node, own_inputs, own_targets in zip(nodes, inputs, targets, strict=True):
-            self._try(own_inputs, own_targets, f"node {node}: ")
+        for node, node_inputs, node_targets in zip(nodes, inputs, targets, strict=True):
+            self._try(node_inputs, node_targets, f"node {node}: ")
 
     def _try(self, inputs: Tensor, targets: Tensor, prefix: str = "") -> Any:
         """Return the loss of one batch; raise ``ModelError`` if it cannot be computed."""
@@ -367,11 +371,13 @@ class BatchedModel:
 
     def bytes_per_sample(self, inputs: Tensor, targets: Tensor) -> int:
         """Return about how many bytes autograd stores per sample for the backward pass."""
-        known = {parameter.untyped_storage().data_ptr() for parameter in self.model.parameters()}
+        weight_ptrs = {
+            parameter.untyped_storage().data_ptr() for parameter in self.model.parameters()
+        }
         sizes = []
 
         def record_size(saved: Tensor) -> Tensor:
-            if saved.untyped_storage().data_ptr() not in known:
+            if saved.untyped_storage().data_ptr() not in weight_ptrs:
                 sizes.append(saved.numel() * saved.element_size())
             return saved
 
@@ -391,8 +397,8 @@ class BatchedModel:
             return self.loss(output.expand(2, *output.shape), target.expand(2, *target.shape))
 
         losses = vmap(loss_of_sample)(outputs, targets)
-        counted = torch.arange(len(losses), device=losses.device) < count
-        return torch.where(counted, losses, 0.0).sum() / count
+        is_real = torch.arange(len(losses), device=losses.device) < count
+        return torch.where(is_real, losses, 0.0).sum() / count
 
     def _outputs_of(self, views: Views, inputs: Tensor) -> Tensor:
         parameters = dict(zip(self.layout.names, views, strict=True))
@@ -401,14 +407,14 @@ class BatchedModel:
 
 def _warn_of_shared_memory(model: nn.Module) -> None:
     """Warn of parameters that are tied only through their memory, which a copy does not keep."""
-    first: dict[int, str] = {}
-    for name, one in model.named_parameters():
-        if one.requires_grad and one.numel() and first.setdefault(one.data_ptr(), name) != name:
+    names: dict[int, str] = {}
+    for name, p in model.named_parameters():
+        if p.requires_grad and p.numel() and names.setdefault(p.data_ptr(), name) != name:
             text = (
                 "The parameters %r and %r share their memory, but are trained separately here. To "
                 "tie them, let both layers use the same Parameter."
             )
-            log(WARNING, text, first[one.data_ptr()], name)
+            log(WARNING, text, names[p.data_ptr()], name)
 
 
 def _random_states(inputs: Tensor) -> list[Tensor]:
@@ -420,9 +426,9 @@ def _check_types(model: object, loss: object) -> None:
     """Raise ``ModelError`` unless this is an initialized module and a function."""
     for name, value, example in (("model", model, "Net()"), ("loss", loss, "cross_entropy")):
         if isinstance(value, type) or not callable(value):
-            found = f"the class {value.__name__}" if isinstance(value, type) else repr(value)
+            actual = f"the class {value.__name__}" if isinstance(value, type) else repr(value)
             raise ModelError(
-                f"{name} must be an instance or a function, such as {example}, got {found}."
+                f"{name} must be an instance or a function, such as {example}, got {actual}."
             )
     if not isinstance(model, nn.Module):
         raise ModelError(f"model must be a torch.nn.Module, got {model!r}.")
@@ -439,21 +445,21 @@ def _device(model: nn.Module, device: str | torch.device | None) -> torch.device
     if device is None:
         return next((parameter.device for parameter in model.parameters()), torch.device("cpu"))
     try:
-        place = torch.device(device)
-        torch.zeros(1, device=place).item()
+        resolved = torch.device(device)
+        torch.zeros(1, device=resolved).item()
     except Exception as error:  # torch raises various types here, even AssertionError
         raise PlanError(
             f"device {str(device)!r} cannot be used here; use 'cpu', or 'cuda' where torch finds a "
             f"GPU: {one_line(error)}"
         ) from error
-    return place
+    return resolved
 
 
 def _check_loss(value: Any) -> None:
     if not isinstance(value, Tensor) or value.ndim != 0 or not value.is_floating_point():
-        found = tuple(value.shape) if isinstance(value, Tensor) else type(value).__name__
+        shape = tuple(value.shape) if isinstance(value, Tensor) else type(value).__name__
         raise ModelError(
-            f"the loss of a batch must be a scalar float tensor, got {found}. Return the mean over "
+            f"the loss of a batch must be a scalar float tensor, got {shape}. Return the mean over "
             'the batch, as torch.nn.functional.cross_entropy(reduction="mean") does.'
         )
     if not value.requires_grad:

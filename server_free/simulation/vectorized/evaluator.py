@@ -1,4 +1,7 @@
-"""Evaluate every slot's model, and the mean of these models, on one test set."""
+"""Evaluation in the vectorized simulation: each slot's model and their mean, on one test set.
+
+The k slots' mixed models are the rows of the matrix ``z``.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +42,9 @@ class Evaluator:
     def __init__(
         self, model: BatchedModel, name: str, data: Pair, metrics: Mapping[str, Metric] | None
     ) -> None:
-        given = NodeData.from_pairs([checked_pair(name, data)])
-        given = given.placed(model.start.device, model.layout.dtype)
-        self.model, self.inputs, self.targets = model, given.inputs, given.targets
+        samples = NodeData.from_pairs([checked_pair(name, data)])
+        samples = samples.placed(model.start.device, model.layout.dtype)
+        self.model, self.inputs, self.targets = model, samples.inputs, samples.targets
         if metrics is None:
             metrics = {"loss": model.loss}
             if not self.targets.is_floating_point():
@@ -51,13 +54,13 @@ class Evaluator:
                 f"metrics must map names to functions, as in {{'accuracy': accuracy}}, "
                 f"got {type(metrics).__name__}."
             )
-        about = f"{name} with inputs of shape {tuple(self.inputs.shape)}"
+        subject = f"{name} with inputs of shape {tuple(self.inputs.shape)}"
         try:
             views = model.layout.views(model.start[None])
             outputs = model.outputs(views, self.inputs[:2])[0]
         except Exception as error:
             raise ModelError(
-                f"the model fails on {about} ({self.inputs.dtype}): {one_line(error)}"
+                f"the model fails on {subject} ({self.inputs.dtype}): {one_line(error)}"
             ) from error
         for title, metric in metrics.items():
             if not isinstance(title, str) or not callable(metric):
@@ -69,7 +72,7 @@ class Evaluator:
                 self._measure(model.start[None], {title: metric})
             except Exception as error:
                 raise ModelError(
-                    f"metrics: {title!r} gives no number on {about}, targets of "
+                    f"metrics: {title!r} gives no number on {subject}, targets of "
                     f"{tuple(self.targets.shape)} ({self.targets.dtype}) and outputs of "
                     f"{tuple(outputs.shape)} for 2 samples: {one_line(error)}"
                 ) from error
@@ -87,11 +90,11 @@ class Evaluator:
             views = self.model.layout.views(rows)
             parts = [self.model.outputs(views, inputs) for inputs in batches]
             for outputs in torch.cat(parts, dim=1):
-                values.append([float(one(outputs, self.targets)) for one in metrics.values()])
+                values.append([float(f(outputs, self.targets)) for f in metrics.values()])
         return dict(zip(metrics, np.array(values, dtype=np.float64).T, strict=False))
 
     def record(self, mean: Tensor, slots: Mapping[str, Floats]) -> dict[str, float]:
-        """Return the history's entries for the slots' metrics and those of their mean model.
+        """Return the history's entries for the metrics of the slots and of their mean model.
 
         ``test_NAME`` is the mean over the slots, ``test_NAME_min`` and ``test_NAME_max`` are the
         smallest and the largest value, and ``served_NAME`` is the metric of the mean model.
@@ -102,14 +105,14 @@ class Evaluator:
         }
 
 
-def spread(of: str, metrics: Mapping[str, Floats]) -> dict[str, float]:
+def spread(prefix: str, metrics: Mapping[str, Floats]) -> dict[str, float]:
     """Return the mean, the smallest and the largest value of each metric, for the history."""
     record = {}
     for name, values in metrics.items():
-        record[f"{of}_{name}"] = float(values.mean())
-        # A metric of the user that has such a name comes first.
-        record.setdefault(f"{of}_{name}_min", float(values.min()))
-        record.setdefault(f"{of}_{name}_max", float(values.max()))
+        record[f"{prefix}_{name}"] = float(values.mean())
+        # A user's metric with the same name takes precedence.
+        record.setdefault(f"{prefix}_{name}_min", float(values.min()))
+        record.setdefault(f"{prefix}_{name}_max", float(values.max()))
     return record
 
 

@@ -1,4 +1,8 @@
-"""The result of a vectorized training, and its record on disk."""
+"""The result of a vectorized simulation, and the progress display and run folder of its rounds.
+
+:func:`.simulate` passes each round to a :class:`RunRecord`, and returns a
+:class:`SimulationResult`.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ class RunRecord:
             self.writer.write([SimulatedRow(record)])
 
     def finish(self, result: SimulationResult) -> None:
-        """Take the result, of which the folder keeps the global model and the status."""
+        """Keep the result, so that :meth:`end` can save its global model and status."""
         self._result = result
 
     def end(
@@ -93,7 +97,7 @@ class RunRecord:
 
 
 def _collection_s(network: Network, plan: Plan, round: int, size: int) -> float:
-    """Return the time in which an app would bring the mean of a round to an unlimited server."""
+    """Return the seconds an app would need to send a round's mean model to an unlimited server."""
     timeline = AppTimeline(
         network,
         plan,
@@ -120,13 +124,13 @@ def run_record(
     reason is written.
     """
     name = "Teleportation" if isinstance(plan.schedule, Teleport) else "Gossip"
-    about = f"{name} over {plan.topology.spec}, {plan.num_slots} slots, vectorized"
+    description = f"{name} over {plan.topology.spec}, {plan.num_slots} slots, vectorized"
     config = RunConfig(
         version=plugin_version(),
         training=secrets.token_hex(16),
         flower_run=None,
         runtime="vectorized",
-        strategy={"name": name, "description": about, "settings": {}},
+        strategy={"name": name, "description": description, "settings": {}},
         num_nodes=plan.num_nodes,
         num_slots=plan.num_slots,
         num_rounds=plan.num_rounds,
@@ -137,14 +141,14 @@ def run_record(
         started=now(),
         network=described(timeline.network) if timeline else None,
     )
-    wanted = Path(folder).expanduser().absolute() if folder else None
+    path = Path(folder).expanduser().absolute() if folder else None
 
     def ending(error: BaseException | None) -> Ending:
         return run.end(error, plan, timeline)
 
     with (
         run_display(config, progress) as show,
-        recorded_run(wanted, config, ending, required=True) as writer,
+        recorded_run(path, config, ending, required=True) as writer,
     ):
         run = RunRecord(writer, show)
         yield run

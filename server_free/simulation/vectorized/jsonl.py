@@ -1,4 +1,4 @@
-"""Write and read histories as JSON Lines: one JSON object for each round."""
+"""Write and read a simulation's history as JSON Lines: one object of metrics for each round."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def write_jsonl(history: Sequence[Record], path: str | os.PathLike[str]) -> None
     stays as it was.
     """
     target = Path(path)
-    plain = ({k: v if math.isfinite(v) else None for k, v in one.items()} for one in history)
-    lines = (f"{json.dumps(record)}\n".encode() for record in plain)
+    records = ({k: v if math.isfinite(v) else None for k, v in row.items()} for row in history)
+    lines = (f"{json.dumps(record)}\n".encode() for record in records)
     try:
         write_atomic(target, lines, mode=FOR_ALL)
     except OSError as error:
@@ -48,7 +48,7 @@ def read_jsonl(path: str | os.PathLike[str]) -> list[Record]:
     for number, line in enumerate(lines, start=1):
         if not line.strip():
             continue
-        place = f"{os.fspath(path)} line {number}"
+        location = f"{os.fspath(path)} line {number}"
         try:
             record = json.loads(line)
         except ValueError:
@@ -56,11 +56,11 @@ def read_jsonl(path: str | os.PathLike[str]) -> list[Record]:
         if isinstance(record, dict):
             record = HISTORY.upgrade(record, record.pop("format", None), os.fspath(path))
         if not isinstance(record, dict) or "round" not in record:
-            raise PlanError(f'{place} must be a JSON object with a "round", got {line[:60]!r}.')
+            raise PlanError(f'{location} must be a JSON object with a "round", got {line[:60]!r}.')
         for name, value in record.items():
             if value is None:
                 record[name] = math.nan
             elif isinstance(value, bool) or not isinstance(value, int | float):
-                raise PlanError(f"{place}: {name} must be a number or null, got {value!r}.")
+                raise PlanError(f"{location}: {name} must be a number or null, got {value!r}.")
         history.append(record)
     return history

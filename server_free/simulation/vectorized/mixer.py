@@ -1,6 +1,9 @@
 """Mixing in the vectorized simulation: all slots at once, as the matrix product ``Z = W_t H``.
 
-It is computed in the dtype of the parameters, float32 or float64.
+The k rows of H are the slots' half-step models, and W_t is the round's mixing matrix. The product
+is computed in the dtype of the parameters, float32 or float64. :class:`Compression` simulates a
+lossy codec by replacing rows with their decoded values. ``Trainer`` calls both after the local
+updates.
 """
 
 from __future__ import annotations
@@ -74,10 +77,10 @@ class BatchMixer:
         self._exchange = lru_cache(maxsize=64)(partial(_exchange, dtype, device))
 
     def for_plan(self, plan: Plan) -> BatchMixer:
-        """Return a mixer for a plan with further live lists, which shares this one's cache."""
-        other = copy(self)
-        other.plan = plan
-        return other
+        """Return a mixer for a plan with further lists of live nodes. Both mixers share a cache."""
+        mixer = copy(self)
+        mixer.plan = plan
+        return mixer
 
     def active(self, round: int) -> Ints:
         """Return A_t as an array, slot -> node."""
@@ -94,10 +97,10 @@ class BatchMixer:
         a slot that receives no model at all keeps it.
         """
         exchange = self.exchange(round, missing)
-        kept = out[exchange.empty]
+        previous_h = out[exchange.empty]
         matrix = _clipped(exchange, h, self.plan.robust) if self.plan.robust else exchange.matrix
         torch.addmm(out, matrix, h, beta=0, out=out)
-        out[exchange.empty] = kept
+        out[exchange.empty] = previous_h
 
     def transfers(self, round: int) -> tuple[int, int]:
         """Return how many models are sent between nodes after a round, and how many slots move.
@@ -105,15 +108,15 @@ class BatchMixer:
         The node that holds a slot in the next round receives the models to mix. After the last
         round the current holder does.
         """
-        exchange, before = self.exchange(round), self.active(round)
-        after = self.active(round + 1) if round < self.plan.num_rounds else before
-        receivers, senders = after[exchange.receivers], before[exchange.senders]
+        exchange, holders = self.exchange(round), self.active(round)
+        next_holders = self.active(round + 1) if round < self.plan.num_rounds else holders
+        receivers, senders = next_holders[exchange.receivers], holders[exchange.senders]
         sent = (receivers != senders) & (receivers != VACANT)
-        moved = sent & (exchange.receivers == exchange.senders)
-        return int(np.count_nonzero(sent)), int(np.count_nonzero(moved))
+        is_handover = sent & (exchange.receivers == exchange.senders)
+        return int(np.count_nonzero(sent)), int(np.count_nonzero(is_handover))
 
     def exchange(self, round: int, missing: Collection[MissingEdge] = ()) -> MixingMatrix:
-        """Return the exchange after a round, from the cache if there was an identical one."""
+        """Return the mixing matrix that follows a round, from the cache if possible."""
         vacant = frozenset(np.flatnonzero(self.active(round) == VACANT).tolist())
         edges = frozenset((reader, slot) for reader, when, slot in missing if when == round)
         topology, own_round = self.plan.topology_in(round)
@@ -147,7 +150,7 @@ class Compression:
     whole_bytes : int
         Size of a model without compression, if nodes average in parts where they can; otherwise 0.
     network : Network, optional
-        On slow lines, they do so with smaller models.
+        With slow links, smaller models are averaged in parts too.
     """
 
     def __init__(
@@ -188,9 +191,9 @@ class Compression:
             return
         slots = range(plan.num_slots)
         cutting = self._cutting(plan, round)
-        found = {parts.group(plan, slot, round, self._whole_bytes, cutting) for slot in slots}
+        all_groups = {parts.group(plan, slot, round, self._whole_bytes, cutting) for slot in slots}
         by_size = defaultdict[int, list[tuple[int, ...]]](list)
-        for group in sorted(found - {()}):
+        for group in sorted(all_groups - {()}):
             by_size[len(group)].append(group)
         for size, groups in by_size.items():
             in_parts = self._parts(size, cutting)
@@ -207,34 +210,34 @@ class Compression:
     def _parts(self, num_slots: int, cutting: parts.Cutting) -> list[Part]:
         """Return the parts in which a group of this size averages."""
         count = parts.count_in_group(num_slots, self._whole_bytes, cutting)
-        return [Part(self._whole, count, place) for place in range(count)]
+        return [Part(self._whole, count, index) for index in range(count)]
 
     def _compress(
         self,
         matrix: Tensor,
-        places: Sequence[int],
+        row_indices: Sequence[int],
         round: int,
         messages: Sequence[Part | None],
         numbers: Sequence[Sequence[int]],
     ) -> None:
-        """Replace rows of a matrix by what is decoded from their messages.
+        """Replace rows of a matrix with their values after encoding and decoding.
 
-        A message is a part of a row, or all of it. It has a number for each row, which selects the
-        random bits.
+        A message is a part of a row, or the whole row (None). For each message, ``numbers`` has one
+        id per row, which seeds the stochastic rounding.
         """
         # Much faster than isfinite() of each number, and the extremes are NaN if any number is.
         is_finite = (matrix.amin(dim=1).isfinite() & matrix.amax(dim=1).isfinite()).tolist()
-        finite = [place for place, row in enumerate(places) if is_finite[row]]
+        finite = [i for i, row in enumerate(row_indices) if is_finite[row]]
         # A few rows at a time, so that the temporary arrays are small.
         step = max(1, _CACHE_NUMBERS // matrix.shape[1])
-        for some in (finite[start : start + step] for start in range(0, len(finite), step)):
-            rows = [places[place] for place in some]
+        for chunk in (finite[start : start + step] for start in range(0, len(finite), step)):
+            rows = [row_indices[i] for i in chunk]
             values = matrix[rows].cpu().numpy()
-            for part, of_all in zip(messages, numbers, strict=True):
-                streams = [coding_words(self._seed, round, of_all[place]) for place in some]
+            for part, stream_ids in zip(messages, numbers, strict=True):
+                streams = [coding_words(self._seed, round, stream_ids[i]) for i in chunk]
                 for name, columns in self._columns(matrix.shape[1], part):
-                    seen = as_decoded(name, values[:, columns], self._quantizer, streams)
-                    values[:, columns] = seen
+                    decoded = as_decoded(name, values[:, columns], self._quantizer, streams)
+                    values[:, columns] = decoded
             matrix[rows] = torch.from_numpy(values).to(matrix.device)
 
     def _columns(self, width: int, part: Part | None) -> Iterator[tuple[str, slice]]:
@@ -242,8 +245,8 @@ class Compression:
         layout = self._layout
         first = dict(zip(layout.names, layout.offsets, strict=True))
         if part is not None:
-            for name, of_tensor in part.slices():
-                yield name, slice(first[name] + of_tensor.start, first[name] + of_tensor.stop)
+            for name, span in part.slices():
+                yield name, slice(first[name] + span.start, first[name] + span.stop)
             return
         for start in range(0, width, layout.width):
             for name, shape in zip(layout.names, layout.shapes, strict=True):
@@ -263,15 +266,15 @@ def _exchange(
     vacant: frozenset[int],
     missing: frozenset[tuple[int, int]],
 ) -> MixingMatrix:
-    """Return the exchange without the models of vacant slots and the missing (reader, slot)."""
+    """Build the mixing matrix without vacant slots and the ``missing`` (reader, slot) edges."""
     num_slots = topology.num_nodes
-    terms = [
+    entries = [
         (receiver, sender, weight)
         for receiver in range(num_slots)
         for sender, weight in sorted(weights_read(topology, receiver, phase + 1).items())
         if sender not in vacant and (receiver, sender) not in missing
     ]
-    columns = np.array(terms, dtype=np.float64).reshape(-1, 3).T
+    columns = np.array(entries, dtype=np.float64).reshape(-1, 3).T
     receivers, senders, weights = *columns[:2].astype(np.int64), columns[2]
     if missing:
         sums, is_own = np.bincount(receivers, weights, num_slots), receivers == senders
@@ -286,13 +289,13 @@ def _exchange(
 def _by_examples(
     planned: MixingMatrix, arrived: MixingMatrix, q: Floats, is_exact: NDArray[np.bool_]
 ) -> MixingMatrix:
-    """Return the entries that have ``arrived`` with the weights of :mod:`...arrays.weighting`."""
+    """Reweight the ``arrived`` entries by the examples ``q``; see :mod:`...arrays.weighting`."""
     k, receivers, senders = len(q), arrived.receivers, arrived.senders
-    places = np.searchsorted(planned.receivers * k + planned.senders, receivers * k + senders)
+    indices = np.searchsorted(planned.receivers * k + planned.senders, receivers * k + senders)
     is_mean = is_exact.copy()
     is_mean[arrived.without_own] = True
     ratios = q[senders] / np.where(is_mean, 1.0, q)[receivers]
-    weights = planned.weights[places] * np.where(is_mean[receivers], ratios, np.minimum(1, ratios))
+    weights = planned.weights[indices] * np.where(is_mean[receivers], ratios, np.minimum(1, ratios))
     gets_rest = (receivers == senders) & ~is_mean[receivers]
     weights[gets_rest] += 1.0 - np.bincount(receivers, weights, k)[receivers[gets_rest]]
     weights /= np.bincount(receivers, weights, k)[receivers]
@@ -319,7 +322,10 @@ def _matrix(num_slots: int, receivers: Ints, senders: Ints, weights: Tensor) -> 
 
 
 def _clipped(exchange: MixingMatrix, h: Tensor, liars: int) -> Tensor:
-    """Return the matrix W that clips the models h, (k, width), as in ``clipping_factors``."""
+    """Return the matrix W that clips the models h, (k, width), for Byzantine-robust mixing.
+
+    ``liars`` is the number of Byzantine neighbours to tolerate, as in ``clipping_factors``.
+    """
     weights = dict(enumerate(exchange.weights.tolist()))
     ends = np.cumsum(np.bincount(exchange.receivers, minlength=len(h)))
     for slot, (start, end) in enumerate(zip([0, *ends], ends, strict=False)):
@@ -328,10 +334,10 @@ def _clipped(exchange: MixingMatrix, h: Tensor, liars: int) -> Tensor:
             continue
         gaps = (h[senders] - h[slot]).double()
         distances = dict(enumerate(gaps.norm(dim=1).tolist(), start))
-        own = start + int(np.flatnonzero(senders == slot)[0])
-        del distances[own]
-        for place, part in clipping_factors(distances, weights, liars).items():
-            weights[own] += (1.0 - part) * weights[place]
-            weights[place] *= part
+        diagonal = start + int(np.flatnonzero(senders == slot)[0])
+        del distances[diagonal]
+        for index, factor in clipping_factors(distances, weights, liars).items():
+            weights[diagonal] += (1.0 - factor) * weights[index]
+            weights[index] *= factor
     values = torch.tensor([*weights.values()], dtype=h.dtype)
     return _matrix(len(h), exchange.receivers, exchange.senders, values).to(h.device)

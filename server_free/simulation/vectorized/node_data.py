@@ -1,4 +1,7 @@
-"""The training data of all nodes in one tensor, so that memory does not grow with their number."""
+"""The vectorized simulation's training data: one tensor of samples, which all nodes index.
+
+Samples are stored once, so their memory does not grow with the number of nodes.
+"""
 
 from __future__ import annotations
 
@@ -69,10 +72,10 @@ class NodeData:
         if not tensors:
             raise PlanError("the data must have at least one pair (inputs, targets), got 0 nodes.")
         for node, pair in enumerate(tensors):
-            for what, values, first in zip(("inputs", "targets"), pair, tensors[0], strict=True):
+            for name, values, first in zip(("inputs", "targets"), pair, tensors[0], strict=True):
                 if values.shape[1:] != first.shape[1:] or values.dtype != first.dtype:
                     raise PlanError(
-                        f"the {what} of node {node} are {values.dtype} of shape "
+                        f"the {name} of node {node} are {values.dtype} of shape "
                         f"{tuple(values.shape[1:])} a sample, those of node 0 {first.dtype} of "
                         f"{tuple(first.shape[1:])}; they must agree."
                     )
@@ -122,10 +125,10 @@ class NodeData:
 
         ``nodes`` is (c,). ``positions`` is (c, b), each below the node's number of samples.
         """
-        places = torch.from_numpy(self.indices[self.starts[nodes][:, None] + positions].ravel())
-        places = places.to(self.inputs.device)
+        indices = torch.from_numpy(self.indices[self.starts[nodes][:, None] + positions].ravel())
+        indices = indices.to(self.inputs.device)
         inputs, targets = (
-            values.index_select(0, places).view(*positions.shape, *values.shape[1:])
+            values.index_select(0, indices).view(*positions.shape, *values.shape[1:])
             for values in (self.inputs, self.targets)
         )
         return inputs, targets
@@ -137,27 +140,27 @@ class NodeData:
         targets) of c = 2 nodes, or c = 0 if the targets are floats. Inputs and targets are
         (c, 2, ...): each sample appears twice, as a batch of two.
         """
-        chosen: list[int] = []
+        samples: list[int] = []
         if not self.targets.is_floating_point() and self.targets.numel():
-            used = np.zeros(len(self.targets), dtype=bool)
-            used[self.indices] = True
-            known = torch.from_numpy(np.flatnonzero(used)).to(self.targets.device)
-            values = self.targets[known]
+            is_used = np.zeros(len(self.targets), dtype=bool)
+            is_used[self.indices] = True
+            in_use = torch.from_numpy(np.flatnonzero(is_used)).to(self.targets.device)
+            values = self.targets[in_use]
             width = values[0].numel()
-            chosen = [int(known[int(at) // width]) for at in (values.argmin(), values.argmax())]
-        places = [int((self.indices == sample).argmax()) for sample in chosen]
-        nodes = (np.searchsorted(self.starts, places, side="right") - 1).tolist()
-        twice = torch.tensor(chosen, dtype=torch.int64).repeat(2, 1).T
+            samples = [int(in_use[int(at) // width]) for at in (values.argmin(), values.argmax())]
+        positions = [int((self.indices == sample).argmax()) for sample in samples]
+        nodes = (np.searchsorted(self.starts, positions, side="right") - 1).tolist()
+        twice = torch.tensor(samples, dtype=torch.int64).repeat(2, 1).T
         return nodes, self.inputs[twice], self.targets[twice]
 
     def examples(self) -> tuple[Tensor, Tensor]:
         """Return inputs and targets of 30 samples from all over the nodes, and of the extremes."""
         spread = np.linspace(0, len(self.indices) - 1, 30).astype(np.int64)
-        places = torch.from_numpy(self.indices[spread]).to(self.inputs.device)
+        indices = torch.from_numpy(self.indices[spread]).to(self.inputs.device)
         _, inputs, targets = self.extremes()
         return (
-            torch.cat([self.inputs[places], inputs[:, 0]]),
-            torch.cat([self.targets[places], targets[:, 0]]),
+            torch.cat([self.inputs[indices], inputs[:, 0]]),
+            torch.cat([self.targets[indices], targets[:, 0]]),
         )
 
     def placed(self, device: torch.device, dtype: torch.dtype) -> NodeData:
@@ -182,27 +185,27 @@ def as_tensor(values: ArrayOrTensor) -> Tensor:
         ) from error
 
 
-def checked_pair(what: str, pair: Pair) -> tuple[Tensor, Tensor]:
-    """Return inputs and targets as tensors; raise ``PlanError``, which calls them ``what``."""
+def checked_pair(name: str, pair: Pair) -> tuple[Tensor, Tensor]:
+    """Return a validated pair as tensors. A ``PlanError`` refers to the pair as ``name``."""
     if not isinstance(pair, Sequence) or isinstance(pair, str) or len(pair) != 2:
         raise PlanError(
-            f"{what} must be a pair (inputs, targets) of tensors or numpy arrays, "
+            f"{name} must be a pair (inputs, targets) of tensors or numpy arrays, "
             f"got {type(pair).__name__}."
         )
     inputs, targets = as_tensor(pair[0]), as_tensor(pair[1])
-    _check_samples(what, inputs, targets)
+    _check_samples(name, inputs, targets)
     return inputs, targets
 
 
-def _check_samples(what: str, inputs: Tensor, targets: Tensor) -> None:
+def _check_samples(name: str, inputs: Tensor, targets: Tensor) -> None:
     shapes = f"inputs of shape {tuple(inputs.shape)} and targets of {tuple(targets.shape)}"
     if inputs.ndim < 1 or targets.ndim < 1 or len(inputs) != len(targets):
         raise PlanError(
-            f"{what} must have as many targets as inputs, with samples along the first axis, "
+            f"{name} must have as many targets as inputs, with samples along the first axis, "
             f"got {shapes}."
         )
     if len(inputs) == 0:
-        raise PlanError(f"{what} must have at least 1 sample, got {shapes}.")
+        raise PlanError(f"{name} must have at least 1 sample, got {shapes}.")
 
 
 def _checked_indices(node: int, row: ArrayLike) -> Ints:

@@ -1,4 +1,8 @@
-"""The plan and the options that the vectorized runtime takes from a strategy."""
+"""Extracts the plan and the supported options from a strategy, for the vectorized simulation.
+
+:func:`simulate` never starts the strategy. It only needs a *planner*: any object whose ``plan``
+method returns a :class:`Plan`. Options that have no effect here get a warning or are rejected.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ class _TracksChanges(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """The options of a strategy that :func:`simulate` applies beside those in the plan."""
+    """The strategy's options that are not part of the plan, and that :func:`simulate` applies."""
 
     seed: int = 0
     weighting: str = "equal"
@@ -64,7 +68,7 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """A plan with the options that are left after :func:`applied_options` has warned of others."""
+    """A planner with a fixed plan, whose options :func:`applied_options` has already checked."""
 
     own_plan: Plan
     options: Applied
@@ -79,8 +83,8 @@ def changed_settings(strategy: object) -> ChosenOptions | None:
     settings = getattr(strategy, "settings", None)
     if not isinstance(settings, _TracksChanges):
         return None
-    chosen: ChosenOptions = getattr(strategy, "_chosen", settings.changed)()
-    return chosen
+    options: ChosenOptions = getattr(strategy, "_chosen", settings.changed)()
+    return options
 
 
 def search_of(strategy: object, num_nodes: int) -> Search | None:
@@ -92,34 +96,34 @@ def search_of(strategy: object, num_nodes: int) -> Search | None:
 def applied_options(
     strategy: object, network: Network | None, model: Signature, **arguments: object
 ) -> Applied:
-    """Return the options of a strategy that are applied, and warn of those that are not.
+    """Return the strategy's options that apply here, and warn of the ignored options.
 
-    The ``arguments`` are those of :func:`simulate` that have the name of an option.
+    ``arguments`` holds the arguments of :func:`simulate` that share a name with an option.
     """
     if isinstance(strategy, Checked):
         return strategy.options
     changed = changed_settings(strategy)
     if changed is not None:
-        chosen = dict(changed)
-    else:  # a planner of the user's own
+        options = dict(changed)
+    else:  # a custom planner
         settings = getattr(strategy, "settings", None)
         names = ("seed", "max_staleness", "private")
-        chosen = {name: value for name in names if (value := getattr(settings, name, None))}
+        options = {name: value for name in names if (value := getattr(settings, name, None))}
     if isinstance(codec := getattr(strategy, "codec", None), Codec) and codec.text != NONE:
-        chosen["codec"] = codec.text
-    warn_of_seed(getattr(strategy, "topology", None), chosen.get("seed"))
+        options["codec"] = codec.text
+    warn_of_seed(getattr(strategy, "topology", None), options.get("seed"))
     for name, value in arguments.items():
-        if value == chosen.get(name):
-            chosen.pop(name, None)  # the argument does what the option asks for
+        if value == options.get(name):
+            options.pop(name, None)  # the argument does what the option asks for
         elif value is not None:
-            chosen[f"simulate's {name}"] = value
+            options[f"simulate's {name}"] = value
     if network is None and (seconds := arguments["peer_timeout"]) not in (None, PEER_TIMEOUT):
         log(WARNING, "peer_timeout is %r, which has no effect without a network.", seconds)
-    place = OptionScope.NO_NETWORK if network is None else OptionScope.NETWORK
-    applied = check_run(chosen, OptionScope.SIMULATE, place)
-    text = applied.get("codec", NONE)
-    sizes = coded_sizes(parts.empty(model), codecs=(text, NONE))
-    warn_if_useless(text, sizes[text], sizes[NONE])
+    scope = OptionScope.NO_NETWORK if network is None else OptionScope.NETWORK
+    applied = check_run(options, OptionScope.SIMULATE, scope)
+    codec_spec = applied.get("codec", NONE)
+    sizes = coded_sizes(parts.empty(model), codecs=(codec_spec, NONE))
+    warn_if_useless(codec_spec, sizes[codec_spec], sizes[NONE])
     return Applied(**{name: applied[name] for name in applied.keys() & asdict(Applied())})
 
 
@@ -133,17 +137,17 @@ def plan_of(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
             refuse({"num_active": "auto"}, OptionScope.SIMULATE)
         plan = strategy.plan(num_nodes, num_rounds)
     if not isinstance(plan, Plan):
-        given: object = strategy
-        found = f"the class {given.__name__}" if isinstance(given, type) else type(given).__name__
+        value: object = strategy
+        actual = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
         raise PlanError(
             "strategy must be Gossip(...), Teleportation(...), another object whose "
-            f"plan(num_nodes, num_rounds) returns a Plan, or a Plan, got {found}."
+            f"plan(num_nodes, num_rounds) returns a Plan, or a Plan, got {actual}."
         )
     if plan.num_nodes != num_nodes:
         raise PlanError(f"the plan is for {plan.num_nodes} nodes, but the data are of {num_nodes}.")
     if plan.mixer:
         refuse({"mixer": plan.mixer.name}, OptionScope.SIMULATE)
-    chosen = changed_settings(strategy) or {}
-    check_graph(plan, chosen)
-    warn_without_averages(plan, chosen)
+    options = changed_settings(strategy) or {}
+    check_graph(plan, options)
+    warn_without_averages(plan, options)
     return plan

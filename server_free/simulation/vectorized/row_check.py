@@ -1,6 +1,8 @@
-"""Warns of a user's algorithm in which one node's result depends on another node's row.
+"""Warns if a user's algorithm lets one node's result depend on another node's update.
 
-That is usually a mistake, but a central baseline or an attacker does it on purpose.
+The vectorized simulation gives the algorithm one matrix with a row for each active node, so it can
+read rows that a real node cannot see. That is usually a mistake, but a central baseline or an
+attacker does it on purpose. :func:`simulate` runs this check before the first round.
 
 The algorithm is tried in a forked process, because a further call in this one would advance its
 generators and counters, wherever it keeps them, and so change the run. Only on Linux is it safe to
@@ -22,12 +24,12 @@ import torch
 from flwr_gossip.server_free.algorithms import Algorithm
 from flwr_gossip.server_free.support.logs import log
 
-_MIXES = 42  # an exit code
+_MIXES = 42  # the trial's exit code if rows depend on each other
 _CRASHED = (-signal.SIGSEGV, -signal.SIGABRT)
 
 
 def check_rows(algorithm: Algorithm, model: torch.Tensor) -> None:
-    """Warn if the algorithm mixes up the nodes; ``model`` has the shape (width,)."""
+    """Warn if the algorithm leaks data between rows; ``model`` has the shape (width,)."""
     if sys.platform != "linux" or algorithm.__module__.startswith("flwr_gossip."):
         return
     with suppress(OSError):  # a run must not depend on room for another process
@@ -55,7 +57,7 @@ def _forked_trial(algorithm: Algorithm, model: torch.Tensor) -> int:
             resource.setrlimit(resource.RLIMIT_NOFILE, (0, 0))
             signal.signal(signal.SIGALRM, signal.SIG_DFL)
             signal.alarm(30)
-            torch.set_num_threads(1)  # a fork has lost the others
+            torch.set_num_threads(1)  # the other threads do not survive a fork
             os._exit(_MIXES * _mixes(algorithm, model))
         finally:
             os._exit(0)
@@ -63,7 +65,7 @@ def _forked_trial(algorithm: Algorithm, model: torch.Tensor) -> int:
 
 
 def _close_files() -> None:
-    """Close all descriptors except those for polling, which are no way out of the process.
+    """Close all descriptors except epoll and event descriptors, which stay inside the process.
 
     gRPC restarts its threads after a fork, and they abort the process if they lose theirs.
     """
@@ -77,12 +79,12 @@ def _mixes(algorithm: Algorithm, model: torch.Tensor) -> bool:
     """Return whether the first row's result follows the size of the second row's update."""
     noise = torch.tensor(np.random.default_rng(0).normal(size=(2, len(model))), dtype=model.dtype)
     results: dict[str, torch.Tensor] = {}
-    # The sizes come in so long and irregular an order that no coin or counter follows it.
+    # The sequence of sizes is so long and irregular that no random draw or counter matches it.
     for size in "19911191999119111199919199111919":
         updates = noise.clone()
         updates[1] *= int(size) ** 2 / 9
-        start, kept = algorithm.before_training(algorithm.init(noise.clone()))
-        state = algorithm.after_training(start + updates, kept)
+        start, saved_state = algorithm.before_training(algorithm.init(noise.clone()))
+        state = algorithm.after_training(start + updates, saved_state)
         start, _ = algorithm.before_training(state)
         result = torch.hstack([start, state.model, *state.mixed.values()])[0]
         results.setdefault(size, result)

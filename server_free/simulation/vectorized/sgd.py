@@ -1,4 +1,8 @@
-"""SGD with heavy-ball momentum and weight decay, as in ``torch.optim.SGD``, for many slots."""
+"""SGD with heavy-ball momentum and weight decay, as in ``torch.optim.SGD``, for many slots.
+
+This is the local optimizer of the vectorized simulation, in which each slot's model is a row of one
+matrix.
+"""
 
 from __future__ import annotations
 
@@ -50,11 +54,11 @@ class SGD:
 
     def step(self, views: Views, gradients: Views, buffers: Views | None, rate: float) -> None:
         """Take one step in place, for parameters, gradients and buffers of the same shapes."""
-        for place, (parameter, gradient) in enumerate(zip(views, gradients, strict=True)):
+        for index, (parameter, gradient) in enumerate(zip(views, gradients, strict=True)):
             if self.weight_decay:
                 gradient = gradient.add(parameter, alpha=self.weight_decay)
             if buffers is not None:
-                gradient = buffers[place].mul_(self.momentum).add_(gradient)
+                gradient = buffers[index].mul_(self.momentum).add_(gradient)
             parameter.add_(gradient, alpha=-rate)
 
 
@@ -83,14 +87,14 @@ class Momenta:
 
 
 @contextmanager
-def rows_of(matrix: Tensor, places: Ints) -> Iterator[Tensor]:
+def rows_of(matrix: Tensor, indices: Ints) -> Iterator[Tensor]:
     """Yield rows of a matrix, to be changed in place.
 
-    They are a view if the places are consecutive, otherwise a copy that is written back.
+    They are a view if the indices are consecutive, otherwise a copy that is written back.
     """
-    if (np.diff(places) == 1).all():
-        yield matrix[int(places[0]) : int(places[-1]) + 1]
+    if (np.diff(indices) == 1).all():
+        yield matrix[int(indices[0]) : int(indices[-1]) + 1]
     else:
-        rows = matrix[places]
+        rows = matrix[indices]
         yield rows
-        matrix[places] = rows
+        matrix[indices] = rows

@@ -1,4 +1,4 @@
-"""Decentralized training of one torch model on all nodes at once.
+"""The vectorized simulation: decentralized training of one torch model on all nodes at once.
 
 The slots' models are the rows of one matrix. A round is the definition that all runtimes share,
 in matrix form::
@@ -285,7 +285,7 @@ def simulate(
     if evaluate_every is None:
         evaluate_every = options.evaluate_every or plan.average_every or auto_period(num_rounds)
     evaluate_every = check_int("evaluate_every", evaluate_every)
-    training = Trainer(
+    trainer = Trainer(
         plan,
         batched,
         node_data,
@@ -306,18 +306,18 @@ def simulate(
     diverged_at = None
     with run_record(plan, batched.layout, folder, progress, timeline) as run:
         for round in range(1, num_rounds + 1):
-            record = training.run(round)
+            record = trainer.run(round)
             finite = math.isfinite(record["train_loss"]) or not record["active"]
             if finite and (round == num_rounds or round % evaluate_every == 0):
-                z = training.mixed()
+                z = trainer.mixed()
                 record["consensus_distance"] = consensus_distance(z)
                 if evaluator is not None:
                     slot_metrics = evaluator.slots(z)
                     record |= evaluator.record(
-                        mean_model(z, training.mixer.shares(round)), slot_metrics
+                        mean_model(z, trainer.mixer.shares(round)), slot_metrics
                     )
                     if evaluate_nodes:
-                        record |= spread("nodes", evaluator.slots(training.of_nodes(z)))
+                        record |= spread("nodes", evaluator.slots(trainer.of_nodes(z)))
                 del z  # with some algorithms, it is a copy of all models
                 finite = math.isfinite(record["consensus_distance"])
             history.append(record)
@@ -327,24 +327,26 @@ def simulate(
                 break
         result = SimulationResult(
             history,
-            batched.layout.compact(training.mixed()),
+            batched.layout.compact(trainer.mixed()),
             batched.layout,
             plan if timeline is None else timeline.plan,
             diverged_at,
             batched.model,
-            dict(training.usage),
+            dict(trainer.usage),
             slot_metrics,
-            training.mixer.shares(len(history)) if history else None,
-            _verdict(training, history),
+            trainer.mixer.shares(len(history)) if history else None,
+            _verdict(trainer, history),
         )
         run.finish(result)
     if any(record.get("missing") or record["active"] < plan.num_slots for record in history):
         warn_of_bias(plan.algorithm)
-    chosen = changed_settings(strategy)
-    if timeline and diverged_at is None and chosen is not None:
-        other = overlap_advice.switched(plan, chosen, OptionScope.SIMULATE, OptionScope.NETWORK)
+    settings = changed_settings(strategy)
+    if timeline and diverged_at is None and settings is not None:
+        alternative = overlap_advice.switched(
+            plan, settings, OptionScope.SIMULATE, OptionScope.NETWORK
+        )
         times = [record["seconds"] for record in history]
-        if advice := replayed_advice(plan, other, times, timeline.network, new_timeline):
+        if advice := replayed_advice(plan, alternative, times, timeline.network, new_timeline):
             log(INFO, "%s", advice)
     if text := str(result.verdict):
         log(WARNING, "%s", text)
@@ -361,21 +363,21 @@ def _check_network(network: Network) -> None:
             )
 
 
-def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:
-    plan, usage = training.plan, training.usage
+def _verdict(trainer: Trainer, history: Sequence[Record]) -> Verdict:
+    plan, usage = trainer.plan, trainer.usage
     # Of idle nodes it is not known whether they would have had a turn.
-    asked = range(plan.num_nodes) if usage and not plan.has_idle_nodes else ()
+    expected = range(plan.num_nodes) if usage and not plan.has_idle_nodes else ()
     is_missing = any(record.get("missing") for record in history)
-    trained = [node for node, one in usage.items() if one.rounds]
+    trained = [node for node, u in usage.items() if u.rounds]
     verdict = Verdict(
-        no_exchange=is_missing and not any(one.received for one in usage.values()),
-        is_untrained=bool(history) and not training.has_learned,
+        no_exchange=is_missing and not any(u.received for u in usage.values()),
+        is_untrained=bool(history) and not trainer.has_learned,
         few_trainers=few_trainers(trained, plan),
-        left_out=tuple(node for node in asked if node not in usage or not usage[node].rounds),
+        left_out=tuple(node for node in expected if node not in usage or not usage[node].rounds),
         num_compared=plan.num_slots,
-        rounds_apart=training.rounds_apart,
+        rounds_apart=trainer.rounds_apart,
     )
-    return training.missing.added_to(verdict, len(history))
+    return trainer.missing.added_to(verdict, len(history))
 
 
 def _rounds_within(max_seconds: float, plan: Plan, new_timeline: Callable[[Plan], Timeline]) -> int:

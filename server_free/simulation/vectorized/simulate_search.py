@@ -1,9 +1,9 @@
-"""The search for the number of active nodes in the vectorized runtime.
+"""Searches for Teleportation's best number of active nodes, in the vectorized simulation.
 
-Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259, Algorithm 2. In a deployment the candidates
-of a pass train at the same time, each on nodes of its own. They never exchange models, so here they
-run one after another, with the same nodes, batches and results. If one diverges, the others are not
-affected.
+Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259, Algorithm 2. Each *candidate* number is
+trained, and the best validation metric wins. In a deployment the candidates of a *pass* train at
+the same time, on disjoint nodes. They never exchange models, so here they run one after another,
+with the same nodes, batches and results. If one diverges, the others are not affected.
 """
 
 from __future__ import annotations
@@ -127,16 +127,16 @@ def simulate_search(
         check_number("each of learning_rates", rate)
     if maximize is None:
         maximize = getattr(strategy, "maximize", False)
-    wanted = getattr(strategy, "metric", None) or "loss"
-    if metric is None and (maximize or wanted != "loss"):
-        asked = "the largest loss" if wanted == "loss" else f"the strategy's {wanted!r}"
+    metric_name = getattr(strategy, "metric", None) or "loss"
+    if metric is None and (maximize or metric_name != "loss"):
+        goal = "the largest loss" if metric_name == "loss" else f"the strategy's {metric_name!r}"
         raise PlanError(
-            f"metric is None, which selects the smallest loss, not {asked}: pass metric=a function "
+            f"metric is None, which selects the smallest loss, not {goal}: pass metric=a function "
             "(outputs, targets) -> number, and maximize=True if larger is better."
         )
-    function = getattr(metric, "func", metric)  # that of a partial
-    called = getattr(function, "__name__", type(function).__name__)
-    warn_of_direction(min(called, wanted, key=metric_kind), maximize)
+    function = getattr(metric, "func", metric)  # unwrap a functools.partial
+    function_name = getattr(function, "__name__", type(function).__name__)
+    warn_of_direction(min(function_name, metric_name, key=metric_kind), maximize)
     batched = BatchedModel(model, loss, settings.get("device"))
     evaluator = Evaluator(batched, "validation_data", validation_data, {"metric": metric or loss})
     shared = {name: settings.get(name) for name in ("evaluate_every", "folder", "peer_timeout")}
@@ -149,33 +149,37 @@ def simulate_search(
         **shared,
     )
     trials = []
-    for rate, whole in product(rates, search.passes(rounds)):
-        for one in whole.candidates:
-            topology = from_spec(search.topology, one.num_active)
-            schedule = _Part(whole.plan.schedule, one.first_slot, one.num_active, search.num_nodes)
+    for rate, search_pass in product(rates, search.passes(rounds)):
+        for trial in search_pass.candidates:
+            topology = from_spec(search.topology, trial.num_active)
+            schedule = _Part(
+                search_pass.plan.schedule, trial.first_slot, trial.num_active, search.num_nodes
+            )
             plan = Plan(topology, schedule, rounds, algorithm=search.algorithm)
-            candidate = Checked(plan, options)
+            planner = Checked(plan, options)
             result = simulate(
-                model, loss, node_data, candidate, num_rounds=rounds, learning_rate=rate, **settings
+                model, loss, node_data, planner, num_rounds=rounds, learning_rate=rate, **settings
             )
             value = math.nan
             if result.diverged_at is None:
                 models = batched.layout.padded(result.models)
                 ranked = mean_model(models, result.shares)[None] if averages else models
                 value = float(evaluator.slots(ranked)["metric"].mean())
-            trials.append(SimulatedTrial(one.num_active, rate, value, result))
+            trials.append(SimulatedTrial(trial.num_active, rate, value, result))
     sign = -1.0 if maximize else 1.0
     best = min(trials, key=lambda t: sign * t.value if math.isfinite(t.value) else math.inf)
     return SearchOutcome(best, tuple(trials))
 
 
 def _search(strategy: Searcher | Search, num_nodes: int) -> Search:
-    found = strategy if isinstance(strategy, Search) else search_of(strategy, num_nodes)
-    if found is None:
+    search = strategy if isinstance(strategy, Search) else search_of(strategy, num_nodes)
+    if search is None:
         raise PlanError(
             "strategy must be TeleportationSearch, Teleportation('auto') or a Search, "
             f"got {strategy!r}. Run other strategies with simulate()."
         )
-    if found.num_nodes != num_nodes:
-        raise PlanError(f"the search is over {found.num_nodes} nodes, the data are of {num_nodes}.")
-    return found
+    if search.num_nodes != num_nodes:
+        raise PlanError(
+            f"the search is over {search.num_nodes} nodes, the data are of {num_nodes}."
+        )
+    return search

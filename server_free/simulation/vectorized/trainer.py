@@ -1,4 +1,10 @@
-"""Train all active nodes of a round, in chunks of slots, on one matrix of models."""
+"""The round of the vectorized simulation: train all active nodes, then compress and mix.
+
+The k slots' models are the rows of one matrix, which is trained in chunks of slots.
+:func:`.simulate` calls :meth:`Trainer.run` for each round. With a simulated network, a ``Timeline``
+decides which nodes train and which models arrive. Batches come from a counter-based random
+generator, so they do not depend on the chunks.
+"""
 
 from __future__ import annotations
 
@@ -72,13 +78,13 @@ def draw_batches(
         return np.broadcast_to(np.arange(batch_size), shape).copy()
     uniforms = _uniforms(seed, round, num_steps, nodes, batch_size)
     drawn = np.empty_like(uniforms, dtype=np.int64)
-    for place, uniform in enumerate(uniforms):
-        last = sizes - batch_size + place
+    for index, uniform in enumerate(uniforms):
+        last = sizes - batch_size + index
         # Floyd's algorithm: draw one of 0..last. If it was drawn before, take `last` instead, which
         # cannot have been drawn yet.
         picked = (uniform * (last + 1)).astype(np.int64)
-        taken = (drawn[:place] == picked).any(axis=0)
-        drawn[place] = np.where(taken, last, picked)
+        taken = (drawn[:index] == picked).any(axis=0)
+        drawn[index] = np.where(taken, last, picked)
     return np.moveaxis(drawn, 0, -1)
 
 
@@ -88,8 +94,8 @@ def _uniforms(seed: int, round: int, num_steps: int, nodes: Ints, count: int) ->
     key = np.frombuffer(digest[:8], dtype="<u8").astype(np.uint64)
     steps = _splitmix64(key + _INCREMENT * np.arange(1, num_steps + 1, dtype=np.uint64))
     streams = _splitmix64(steps[:, None] + _INCREMENT * (nodes.astype(np.uint64) + np.uint64(1)))
-    places = _INCREMENT * np.arange(1, count + 1, dtype=np.uint64)
-    words = _splitmix64(places[:, None, None] + streams)
+    counters = _INCREMENT * np.arange(1, count + 1, dtype=np.uint64)
+    words = _splitmix64(counters[:, None, None] + streams)
     return (words >> np.uint64(11)).astype(np.float64) * 2.0**-53
 
 
@@ -110,10 +116,11 @@ class Trainer:
 
     ``_h`` are the models that the slots publish after local training, ``_z`` the mixed models. Both
     are (k, width), and with D-SGD they swap roles each round, so that no further memory is needed.
-    On a simulated network, ``_step`` is the round to train next: only when it has been played is it
-    known which models of the round before are missing. Other algorithms may have further arrays
-    mixed, which are columns to the right of the models. ``_own`` are arrays that stay with their
-    slot.
+    Other algorithms may mix further arrays, which are columns to the right of the models. ``_own``
+    are the algorithm's unmixed arrays, which stay with their slot.
+
+    On a simulated network, ``_step`` is the timing of the round to train next. It is simulated
+    ahead, because only then is it known which models of the previous round are missing.
     """
 
     plan: Plan
@@ -181,24 +188,24 @@ class Trainer:
         vacant = np.flatnonzero(nodes == VACANT)
         if len(vacant):
             z[vacant] = self._h[vacant]  # a slot that no node holds keeps its h
-        held = np.flatnonzero(nodes != VACANT)
+        occupied = np.flatnonzero(nodes != VACANT)
         if self._newest is not None:
-            self._newest[nodes[held]] = self.mixed()[held]
+            self._newest[nodes[occupied]] = self.mixed()[occupied]
         state = self._state(z)
         if (masses := self.mixer.plan.masses(round)) is not None:
             state = replace(state, mass=z.new_tensor(masses[:, None]))
-        start, kept = self.plan.algorithm.before_training(state)
-        if kept is not None:
+        start, saved_state = self.plan.algorithm.before_training(state)
+        if saved_state is not None:
             start = start.clone()  # the training changes it in place
         rate = self.optimizer.rate(round)
         losses = []
         for slots, drawn, counts in self._chunks(nodes, round):
             losses.append(self._train(start, slots, nodes[slots], drawn, counts, rate))
             self._samples += self.local_steps * int(counts.sum())
-        self._keep(self.plan.algorithm.after_training(start, kept), vacant)
+        self._keep(self.plan.algorithm.after_training(start, saved_state), vacant)
         if self.compression:
             exact = self._h.clone() if self._own else None
-            self.compression.apply(self._h, held, round, self.mixer.plan)
+            self.compression.apply(self._h, occupied, round, self.mixer.plan)
             if exact is not None:
                 error = replace(self._state(self._h - exact), own={})
                 self._own = dict(self.plan.algorithm.after_rounding(self._own, error))
@@ -216,31 +223,31 @@ class Trainer:
         """Mix the models of a round, and return how much was sent, and how long it took."""
         if self.timeline is None or self._step is None:
             self._mix(round)
-            transfers, moved = self.mixer.transfers(round)
-            size = transfers * self.model_bytes + moved * self.slot_bytes
+            transfers, handovers = self.mixer.transfers(round)
+            size = transfers * self.model_bytes + handovers * self.slot_bytes
             return {"transfers": transfers, "bytes": size}
         is_last = round == self.plan.num_rounds
-        before = self._step
+        previous = self._step
         step = self.timeline.finish() if is_last else self.timeline.play(round + 1)
         self._step = step
         self.mixer = self.mixer.for_plan(step.plan)
         # With max_staleness, older models replace those that were not trained.
-        untrained = frozenset() if self.timeline.max_staleness else untrained_edges(before)
+        untrained = frozenset() if self.timeline.max_staleness else untrained_edges(previous)
         missing = untrained | step.missing.keys()
         self._mix(round, missing)
         if missing:
             holders = step.plan.active(round)
-            blamed = (holders[_blamed_slot(edge, before, step)] for edge in missing)
+            blamed = (holders[_blamed_slot(edge, previous, step)] for edge in missing)
             self.missing.add(set(blamed) - {VACANT})
-        present = tuple(occupied_slots_in(before.active))
+        present = tuple(occupied_slots_in(previous.active))
         self.rounds_apart += not self.plan._averages(round) and self._splits(present)
         if present:
-            warn_if_behind(self._warned, self.plan, round, float(np.nanmin(before.start)))
+            warn_if_behind(self._warned, self.plan, round, float(np.nanmin(previous.start)))
         if step.stale:
             self._mix_older(step.stale, round, missing)
         if self.compression and not (is_last or missing or self.plan.algorithm.keeps_errors):
             self.compression.apply_to_averages(self._z, round, step.plan)
-        self._add_usage(before, step)
+        self._add_usage(previous, step)
         # If nodes do not wait, the last one may begin a round later than others the next.
         self._seconds = max(self._seconds, step.mixed_s)
         self._median_s = max(self._median_s, step.median_mixed_s)
@@ -249,11 +256,11 @@ class Trainer:
             "median_seconds": self._median_s,
             "bytes": step.bytes,
             "missing": len(step.missing),
-            "offline": len(before.offline | step.offline),
+            "offline": len(previous.offline | step.offline),
         }
 
     def _mix(self, round: int, missing: Collection[MissingEdge] = ()) -> None:
-        """Mix the models. As at a client, a slot's own arrays restart if its model is missing."""
+        """Mix the models. As at a client, reset a slot's unmixed arrays if its model is missing."""
         self.mixer.mix(self._h, round, self._z, missing)
         if self._own and len(slots := self.mixer.exchange(round, missing).without_own):
             rows = torch.from_numpy(slots).to(self._z.device)
@@ -263,23 +270,23 @@ class Trainer:
     def _mix_older(
         self, stale: Mapping[MissingEdge, int], round: int, missing: Collection[MissingEdge]
     ) -> None:
-        """Correct the mixed models of slots that had only older ones, and keep those needed later.
+        """Correct ``_z`` where a slot has mixed a stale model, and save models needed later.
 
-        ``_h`` has the newest model of each slot, so that only others are kept.
+        ``_h`` has the newest model of each slot, so only older models have to be saved.
         """
         exchange = self.mixer.exchange(round, missing)
         edges = zip(exchange.receivers.tolist(), exchange.senders.tolist(), strict=True)
         weights = dict(zip(edges, exchange.weights.tolist(), strict=True))
-        for (reader, when, slot), used in stale.items():
-            if when == round and (slot, used) in self._older:
-                change = self._older[slot, used] - self._h[slot]
+        for (reader, when, slot), stale_round in stale.items():
+            if when == round and (slot, stale_round) in self._older:
+                change = self._older[slot, stale_round] - self._h[slot]
                 self._z[reader] += weights.get((reader, slot), 0.0) * change
-        needed = {(slot, used) for (_, when, slot), used in stale.items() if when > round >= used}
+        needed = {(slot, old) for (_, when, slot), old in stale.items() if when > round >= old}
         current = {key: self._h[key[0]].clone() for key in needed - self._older.keys()}
         self._older = current | {key: self._older[key] for key in needed & self._older.keys()}
 
     def _add_usage(self, step: Step, exchange: Step) -> None:
-        """Add the training of a round, and the exchange after it."""
+        """Add a round's training, and the exchange after it, to the nodes' usage statistics."""
         for slot, node in enumerate(step.active):
             if node != VACANT:
                 usage = self.usage[node]
@@ -293,17 +300,17 @@ class Trainer:
 
     def _state(self, z: Tensor) -> State:
         """Return the states of all slots, whose models and other mixed arrays are in ``z``."""
-        model, *others = torch.split(z, self.model.layout.width, dim=1)
-        return State(model, dict(zip(self.plan.algorithm.mixed, others, strict=True)), self._own)
+        model, *extras = torch.split(z, self.model.layout.width, dim=1)
+        return State(model, dict(zip(self.plan.algorithm.mixed, extras, strict=True)), self._own)
 
     def _keep(self, state: State, vacant: Ints) -> None:
         """Store the states after a training that began with ``_z``; vacant slots keep theirs."""
-        z, h, own = self._z, _side_by_side(state), dict(state.own)
+        z, h, unmixed = self._z, _side_by_side(state), dict(state.own)
         if len(vacant):
             h[vacant] = z[vacant]
-            for name, array in own.items():
+            for name, array in unmixed.items():
                 array[vacant] = self._own[name][vacant]
-        self._h, self._z, self._own = h, self._h, own
+        self._h, self._z, self._own = h, self._h, unmixed
 
     def of_nodes(self, mixed: Tensor) -> Tensor:
         """Return the model that each node has after the latest round, (n, width).
@@ -313,8 +320,8 @@ class Trainer:
         """
         if self._newest is None:
             raise RuntimeError("the trainer was created without keeps_all")
-        models, held = self._newest.clone(), np.flatnonzero(self._nodes != VACANT)
-        models[self._nodes[held]] = mixed[held]
+        models, occupied = self._newest.clone(), np.flatnonzero(self._nodes != VACANT)
+        models[self._nodes[occupied]] = mixed[occupied]
         return models
 
     def mixed(self) -> Tensor:
@@ -344,7 +351,7 @@ class Trainer:
                     gradients, values = self.model.gradients(views, inputs, targets, real)
                 except Exception as error:
                     if not isinstance(error, torch.cuda.OutOfMemoryError):
-                        # Tries the nodes one by one, and names the one that fails in an error.
+                        # Retry the nodes one by one, so that the error names the failing node.
                         self.model.check_batches(nodes, inputs, targets)
                     raise
                 self.optimizer.step(views, gradients, velocities, rate)
@@ -358,25 +365,25 @@ class Trainer:
 
         Smaller batches of a chunk are padded with copies of their samples.
         """
-        held = np.flatnonzero(nodes != VACANT)
-        sizes = self.data.sizes(nodes[held])
+        occupied = np.flatnonzero(nodes != VACANT)
+        sizes = self.data.sizes(nodes[occupied])
         counts = np.minimum(sizes, self.batch_size)
         model_and_gradient = 2 * self._z.shape[1] * self._z.element_size()
         for group in _groups(counts, self._pads):
-            slots, own = held[group], counts[group]
-            width = int(own.max())
-            drawn = np.tile(np.arange(width) % own[:, None], (self.local_steps, 1, 1))
-            full = own == width
+            slots, batch_sizes = occupied[group], counts[group]
+            width = int(batch_sizes.max())
+            drawn = np.tile(np.arange(width) % batch_sizes[:, None], (self.local_steps, 1, 1))
+            full = batch_sizes == width
             drawn[:, full] = draw_batches(
                 self.seed, round, self.local_steps, nodes[slots[full]], sizes[group[full]], width
             )
             fitting = self._chunk_bytes // (model_and_gradient + width * self._bytes_per_sample)
             for chunk in _split(len(slots), self.chunk_nodes or fitting):
-                yield slots[chunk], drawn[:, chunk], own[chunk]
+                yield slots[chunk], drawn[:, chunk], batch_sizes[chunk]
 
 
 def _blamed_slot(edge: MissingEdge, trained: Step, exchange: Step) -> int:
-    """Return the slot because of which a model is missing: its sender, or an offline reader."""
+    """Return the slot to blame for a missing model: its sender, or an offline reader."""
     reader, _, sender = edge
     reason = exchange.missing.get(edge)
     has_missed_contact = reason is None and trained.active[sender] != VACANT
@@ -389,7 +396,7 @@ def _side_by_side(state: State) -> Tensor:
 
 
 def _groups(counts: Ints, pads: bool) -> Iterator[Ints]:
-    """Yield the places of the batches that are trained together, (c,) each.
+    """Yield the indices of the batches that are trained together, (c,) each.
 
     They have one size, or are padded to the largest. Each group is a call, whose fixed cost exceeds
     that of some padding. But a single large batch must not make all others as large, so padding at
@@ -397,25 +404,25 @@ def _groups(counts: Ints, pads: bool) -> Iterator[Ints]:
     """
     order = np.argsort(-counts, kind="stable")
     while len(order):
-        ordered = counts[order]
-        padded = ordered[0] * np.arange(1, len(order) + 1)
-        together = padded <= 2 * ordered.cumsum() if pads else ordered == ordered[0]
+        sizes = counts[order]
+        padded = sizes[0] * np.arange(1, len(order) + 1)
+        together = padded <= 2 * sizes.cumsum() if pads else sizes == sizes[0]
         yield np.sort(order[together])
         order = order[~together]
 
 
-def _split(length: int, wanted: int) -> Iterator[slice]:
-    """Yield consecutive slices of about ``wanted`` slots, such that the results do not change.
+def _split(length: int, chunk_size: int) -> Iterator[slice]:
+    """Yield consecutive slices of about ``chunk_size`` slots, such that the results do not change.
 
     A kernel's rounding can depend on a slot's position modulo 16 (64 bytes of float32), and on the
     number of slots if that is not a multiple of 16. So all slices are multiples of 16 except the
-    last, which is the same for every ``wanted``.
+    last, which is the same for every ``chunk_size``.
     """
-    rest = length % _UNIT
-    even = length if rest == 0 else max(0, length - _UNIT - rest)
-    parts = math.ceil(even / (max(wanted // _UNIT, 1) * _UNIT))
+    remainder = length % _UNIT
+    even = length if remainder == 0 else max(0, length - _UNIT - remainder)
+    parts = math.ceil(even / (max(chunk_size // _UNIT, 1) * _UNIT))
     step = math.ceil(even / max(parts, 1) / _UNIT) * _UNIT  # as even as units allow
     for first in range(0, even, max(step, 1)):
         yield slice(first, min(first + step, even))
-    if rest:
+    if remainder:
         yield slice(even, length)
