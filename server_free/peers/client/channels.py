@@ -1,4 +1,4 @@
-"""Opens a client's gRPC channels to peers: in plain text, with TLS, or through a relay tunnel.
+"""Opens gRPC channels to peers: in plain text, with TLS, or through a relay tunnel.
 
 A peer with a self-made key is authenticated by certificate pinning: its *pin* is the certificate
 that the run's member list has for its node.

@@ -1,4 +1,4 @@
-"""The gRPC peer client: a blocking facade over asyncio, used by ClientApps in a deployment.
+"""The gRPC peer client: a blocking facade over asyncio, for peers outside the ClientApp's process.
 
 It publishes models to the node's local peer and fetches models from their holders' peers. All
 network code runs as tasks of one event loop, which the clients of a process share. The work is
@@ -186,8 +186,8 @@ class GrpcPeerClient(PeerClient):
             for publication, nbytes in zip(publications, sizes, strict=True):
                 if publication.id.kind != Kind.STATE:
                     self._bytes_published += nbytes
-            # Cache only with `keep`: the peer frees other messages when their readers, including
-            # this node, have fetched them.
+            # Cache only with `keep`. The peer frees other messages when all their readers have
+            # fetched them, and would not see a cache hit.
             for id, message, *_ in publications if self._spares and keep else ():
                 self._published.add(id, message)
 

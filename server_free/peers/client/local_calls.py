@@ -264,7 +264,7 @@ class LocalPeerClient:
                 await self._answer(self._stream.write(pb.AttachRequest(failure=failure)), CLOSE_S)
 
     async def close(self) -> None:
-        """Close the streams gracefully, or the peer would conclude that this client has crashed."""
+        """Close the streams after the peer has read them, or it would assume a client crash."""
         try:
             if self._stream is not None and not self._stream.done():
                 with suppress(PeerError, grpc.aio.InternalError):  # the peer is gone

@@ -94,7 +94,7 @@ class MissingNodes:
     def has_failed(self, node: int) -> bool:
         """Return whether ``node`` has failed, so that waiting for its client to start is futile.
 
-        Its peer cannot know that: after a restart, a failed client looks like one that needs
+        Its peer cannot know that: to a restarted peer, a failed client looks like one that needs
         minutes to start.
         """
         return node in self._failed
@@ -122,7 +122,7 @@ class MissingNodes:
         return {node: reason for node, reason in new.items() if node not in self._unreported}
 
     def hear(self, deadline: FetchDeadline, state: NotReady) -> None:
-        """Learn from a peer's answer whether its client is working, and which nodes it misses."""
+        """Learn from a peer's answer whether its client is working, and who is missing."""
         node, timeouts, recovered = deadline.id.node, deadline.timeouts, []
         is_at_work = state.at_work(HANGS_AFTER * timeouts.ceiling_s)
         if is_at_work and not self._context.is_own(deadline.id):

@@ -1,9 +1,9 @@
 """A peer client that moves its gRPC connections to a child process once this process has forked.
 
-``connect`` chooses it for runs with relay tunnels. A fork closes all connections of
-:mod:`.grpc_client`, a DataLoader with workers forks in every epoch, and a new tunnel takes dozens
-of round trips. So the client switches to :mod:`.subprocess`, but only after a fork, since the child
-takes about 75 MB and each model is copied once more.
+``connect`` chooses it if another site has no public port, and so needs a relay tunnel. A fork
+closes all connections of :mod:`.grpc_client`, a DataLoader with workers forks in every epoch, and a
+new tunnel takes dozens of round trips. So the client switches to :mod:`.subprocess`, but only after
+a fork, since the child takes about 75 MB and each model is copied once more.
 """
 
 from __future__ import annotations

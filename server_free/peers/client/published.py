@@ -22,7 +22,7 @@ class PublishedMessages:
         self._messages: dict[ModelId, Model] = {}
 
     def add(self, id: ModelId, message: Model) -> None:
-        """Cache a message; clear the cache first if it has an older or server-directed model."""
+        """Cache a message; first clear the cache if it has an older round or an ``ORDERED`` id."""
         if id.kind not in _CACHED_KINDS or not id.round:
             return
         if any(old.round < id.round or old.kind == Kind.ORDERED for old in self._messages):

@@ -1,10 +1,11 @@
 """A gRPC channel to another peer that fails over to a new connection when it falls silent.
 
-A client's fetches and probes use it. A NAT or firewall that has forgotten a connection drops its
-packets without notifying either end. To the caller, that looks like a dead peer, a slow link or a
-busy machine. So silence alone never closes a connection here. Instead a second connection is
-dialled, which takes over only if the peer answers on it while the first is still silent. A dead
-peer answers on neither, and the caller times out no later than it would have otherwise.
+Clients use it for fetches and probes, and peers for relaying models. A NAT or firewall that has
+forgotten a connection drops its packets without notifying either end. To the caller, that looks
+like a dead peer, a slow link or a busy machine. So silence alone never closes a connection here.
+Instead a second connection is dialled, which takes over only if the peer answers on it while the
+first is still silent. A dead peer answers on neither, and the caller times out no later than it
+would have otherwise.
 
 Peers ping an idle connection every 20 s to keep it alive. The second connection is dialled after 3
 s of silence, or a third of ``peer_timeout`` if that is less. During a transfer the link may merely

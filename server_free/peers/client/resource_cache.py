@@ -1,6 +1,6 @@
 """Caches a closed peer client's connections and other resources (*spares*) for the next client.
 
-Under a lease, each round has a new peer client. Without the cache, each client would repeat the TLS
+Under a lease, each order has a new peer client. Without the cache, each client would repeat the TLS
 and authentication handshakes with all its neighbours, and with overlap it would start a process.
 """
 

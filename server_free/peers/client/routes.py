@@ -84,9 +84,8 @@ class Routes:
             if not await self.is_awaited(self._tunnel(node), _PAUSE_S):
                 self._starting.discard(node)
             elif time.monotonic() > asked_at + _OPENING_S:
-                if not await self.local_peer.diagnose(
-                    node, DIAGNOSE_S
-                ):  # the fetch shows what is wrong
+                # If a relay reaches the node, stop waiting: the fetch shows what is wrong.
+                if not await self.local_peer.diagnose(node, DIAGNOSE_S):
                     self._starting.discard(node)
                 asked_at = time.monotonic()
 

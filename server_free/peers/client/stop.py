@@ -36,7 +36,7 @@ _RETRY_S = 0.5
 
 @dataclass(slots=True)
 class _Caller:
-    """Calls the peer of one node, and keeps the channel for the next order."""
+    """Calls the peer of one node, and keeps the channel for the next request."""
 
     ways: ChannelFactory
     peer: PeerAddress
@@ -45,14 +45,14 @@ class _Caller:
     is_at_work: bool = False
     _channel: Any = None
 
-    async def deliver(self, order: pb.StopRequest) -> int:
-        """Send ``order``, retrying until cancelled; return the newest round the node has begun."""
+    async def deliver(self, request: pb.StopRequest) -> int:
+        """Send ``request``, retrying until cancelled; return the node's newest begun round."""
         while True:  # the message that gives the node the ServerApp's key may be yet to come
             if self._channel is None:
                 self._channel = await self.ways.connect(self.peer, self.node, self._note)
             self._note("no answer")
             try:
-                reply = await PeerStub(self._channel).Stop(order)
+                reply = await PeerStub(self._channel).Stop(request)
                 self.is_at_work = reply.at_work
                 return int(reply.begun)
             except grpc.aio.AioRpcError as error:
@@ -113,7 +113,7 @@ class SegmentStop:
             calls = (self.tell(node, callers[node], within_s, hold_s, last) for node in callers)
             return await asyncio.gather(*calls)
 
-        # Send an empty order first, so that nobody is held while the connections are opened.
+        # Send an empty request first, so that nobody is held while the connections are opened.
         _check(await broadcast(self.hold_s), OrderNotTaken)
         try:
             begun = _check(await broadcast(self.hold_s / 3, hold_s=self.hold_s), PeerUnreachable)
@@ -131,13 +131,13 @@ class SegmentStop:
     async def tell(
         self, node: int, caller: _Caller, within_s: float, hold_s: float, last: int
     ) -> int | str:
-        """Send a signed order; return the newest round that ``node`` began, or an error text."""
-        order = pb.StopRequest(
+        """Send a signed request; return the newest round that ``node`` began, or an error text."""
+        request = pb.StopRequest(
             training=self.training, segment=self.segment, node=node, hold_s=hold_s, last=last
         )
-        order.signature = sign(self.identity[0], stop_text(order))
+        request.signature = sign(self.identity[0], stop_text(request))
         try:
-            return await asyncio.wait_for(caller.deliver(order), within_s)
+            return await asyncio.wait_for(caller.deliver(request), within_s)
         except TimeoutError:
             return (
                 f"the peer of node {node} did not take the request in {within_s:g} s "

@@ -68,7 +68,7 @@ class PausingFetches:
         self._count = Headcount(frozenset())  # the latest one after a silence
         self._counted_at = 0.0  # when it ended
         self._was_prompt = False
-        # the nodes it polled, unless it ended early
+        # The nodes that the latest headcount polled; empty if it let the client go on.
         self._asked_in_vain: frozenset[int] = frozenset()
         self._stalled: set[ModelId] = set()
         self._paused_at = 0.0  # the beginning of the latest pause
@@ -91,8 +91,8 @@ class PausingFetches:
                 answer = await self._attempt(requested, timeouts)
                 if not isinstance(answer, Missing):
                     return answer
-                # No headcount is needed if the ServerApp has lost the holder too: it names only a
-                # minority, so this node is on the side that goes on.
+                # No headcount is needed if the ServerApp has lost the holder too. It reports that
+                # only while it reaches a majority, so this node is on the side that goes on.
                 if not is_silence(answer) or id.node in self._missing.unheard():
                     # After a pause, a neighbour may be gone because it learned first that it was
                     # left behind.
@@ -120,7 +120,7 @@ class PausingFetches:
             self._resume(id)
 
     async def _attempt(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
-        """Fetch a model; if its client is gone and the ServerApp has hung up, wait and retry once.
+        """Fetch a model; retry once if the holder's client has ended and the ServerApp hung up.
 
         A fault at the coordinator can end all SuperNodes, a few seconds apart. The last nodes must
         not use that time to train without the first, so they wait as long as for a silent peer.

@@ -61,7 +61,7 @@ class HeadCounter:
         alone = Headcount(frozenset({me}), lacks_relay=relays is not None)
         diagnoses = asyncio.Semaphore(_MAX_DIAGNOSES)
         may_dial = asyncio.Event()
-        # a site with a public port may reach a majority before the relay answers
+        # A site with a public port may reach a majority before the relay answers.
         if me not in closed:
             may_dial.set()
         queries = [
