@@ -1,7 +1,8 @@
-"""Answers the user's question: should I change the line that is in my project?
+"""Decides whether ``flwr-gossip compare`` advises the user to switch strategies.
 
-The answer is "Switch" only if the challenger has clearly beaten that line in the draws that chose
-it, and again in each fresh draw. In every other case it is "Keep your strategy", with the reason.
+The answer is "Switch" only if a candidate has clearly beaten the project's current strategy (the
+baseline) on the network seeds that selected it, and again on each fresh seed. In every other case
+it is "Keep your strategy", with the reason.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SWITCH, KEEP = "Switch.", "Keep your strategy."
 
 @dataclass(frozen=True)
 class StrategyAdvice:
-    """One of the two answers; :class:`.Answer` describes the fields."""
+    """The advice to switch or to keep. See :class:`.Answer`, where ``price`` is ``cautions``."""
 
     headline: str
     reason: str
@@ -48,60 +49,60 @@ class _Cost(NamedTuple):
     traffic: float
 
 
-def advice_of(standings: Leaderboard) -> StrategyAdvice:
-    """Return the answer."""
-    baseline, goal = standings.baseline, standings.goal
-    if not standings.is_complete:
-        is_lost = any(run.result.cause == "lost" for run in standings.runs)
+def advice_of(leaderboard: Leaderboard) -> StrategyAdvice:
+    """Return the advice, with its reason."""
+    baseline, goal = leaderboard.baseline, leaderboard.goal
+    if not leaderboard.is_complete:
+        is_lost = any(run.result.cause == "lost" for run in leaderboard.runs)
         cause = "A run has died" if is_lost else "The budget has run out"
         reason = f"{cause}, so nothing is decided. Run the same command again to go on."
         return StrategyAdvice(KEEP, reason)
-    if standings.fresh and not standings.failure(baseline):
-        runs, baseline_runs = standings.fresh.values()
+    if leaderboard.fresh and not leaderboard.failure(baseline):
+        runs, baseline_runs = leaderboard.fresh.values()
         pairs = zip(runs, baseline_runs, strict=True)
         if all(
             faster([new.finish(goal).seconds], [old.finish(goal).not_before]) for new, old in pairs
         ):
-            return _switch(standings, runs, baseline_runs)
+            return _switch(leaderboard, runs, baseline_runs)
     turning = ""
-    if mbits := switching_mbits(standings):
+    if mbits := switching_mbits(leaderboard):
         turning = (
             f"With a server link below about {mbits:,g} Mbit/s, another line would be faster. That "
             "is computed; check it with --server-mbits."
         )
-    rounds = max(standings.rounds(baseline), default=None)
-    return StrategyAdvice(KEEP, _reason_to_keep(standings), baseline, rounds, turning)
+    rounds = max(leaderboard.rounds(baseline), default=None)
+    return StrategyAdvice(KEEP, _reason_to_keep(leaderboard), baseline, rounds, turning)
 
 
-def _reason_to_keep(standings: Leaderboard) -> str:
-    baseline = standings.baseline
-    if standings.failure(baseline):
+def _reason_to_keep(leaderboard: Leaderboard) -> str:
+    baseline = leaderboard.baseline
+    if leaderboard.failure(baseline):
         return "It has failed here, as the note above the table says, so no gain can be measured."
-    if standings.fresh:
-        name = standings.name(next(iter(standings.fresh)))
+    if leaderboard.fresh:
+        name = leaderboard.name(next(iter(leaderboard.fresh)))
         return f"{name} was ahead with three seeds, but not clearly with two fresh ones."
     rivals = sorted(
-        standings.results.keys() - {baseline},
-        key=lambda rival: (standings.score(rival), repr(rival)),
+        leaderboard.results.keys() - {baseline},
+        key=lambda rival: (leaderboard.score(rival), repr(rival)),
     )
-    rivals = [entrant for entrant in rivals if not standings.cannot_run(entrant)]
-    if all(entrant.has_server for entrant in [baseline, *rivals]):
+    rivals = [candidate for candidate in rivals if not leaderboard.cannot_run(candidate)]
+    if all(candidate.has_server for candidate in [baseline, *rivals]):
         return "No run without a server has succeeded; the notes above the table say why."
-    for entrant in filter(standings.beats_baseline, rivals):
-        if objection := standings.objection(entrant):
-            return f"{standings.name(entrant)} seems faster, but {objection}."
+    for candidate in filter(leaderboard.beats_baseline, rivals):
+        if objection := leaderboard.objection(candidate):
+            return f"{leaderboard.name(candidate)} seems faster, but {objection}."
     return "No other line has beaten it with every seed, and by over 15 % in the median."
 
 
 def _switch(
-    standings: Leaderboard, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
+    leaderboard: Leaderboard, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
 ) -> StrategyAdvice:
-    goal, strategy, winner = standings.goal, standings.forecast.strategy, runs[0].trial.entrant
+    goal, strategy, winner = leaderboard.goal, leaderboard.forecast.strategy, runs[0].trial.entrant
     new, old = _cost(runs, goal), _cost(baseline_runs, goal)
     over = "" if all(run.result.arrival(goal) for run in baseline_runs) else "over "
     reason = (
-        f"With two fresh seeds, {standings.name(winner)} needs {time_text(new.seconds)}, and your "
-        f"line {over}{time_text(old.seconds)}."
+        f"With two fresh seeds, {leaderboard.name(winner)} needs {time_text(new.seconds)}, and "
+        f"your line {over}{time_text(old.seconds)}."
     )
     if new.seconds and old.rounds:
         reason += f" That is {over}{old.seconds / new.seconds:.1f} times as fast."
@@ -111,15 +112,15 @@ def _switch(
     price = (
         f"It takes {new.local_updates:,.0f} local updates against {old.local_updates:,.0f}, and "
         f"about {size_text(new.traffic)} of traffic against {size_text(old.traffic)}. Your "
-        f"evaluations run {_evaluations(standings, winner)}."
+        f"evaluations run {_evaluations(leaderboard, winner)}."
     )
-    mixing = standings.mixing(winner)
+    mixing = leaderboard.mixing(winner)
     if (mixing.average_every or mixing.for_devices) and "weighting" not in strategy.kept:
         price += " All nodes get equal weight."
-    num_rounds = max(standings.rounds(winner))
+    num_rounds = max(leaderboard.rounds(winner))
     # The trials have had lower minimums if the project's own are never reached.
-    as_tried = structs.replace(winner, least=winner.least or standings.setup.least)
-    code = code_of(as_tried, strategy, standings.forecast.num_nodes, num_rounds)
+    as_tried = structs.replace(winner, least=winner.least or leaderboard.setup.least)
+    code = code_of(as_tried, strategy, leaderboard.forecast.num_nodes, num_rounds)
     return StrategyAdvice(
         SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code
     )
@@ -139,9 +140,9 @@ def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
     return _Cost(*map(median, zip(*costs, strict=True)))
 
 
-def _evaluations(standings: Leaderboard, entrant: Candidate) -> str:
-    """Return when the app's own evaluations run with an entrant."""
-    mixing = standings.mixing(entrant)
+def _evaluations(leaderboard: Leaderboard, candidate: Candidate) -> str:
+    """Return when the app's own evaluations run with a candidate."""
+    mixing = leaderboard.mixing(candidate)
     if mixing.keeps_evaluations or mixing.average_every == 1:
         return "in every round"
     when = f"every {mixing.average_every} rounds" if mixing.average_every else "at the end"
@@ -150,13 +151,15 @@ def _evaluations(standings: Leaderboard, entrant: Candidate) -> str:
 
 def _where(winner: Candidate, strategy: StrategyFacts) -> str:
     """Return where the code goes, and what else to do, as the end of a sentence."""
-    place = "after the line that creates your strategy"
+    location = "after the line that creates your strategy"
     if not strategy.written:
-        return place if winner.has_server else f"{place}, and run `flwr-gossip convert --apply`"
+        return (
+            location if winner.has_server else f"{location}, and run `flwr-gossip convert --apply`"
+        )
     call = f"`{strategy.written}(...)`"
-    place = (
+    location = (
         f"in place of your {call}"
         if strategy.is_stand_in
-        else f"{place}, and remove the {call} around it"
+        else f"{location}, and remove the {call} around it"
     )
-    return place if winner.has_server else f"{place}. Keep options such as `relay`"
+    return location if winner.has_server else f"{location}. Keep options such as `relay`"

@@ -1,4 +1,8 @@
-"""The baseline of a comparison: what each site gets if it trains alone."""
+"""The local-only baseline of a strategy's option ``compare``: each site also trains alone.
+
+After the main run, the ServerApp starts a second run from the same initial model, in which the
+nodes exchange nothing. With ``compare="cross-site"``, they then evaluate each other's models.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +47,7 @@ _NO_EXCHANGE: dict[str, Any] = {
     "wait_for": 1.0,
     "average_every": None,
 }
-"""No model is sent, clipped or compared."""
+"""Overrides of the settings, so that no model is sent, clipped or compared."""
 
 
 class Alone(SegmentStrategy):
@@ -80,20 +84,20 @@ def compare(together: TrainingRun, arguments: StartArguments) -> Outcome:
 
 
 def _later_failures(run: TrainingRun) -> tuple[tuple[int, str], ...]:
-    """Return the failures that the roster has got since the end of ``run``."""
-    known = run.state.result.failures
+    """Return the failures that the roster has recorded since the end of ``run``."""
+    recorded = run.state.result.failures
     return tuple(
         (node, reason)
         for node, reasons in run.roster.failures.items()
-        for reason in reasons[len(known.get(node, ())) :]
+        for reason in reasons[len(recorded.get(node, ())) :]
     )
 
 
 def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResult:
-    """Return the result of the new run, which gets a folder inside that of the other."""
+    """Run the local-only training, in a subfolder of ``together``, and return its result."""
     settings = together.spec.settings
-    written = arguments.recording.written
-    folder = written[0] / ALONE if written else ""
+    folders = arguments.recording.written
+    folder = folders[0] / ALONE if folders else ""
     strategy = Alone(
         replace(settings, **_NO_EXCHANGE, **settings.method._options_alone, folder=folder)
     )
@@ -102,7 +106,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
     initial = arguments.initial
     if together.state.layout(together.spec).keeps_all:
         initial = replace(initial, layout=initial.layout.keeping_all())
-    own = replace(
+    alone_args = replace(
         arguments,
         initial=initial,
         num_rounds=plan.num_rounds,
@@ -113,7 +117,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
         log=RunLog(plan.num_rounds),
         resuming=Resuming(),
     )
-    policy = default_policy(strategy, plan, own)
+    policy = default_policy(strategy, plan, alone_args)
     kind = RunKind(
         has_common_model=False,  # the models stay where they are
         is_alone=True,
@@ -121,11 +125,11 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
         asks_for_sketches=not together.state.result.privacy,
     )
     with (
-        closing(own.recording),
-        open_run(strategy, together.roster, plan, own, policy, kind) as run,
-        stop_requests(run.runtime, own.recording.written) as is_stop_requested,
+        closing(alone_args.recording),
+        open_run(strategy, together.roster, plan, alone_args, policy, kind) as run,
+        stop_requests(run.runtime, alone_args.recording.written) as is_stop_requested,
     ):
-        run_segments(strategy, run, own, policy, is_stop_requested=is_stop_requested)
+        run_segments(strategy, run, alone_args, policy, is_stop_requested=is_stop_requested)
         if is_stop_requested() and run.state.last < plan.num_rounds:
             # As a finished run, it would make the common model look better than it is.
             raise GossipError(f"their training was stopped after round {run.state.last}.")
@@ -139,7 +143,7 @@ def _evaluate_across_sites(run: TrainingRun) -> dict[int, dict[int, Metrics]]:
     roster, last = run.roster, run.state.last
     slots = {node: slot for slot, node in enumerate(run.state.plan.active(last))}
     nodes = sorted(slots.keys() & roster.evaluating - {VACANT})
-    found: dict[int, dict[int, Metrics]] = {}
+    by_owner: dict[int, dict[int, Metrics]] = {}
     for shift in range(1, len(nodes)):
         # At any time, each model is read by one node only.
         owners = dict(zip(nodes, nodes[shift:] + nodes[:shift], strict=True))
@@ -147,5 +151,5 @@ def _evaluate_across_sites(run: TrainingRun) -> dict[int, dict[int, Metrics]]:
         evaluated = evaluate_at_nodes(run, order, UserRecords(run.spec.evaluate_config))
         for node, metrics in evaluated.metrics.items():
             if not run.answers.reports[node].missing:  # else it has evaluated another model
-                found.setdefault(owners[node], {})[node] = metrics
-    return found
+                by_owner.setdefault(owners[node], {})[node] = metrics
+    return by_owner

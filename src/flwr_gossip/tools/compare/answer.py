@@ -1,4 +1,8 @@
-"""The result of a comparison, as data. ``--json`` prints it as it is."""
+"""Builds the result of ``flwr-gossip compare`` from the leaderboard. ``--json`` prints it as is.
+
+A *candidate* is a strategy with its settings, and a *draw* is a network seed. The two *sides* are
+the candidates with and without a server.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,12 @@ _TOO_FEW_ROUNDS = 2
 
 
 class CandidateRow(msgspec.Struct, frozen=True, kw_only=True):
-    """An entrant in the table. In JSON, a time that was not reached is null.
+    """A candidate's row in the table. In JSON, a time that was not reached is null.
 
     Attributes
     ----------
     seconds, rounds : list
-        To the target, for each draw that the entrant has run.
+        To the target, for each draw that the candidate has run.
     limit_seconds : float
         The simulated time that its last run was given.
     through_server, between_clients : int
@@ -66,9 +70,9 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     verdict : str
         Which side is faster with its best settings, which need not be advisable.
     headline, reason : str
-        Whether to switch or to keep the project's line, and why.
+        Whether to switch or to keep the project's strategy, and why.
     least_nodes : int, optional
-        The minimum of nodes that all runs have in place of the project's, which is never reached.
+        The minimum number of nodes for all runs, if the project's own minimum is never reached.
     winner : str
         The name of the advised row, which needs ``num_rounds``; "" if the comparison is incomplete.
     code : list of str
@@ -76,7 +80,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     where : str
         The place for these lines, as the end of a sentence.
     cautions : list of str
-        The price of these lines.
+        The drawbacks of switching.
     turning_mbits : float, optional
         The computed bandwidth of the server above which its side wins the verdict, if any.
     turning : str
@@ -106,68 +110,68 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True):
     cpu_seconds: float = 0.0
 
 
-def answer_of(standings: Leaderboard) -> Answer:
-    """Return the result, without the flags' assumptions."""
-    finalists = standings.ranked(NUM_DRAWS)
-    others = [one for one in standings.results if one not in finalists]
-    others.sort(key=lambda one: (standings.cannot_run(one), standings.score(one)))
-    rows = [_row(standings, entrant) for entrant in [*finalists, *others]]
-    advice = advice_of(standings)
-    is_complete = standings.is_complete
+def answer_of(leaderboard: Leaderboard) -> Answer:
+    """Return the result, without the assumptions of the network flags."""
+    finalists = leaderboard.ranked(NUM_DRAWS)
+    others = [c for c in leaderboard.results if c not in finalists]
+    others.sort(key=lambda c: (leaderboard.cannot_run(c), leaderboard.score(c)))
+    rows = [_row(leaderboard, candidate) for candidate in [*finalists, *others]]
+    advice = advice_of(leaderboard)
+    is_complete = leaderboard.is_complete
     return Answer(
-        verdict=_verdict(standings) if is_complete else "incomplete",
-        target=standings.goal,
-        least_nodes=standings.setup.least,
-        rows=[*rows, *(_skipped_row(standings, entrant) for entrant in standings.skipped)],
+        verdict=_verdict(leaderboard) if is_complete else "incomplete",
+        target=leaderboard.goal,
+        least_nodes=leaderboard.setup.least,
+        rows=[*rows, *(_skipped_row(leaderboard, candidate) for candidate in leaderboard.skipped)],
         headline=advice.headline,
         reason=advice.reason,
-        winner=standings.name(advice.winner) if advice.winner else "",
+        winner=leaderboard.name(advice.winner) if advice.winner else "",
         code=advice.code,
         where=advice.where,
         num_rounds=advice.num_rounds,
-        turning_mbits=turning_mbits(standings) if is_complete else None,
+        turning_mbits=turning_mbits(leaderboard) if is_complete else None,
         turning=advice.turning,
         cautions=advice.price,
-        warnings=_warnings(standings, advice.winner),
-        assumptions=_assumptions(standings),
-        cpu_seconds=sum(run.result.cpu_s for run in standings.runs),
+        warnings=_warnings(leaderboard, advice.winner),
+        assumptions=_assumptions(leaderboard),
+        cpu_seconds=sum(run.result.cpu_s for run in leaderboard.runs),
     )
 
 
-def _verdict(standings: Leaderboard) -> Verdict:
+def _verdict(leaderboard: Leaderboard) -> Verdict:
     """Return which side is faster at its best, by the same rules as in a report."""
-    first, *rivals = map(standings.competitor, standings.leaders())
-    field = map(standings.competitor, standings.ranked(NUM_DRAWS))
-    if rivals and not judge(first, rivals[0], field, "").is_clear:
+    first, *rivals = map(leaderboard.competitor, leaderboard.leaders())
+    competitors = map(leaderboard.competitor, leaderboard.ranked(NUM_DRAWS))
+    if rivals and not judge(first, rivals[0], competitors, "").is_clear:
         return "no-clear-difference"
     return "keep-server" if first.has_server else "drop-server"
 
 
-def _row(standings: Leaderboard, entrant: Candidate) -> CandidateRow:
-    runs, failure = standings.results[entrant], standings.failure(entrant)
-    arrivals = [one.result.arrival(standings.goal) for one in runs]
-    through = [_through_server(one.result, standings.goal, entrant) for one in runs]
+def _row(leaderboard: Leaderboard, candidate: Candidate) -> CandidateRow:
+    runs, failure = leaderboard.results[candidate], leaderboard.failure(candidate)
+    arrivals = [run.result.arrival(leaderboard.goal) for run in runs]
+    through = [_through_server(run.result, leaderboard.goal, candidate) for run in runs]
     status: Status = "finished" if len(runs) == NUM_DRAWS else "dropped"
     return CandidateRow(
-        name=standings.name(entrant),
-        has_server=entrant.has_server,
-        settings=entrant,
-        status="failed" if standings.cannot_run(entrant) else status,
-        seconds=standings.competitor(entrant).times,
-        median_seconds=standings.score(entrant),
+        name=leaderboard.name(candidate),
+        has_server=candidate.has_server,
+        settings=candidate,
+        status="failed" if leaderboard.cannot_run(candidate) else status,
+        seconds=leaderboard.competitor(candidate).times,
+        median_seconds=leaderboard.score(candidate),
         rounds=[point.round if point else None for point in arrivals],
-        limit_seconds=_limit_s(runs[-1], standings.horizon_s),
+        limit_seconds=_limit_s(runs[-1], leaderboard.horizon_s),
         through_server=int(median(through)),
-        between_clients=int(median(one.result.between_clients for one in runs)),
+        between_clients=int(median(run.result.between_clients for run in runs)),
         error=failure.result.error if failure else "",
-        counts=standings.counts(entrant),
+        counts=leaderboard.counts(candidate),
     )
 
 
-def _through_server(result: TrialResult, goal: Goal, entrant: Candidate) -> float:
+def _through_server(result: TrialResult, goal: Goal, candidate: Candidate) -> float:
     """Return a run's bytes up to the goal. The project's own strategy has trained on after it."""
     arrival = result.arrival(goal)
-    if entrant.has_server and arrival and arrival.round:  # its rounds all cost about the same
+    if candidate.has_server and arrival and arrival.round:  # its rounds all cost about the same
         return result.through_server * arrival.round / result.curve[-1].round
     return result.through_server
 
@@ -180,75 +184,75 @@ def _limit_s(run: FinishedTrial, horizon_s: float) -> float:
     return run.trial.max_seconds or horizon_s
 
 
-def _skipped_row(standings: Leaderboard, entrant: Candidate) -> CandidateRow:
+def _skipped_row(leaderboard: Leaderboard, candidate: Candidate) -> CandidateRow:
     return CandidateRow(
-        name=standings.name(entrant),
-        has_server=entrant.has_server,
-        settings=entrant,
+        name=leaderboard.name(candidate),
+        has_server=candidate.has_server,
+        settings=candidate,
         status="skipped",
-        predicted_seconds=standings.forecast.seconds(entrant),
+        predicted_seconds=leaderboard.forecast.seconds(candidate),
     )
 
 
-def _warnings(standings: Leaderboard, winner: Candidate | None) -> list[str]:
-    strategy = standings.forecast.strategy
+def _warnings(leaderboard: Leaderboard, winner: Candidate | None) -> list[str]:
+    strategy = leaderboard.forecast.strategy
     failed: dict[str, list[str]] = {}  # error -> names
-    for entrant in standings.results:
-        if failure := standings.failure(entrant):
+    for candidate in leaderboard.results:
+        if failure := leaderboard.failure(candidate):
             failed.setdefault(sanitize(failure.result.error, 400), []).append(
-                standings.name(entrant)
+                leaderboard.name(candidate)
             )
-    found = [f"{format_list(names)} failed: {error}" for error, names in failed.items()]
-    if broken := next((one for one in standings.results[OWN] if one.result.client_error), None):
+    warnings = [f"{format_list(names)} failed: {error}" for error, names in failed.items()]
+    if broken := next((run for run in leaderboard.results[OWN] if run.result.client_error), None):
         error = sanitize(broken.result.client_error, 200)
-        found.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
-    if least := standings.setup.least:
-        found.append(
+        warnings.append(f"Some clients fail, also with a server: {error}. See {broken.log}")
+    if min_nodes := leaderboard.setup.least:
+        warnings.append(
             f"{strategy.name} waits for {max(strategy.minimums.values(), default=0)} devices, "
-            f"which are never online at once. All runs here wait for at most {least}; lower your "
-            "strategy's minimums too."
+            f"which are never online at once. All runs here wait for at most {min_nodes}; lower "
+            "your strategy's minimums too."
         )
-    if cut := [one.result.curve[-1].round for one in standings.results[OWN] if one.result.was_cut]:
-        found.append(
+    if cut := [r.result.curve[-1].round for r in leaderboard.results[OWN] if r.result.was_cut]:
+        warnings.append(
             f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
             "rounds, so the target is an early one. For a later one, raise --budget-seconds."
         )
-    elif standings.forecast.own_rounds <= _TOO_FEW_ROUNDS:
-        found.append(
+    elif leaderboard.forecast.own_rounds <= _TOO_FEW_ROUNDS:
+        warnings.append(
             f"{strategy.name} reaches the target within {_TOO_FEW_ROUNDS} rounds, which says "
             "little about a longer run. Give the app more rounds, or choose a harder --target."
         )
     if winner is None:
-        return found
-    if winner.has_server and not standings.forecast.message_s:
-        found.append(
+        return warnings
+    if winner.has_server and not leaderboard.forecast.message_s:
+        warnings.append(
             "Flower's messages count as free here, which favours a server: real ones take seconds, "
             "and it needs one in each round. Give their cost with --message-seconds."
         )
-    doubts = (one.result.doubts for one in standings.results[winner])
+    doubts = (run.result.doubts for run in leaderboard.results[winner])
     if text := next(filter(None, doubts), ""):
-        found.append(f"In a run of the winner: {text}")
-    return found
+        warnings.append(f"In a run of the winner: {text}")
+    return warnings
 
 
-def _assumptions(standings: Leaderboard) -> list[str]:
-    strategy = standings.forecast.strategy
-    evaluation = standings.results[OWN][0].result.judge
-    found = [
+def _assumptions(leaderboard: Leaderboard) -> list[str]:
+    strategy = leaderboard.forecast.strategy
+    evaluation = leaderboard.results[OWN][0].result.judge
+    assumptions = [
         f"Each round's global model is judged by {evaluation}, at no cost. A run has arrived when "
         "the ServerApp holds that model. Runs end there, so their final quality is not compared.",
     ]
     if strategy.is_stand_in:
-        found.append(f"FedAvg stands in for the project's {strategy.written} with a server.")
-    if not all(map(standings.counts, standings.results)):
-        found.append(
+        assumptions.append(f"FedAvg stands in for the project's {strategy.written} with a server.")
+    if not all(map(leaderboard.counts, leaderboard.results)):
+        assumptions.append(
             f"Rows with momentum do not count, since your {strategy.name} cannot have it too."
         )
-    if standings.forecast.has_outages:
-        found.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
-    if any(one.least for one in standings.results) and not standings.setup.least:
-        found.append(
+    if leaderboard.forecast.has_outages:
+        assumptions.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
+    if any(c.least for c in leaderboard.results) and not leaderboard.setup.least:
+        assumptions.append(
             f"{strategy.name} waits until {max(strategy.minimums.values())} devices are online, "
             "with or without a server; the other candidates have lower minimums."
         )
-    return found
+    return assumptions

@@ -1,4 +1,4 @@
-"""``flwr-gossip compare``: its flags. Heavy imports happen in :mod:`.steps`, when it runs."""
+"""The flags of ``flwr-gossip compare``. :mod:`.steps` does the work, and is imported lazily."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The results of a comparison so far, and the rules that rank its entrants."""
+"""The results of ``flwr-gossip compare`` so far, and the rules that rank its candidates.
+
+A *candidate* is a strategy with its settings, and a *draw* is a network seed. The two *sides* are
+the candidates with and without a server. The *challenger* is the fastest advisable candidate that
+clearly beats the baseline.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +17,14 @@ from .values import CONVERTED, OWN, PLAIN, Candidate, Goal, Mixing, Setup
 from .wording import name_of
 
 NUM_DRAWS = 3
-"""The draws on which the winner is chosen."""
+"""The number of draws on which the winner is chosen."""
 
 _PROTECTING = ("secure", "robust", "max_epsilon")
 
 
 @dataclass
 class Leaderboard:
-    """The results so far, as entrant -> its trials in the order of the draws.
+    """The results so far, as candidate -> its trials in the order of the draws.
 
     A failure after the first draw counts as a slow run, but rules out a switch if it is the
     baseline's. ``fresh`` has the trials of the challenger and then of the baseline on further
@@ -41,91 +46,85 @@ class Leaderboard:
 
     @property
     def runs(self) -> list[FinishedTrial]:
-        """The trials of all entrants."""
+        """The trials of all candidates."""
         return [run for runs in (*self.results.values(), *self.fresh.values()) for run in runs]
 
     @property
     def baseline(self) -> Candidate:
-        """The line that is in the project now."""
+        """The candidate that the project currently uses."""
         return CONVERTED if self.forecast.strategy.written else OWN
 
     def best_s(self) -> float:
-        """Return the best time in the first draw among the entrants that could be advised."""
-        return min(
-            (self.score(entrant, 1) for entrant in self.advisable(1)), default=self.horizon_s
-        )
+        """Return the best time in the first draw among the candidates that could be advised."""
+        return min((self.score(c, 1) for c in self.advisable(1)), default=self.horizon_s)
 
-    def objection(self, entrant: Candidate) -> str:
-        """Return a clause on why an entrant is never advised, or "" if it may be."""
+    def objection(self, candidate: Candidate) -> str:
+        """Return a clause on why a candidate is never advised, or "" if it may be."""
         strategy = self.forecast.strategy
-        if entrant.deadline_s:
+        if candidate.deadline_s:
             return "its deadline fits the simulated devices, and may let no real one reply"
         protections = [name for name in _PROTECTING if strategy.kept.get(name)]
-        if entrant.has_server and strategy.written and protections:
+        if candidate.has_server and strategy.written and protections:
             return f"it would drop your option {protections[0]}"
-        return "" if self.counts(entrant) else "its gain may come from momentum alone"
+        return "" if self.counts(candidate) else "its gain may come from momentum alone"
 
     def advisable(self, num_draws: int) -> list[Candidate]:
-        """Return the entrants with so many draws that could be advised, the fastest first."""
-        return [entrant for entrant in self.ranked(num_draws) if not self.objection(entrant)]
+        """Return the ranked candidates that could be advised, the fastest first."""
+        return [candidate for candidate in self.ranked(num_draws) if not self.objection(candidate)]
 
-    def beats_baseline(self, entrant: Candidate) -> bool:
-        """Return whether an entrant is clearly faster than the baseline in their shared draws."""
+    def beats_baseline(self, candidate: Candidate) -> bool:
+        """Return whether a candidate is clearly faster than the baseline in their shared draws."""
         if self.failure(self.baseline):  # a run that has crashed would pass for a slow one
             return False
-        times = self.competitor(entrant).times
+        times = self.competitor(candidate).times
         baseline = self.competitor(self.baseline, len(times)).draws.values()
         return faster(times, [finish.not_before for finish in baseline])
 
-    def name(self, entrant: Candidate) -> str:
-        """Return the name of an entrant."""
-        return name_of(entrant, self.forecast.strategy, self.forecast.num_nodes)
+    def name(self, candidate: Candidate) -> str:
+        """Return the name of a candidate."""
+        return name_of(candidate, self.forecast.strategy, self.forecast.num_nodes)
 
-    def competitor(self, entrant: Candidate, num_draws: int = NUM_DRAWS) -> Competitor[Finish]:
-        """Return an entrant in its first draws, as the judge sees it."""
-        runs = self.results[entrant][:num_draws]
+    def competitor(self, candidate: Candidate, num_draws: int = NUM_DRAWS) -> Competitor[Finish]:
+        """Return a candidate's first draws in the form that the report's judge takes."""
+        runs = self.results[candidate][:num_draws]
         draws: dict[object, Finish] = {run.trial.seed: run.finish(self.goal) for run in runs}
-        return Competitor(self.name(entrant), entrant.has_server, draws)
+        return Competitor(self.name(candidate), candidate.has_server, draws)
 
-    def mixing(self, entrant: Candidate) -> Mixing:
-        """Return the momentum and the evaluations of any entrant."""
-        mixing = self.forecast.strategy.converted if entrant.is_converted else entrant.mixing
+    def mixing(self, candidate: Candidate) -> Mixing:
+        """Return the momentum and the evaluations of any candidate."""
+        mixing = self.forecast.strategy.converted if candidate.is_converted else candidate.mixing
         return mixing or PLAIN
 
-    def counts(self, entrant: Candidate) -> bool:
-        """Return False for an entrant with momentum that the server cannot get."""
-        return self.forecast.strategy.can_add_momentum or not self.mixing(entrant).momentum
+    def counts(self, candidate: Candidate) -> bool:
+        """Return False for a candidate with momentum that the server cannot get."""
+        return self.forecast.strategy.can_add_momentum or not self.mixing(candidate).momentum
 
     def ranked(self, num_draws: int) -> list[Candidate]:
-        """Return the entrants that count and have so many draws, the fastest in these first."""
-        able = [entrant for entrant, runs in self.results.items() if len(runs) >= num_draws]
-        able = [
-            entrant for entrant in able if self.counts(entrant) and not self.cannot_run(entrant)
-        ]
-        return sorted(able, key=lambda entrant: self.competitor(entrant, num_draws).rank)
+        """Return the candidates that count and have ``num_draws`` draws, by their time in these."""
+        eligible = [c for c, runs in self.results.items() if len(runs) >= num_draws]
+        eligible = [c for c in eligible if self.counts(c) and not self.cannot_run(c)]
+        return sorted(eligible, key=lambda candidate: self.competitor(candidate, num_draws).rank)
 
-    def score(self, entrant: Candidate, num_draws: int = NUM_DRAWS) -> float:
+    def score(self, candidate: Candidate, num_draws: int = NUM_DRAWS) -> float:
         """Return the median time of the first draws."""
-        return self.competitor(entrant, num_draws).seconds
+        return self.competitor(candidate, num_draws).seconds
 
     def leaders(self, num_draws: int = NUM_DRAWS) -> list[Candidate]:
-        """Return the fastest entrant of each side that has one, the faster of them first."""
-        entrants = {
-            self.competitor(entrant, num_draws): entrant for entrant in self.ranked(num_draws)
-        }
-        return [entrants[finalist] for finalist in finalists(entrants)]
+        """Return the fastest candidate of each side that has one, the faster of them first."""
+        candidates = {self.competitor(c, num_draws): c for c in self.ranked(num_draws)}
+        return [candidates[finalist] for finalist in finalists(candidates)]
 
-    def rounds(self, entrant: Candidate) -> list[int]:
-        """Return the rounds to the target in those runs of an entrant that reach it."""
-        runs = [*self.results[entrant], *self.fresh.get(entrant, ())]
+    def rounds(self, candidate: Candidate) -> list[int]:
+        """Return the rounds to the target, for each of a candidate's runs that reaches it."""
+        runs = [*self.results[candidate], *self.fresh.get(candidate, ())]
         return [point.round for run in runs if (point := run.result.arrival(self.goal))]
 
-    def cannot_run(self, entrant: Candidate) -> bool:
-        """Return True if an entrant fails in its first draw."""
-        return self.failure(entrant) is self.results[entrant][0]
+    def cannot_run(self, candidate: Candidate) -> bool:
+        """Return True if a candidate fails in its first draw."""
+        return self.failure(candidate) is self.results[candidate][0]
 
-    def failure(self, entrant: Candidate) -> FinishedTrial | None:
-        """Return the first trial of an entrant that has ended with an error."""
-        runs = [*self.results[entrant], *self.fresh.get(entrant, ())]
+    def failure(self, candidate: Candidate) -> FinishedTrial | None:
+        """Return a candidate's first trial that has ended with an error other than "too slow"."""
+        runs = [*self.results[candidate], *self.fresh.get(candidate, ())]
         failed = (run for run in runs if run.result.error)
         return next((run for run in failed if run.result.cause != "too slow"), None)

@@ -24,11 +24,11 @@ _WIDTH = 100
 
 
 class ProgressLine:
-    """One line with the trials and the time left. Only a terminal gets it more than every 10 s."""
+    """Shows the trials and the time left. Outside a terminal, it prints at most every 10 s."""
 
-    def __init__(self, width: int, budget_s: float | None) -> None:
+    def __init__(self, num_workers: int, budget_s: float | None) -> None:
         self._console = Console(stderr=True, highlight=False)
-        self._width = width
+        self._width = num_workers
         self._budget_s = budget_s
         self._began = self._printed = self._last_end = time.monotonic()
         self._finished: list[FinishedTrial] = []
@@ -45,17 +45,17 @@ class ProgressLine:
         """Remove the line, and say if earlier results were used."""
         if self._status:
             self._status.stop()
-        if count := sum(one.is_reused for one in self._finished):
+        if count := sum(run.is_reused for run in self._finished):
             folder = self._finished[0].folder.parent
             text = f"Reused {format_count(count, 'run')} from {folder}; delete it to start anew."
             print(printable(text), file=sys.stderr)
 
     def begin_stage(self, num_later: int) -> None:
-        """Take note of the trials after this stage."""
+        """Record how many trials are expected after this stage."""
         self._num_later = num_later
 
     def add(self, finished: FinishedTrial) -> None:
-        """Take note of a result."""
+        """Record a finished trial."""
         self._finished.append(finished)
         self._last_end = time.monotonic()
 
@@ -73,10 +73,10 @@ class ProgressLine:
             print(printable(text), file=sys.stderr, flush=True)
 
     def _left_s(self, num_open: int, now: float) -> float:
-        trial_s = fmean(one.result.wall_s for one in self._finished)
+        trial_s = fmean(run.result.wall_s for run in self._finished)
         # No stage has more than four trials, and each waits for its slowest.
-        turns = (num_open + self._num_later) / min(self._width, 4) * 1.2
-        left_s = max(1.0, turns * trial_s - min(trial_s, now - self._last_end))
+        num_batches = (num_open + self._num_later) / min(self._width, 4) * 1.2
+        left_s = max(1.0, num_batches * trial_s - min(trial_s, now - self._last_end))
         return round(min(left_s, self._began + (self._budget_s or 1e18) - now))
 
 
@@ -85,21 +85,21 @@ def print_answer(answer: Answer) -> None:
     console = Console(highlight=False)
     console.width = min(console.width, _WIDTH) if console.is_terminal else _WIDTH
 
-    def say(text: str, style: str = "") -> None:
+    def echo(text: str, style: str = "") -> None:
         lines = textwrap.wrap(printable(text), console.width, break_on_hyphens=False)
         console.print(Text("\n".join(lines), style), soft_wrap=True)
 
-    say(" ".join(answer.assumptions), "dim")
+    echo(" ".join(answer.assumptions), "dim")
     for warning in answer.warnings:
-        say(warning, "yellow")
+        echo(warning, "yellow")
     if answer.report:
         console.print(Text(printable(f"report: {answer.report}")), soft_wrap=True)
     console.print()
-    say(f"Simulated time to {target_text(answer.target.metric, answer.target.value)}", "bold")
+    echo(f"Simulated time to {target_text(answer.target.metric, answer.target.value)}", "bold")
     console.print(_table(answer))
     console.print()
-    say(answer.headline, "bold")
-    say(explanation(answer))
+    echo(answer.headline, "bold")
+    echo(explanation(answer))
     for line in answer.code:
         console.print(Text(printable(f"    {line}"), "cyan"), soft_wrap=True)
 

@@ -1,9 +1,10 @@
-"""Predicts an entrant's time to the target without training: rounds by theory, times by the clock.
+"""Predicts a candidate strategy's time to the target for ``compare``, without training it.
 
-The theory is that of effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), fitted to
-the app's own run: its updates give the noise ratio, and its pace gives the learning rate. It is
-exact only for quadratics, so the predictions merely choose what is tried. Entrants with
-``average_every`` are always tried, so they need none.
+A network simulation gives the time of a round. The number of rounds comes from the theory of
+effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), fitted to the app's own run: its
+updates give the noise ratio, and its pace gives the learning rate. The theory is exact only for
+quadratics, so the predictions merely choose what is tried. Candidates with ``average_every`` are
+always tried, so they need none.
 """
 
 from __future__ import annotations
@@ -38,8 +39,8 @@ _REMAINING = 0.05
 BYTES_PER_NUMBER = {"bf16": 2.0, "update:int8": 1.04, "update:int4": 0.54}
 """The codecs that are tried."""
 
-_PLAYED = 3  # rounds of the clock
-_LOOKS_S = np.arange(0.0, 300.0, 5.0)  # the times at which outages are counted
+_MIN_ROUNDS = 3  # the minimum number of simulated rounds
+_SAMPLE_TIMES_S = np.arange(0.0, 300.0, 5.0)  # the times at which outages are counted
 
 
 class Predictor:
@@ -59,57 +60,57 @@ class Predictor:
         self.has_uneven_devices = self.has_outages or bool(uplinks.max() > 2 * uplinks.min())
         self._leaving_per_s = _leaving_per_s(network, num_nodes)
         self._network = _without_chance(network, num_nodes, work)
-        self._noise_ratio, self._learning_rate = _fitted(work, strategy.num_active, rounds)
+        self._noise_ratio, self._learning_rate = _fit_theory(work, strategy.num_active, rounds)
         self._reply_times = cache(self._played_replies)
         self._pace_s = cache(self._played_pace_s)
         self.seconds = cache(self._predicted_s)
 
-    def _predicted_s(self, entrant: Candidate) -> float:
-        """Return the time to the target; infinite if the entrant diverges or cannot be planned."""
+    def _predicted_s(self, candidate: Candidate) -> float:
+        """Return the time to the target; infinite if the candidate diverges or has no plan."""
         try:
-            return self.rounds(entrant) * self.round_s(entrant)
+            return self.rounds(candidate) * self.round_s(candidate)
         except PlanError:
             return inf
 
-    def hopeful_seconds(self, entrant: Candidate) -> float:
-        """Return the time if momentum and ``wait_for``, of which the theory knows nothing, pay."""
-        mixing, count = entrant.mixing or Mixing(), self.active(entrant)
-        seconds = self.seconds(entrant)
+    def hopeful_seconds(self, candidate: Candidate) -> float:
+        """Return the time if momentum and ``wait_for``, which the theory ignores, pay off."""
+        mixing, count = candidate.mixing or Mixing(), self.active(candidate)
+        seconds = self.seconds(candidate)
         if mixing.wait_for < 1:
             times = self._reply_times(count, self.server_bytes_per_s)
             saved_s = times.max(axis=1).mean() - np.quantile(times, mixing.wait_for)
             pace_s = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
-            seconds = self.rounds(entrant) * max(0.0, pace_s - float(saved_s))
-        return seconds * (1 - (mixing.momentum or entrant.server_momentum))
+            seconds = self.rounds(candidate) * max(0.0, pace_s - float(saved_s))
+        return seconds * (1 - (mixing.momentum or candidate.server_momentum))
 
-    def rounds(self, entrant: Candidate) -> float:
+    def rounds(self, candidate: Candidate) -> float:
         """Return the rounds to the target, without the gain of momentum."""
-        mixing, count = entrant.mixing or Mixing(), self.active(entrant)
-        if entrant.deadline_s:
-            count = max(1, round(count * self.share_in_time(entrant)))
+        mixing, count = candidate.mixing or Mixing(), self.active(candidate)
+        if candidate.deadline_s:
+            count = max(1, round(count * self.share_in_time(candidate)))
         variance = theory.noise_variance(from_spec(mixing.topology, count))
         rate = theory.quadratic_rate(variance, self._noise_ratio, self._learning_rate)
         if rate <= 0:
             return inf
         return log(_REMAINING) / log(max(1 - rate, 1e-9)) * (MORE_ROUNDS if mixing.overlap else 1)
 
-    def round_s(self, entrant: Candidate) -> float:
+    def round_s(self, candidate: Candidate) -> float:
         """Return the mean time of a round, with the wait for devices that leave during it."""
-        mixing, count = entrant.mixing, self.active(entrant)
+        mixing, count = candidate.mixing, self.active(candidate)
         if mixing is None:
-            seconds, timeout_s = self.server_round_s(entrant, self.server_bytes_per_s), TIMEOUT_S
+            seconds, timeout_s = self.server_round_s(candidate, self.server_bytes_per_s), TIMEOUT_S
         else:
             seconds = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
             timeout_s = mixing.peer_timeout
-        if entrant.deadline_s:
+        if candidate.deadline_s:
             return seconds
         return seconds + timeout_s * min(1.0, count * seconds * self._leaving_per_s)
 
-    def server_round_s(self, entrant: Candidate, bytes_per_s: float) -> float:
-        """Return the time of a round with a server of this rate, in which as many nodes reply."""
-        times = self._reply_times(self.active(entrant), bytes_per_s)
-        if entrant.deadline_s:
-            return float(np.quantile(times, self.share_in_time(entrant)))
+    def server_round_s(self, candidate: Candidate, bytes_per_s: float) -> float:
+        """Return a server's round time at this bandwidth, with the same share of replies."""
+        times = self._reply_times(self.active(candidate), bytes_per_s)
+        if candidate.deadline_s:
+            return float(np.quantile(times, self.share_in_time(candidate)))
         return float(times.max(axis=1).mean())
 
     def deadline_s(self, active: int, share: float) -> float:
@@ -118,13 +119,13 @@ class Predictor:
         digits = 1 - floor(log10(max(seconds, 1e-3)))
         return round(ceil(seconds * 10.0**digits + 1e-6) / 10.0**digits, digits)
 
-    def active(self, entrant: Candidate) -> int:
-        """Return the nodes that train in a round."""
-        return entrant.active or self.strategy.num_active
+    def active(self, candidate: Candidate) -> int:
+        """Return the number of nodes that train in a round."""
+        return candidate.active or self.strategy.num_active
 
-    def share_in_time(self, entrant: Candidate) -> float:
-        times = self._reply_times(self.active(entrant), self.server_bytes_per_s)
-        return float((times <= (entrant.deadline_s or inf)).mean())
+    def share_in_time(self, candidate: Candidate) -> float:
+        times = self._reply_times(self.active(candidate), self.server_bytes_per_s)
+        return float((times <= (candidate.deadline_s or inf)).mean())
 
     def _played_replies(self, active: int, bytes_per_s: float) -> np.ndarray:
         """Return the times of the replies to a server, with a row for each of a few rounds."""
@@ -132,21 +133,23 @@ class Predictor:
         schedule = Teleport(self.num_nodes, active)
         size = self._work.model_bytes
         times: list[float] = []
-        began = 0.0
-        clock = ServerClock(network, self.num_nodes, inf, lambda _: times.append(clock.now - began))
-        num_rounds = max(_PLAYED, ceil(60 / active))
+        start_s = 0.0
+        clock = ServerClock(
+            network, self.num_nodes, inf, lambda _: times.append(clock.now - start_s)
+        )
+        num_rounds = max(_MIN_ROUNDS, ceil(60 / active))
         for number in range(1, num_rounds + 1):
-            began = clock.now
+            start_s = clock.now
             nodes = schedule.active(number)
             clock.send([RoundTrip(str(node), node, size, True, size) for node in nodes])
-            clock.run_until(inf, lambda wanted=number * active: len(times) == wanted)  # type: ignore[misc]
+            clock.run_until(inf, lambda total=number * active: len(times) == total)  # type: ignore[misc]
         return np.reshape(times, (num_rounds, active))
 
     def _played_pace_s(self, spec: str, active: int, codec: str, overlap: bool) -> float:
         algorithm = Overlap(0.0) if overlap else DSGD()
         count, work = self.num_nodes, self._work
         schedule = AllActive(count) if active == count else Teleport(count, active)
-        num_rounds = 1 + max(_PLAYED - 1, min(8, ceil(60 / active)))
+        num_rounds = 1 + max(_MIN_ROUNDS - 1, min(8, ceil(60 / active)))
         plan = Plan(from_spec(spec, active), schedule, num_rounds, algorithm=algorithm)
         sent = min(work.model_bytes, work.num_numbers * BYTES_PER_NUMBER.get(codec, inf))
         timeline = Timeline(self._network, plan, int(sent), whole_bytes=work.model_bytes)
@@ -154,7 +157,7 @@ class Predictor:
         return (ends[-1] - ends[0]) / (num_rounds - 1)
 
 
-def _fitted(work: Work, active: int, rounds: float) -> tuple[float, float]:
+def _fit_theory(work: Work, active: int, rounds: float) -> tuple[float, float]:
     """Return the noise ratio z, and the learning rate h at which the theory has the run's pace.
 
     With k nodes that average exactly, the rate is r = 2 h - (1 + (z - 1) / k) h^2. If no h is so
@@ -167,9 +170,9 @@ def _fitted(work: Work, active: int, rounds: float) -> tuple[float, float]:
 
 
 def _without_chance(network: Network, num_nodes: int, work: Work) -> Network:
-    """Return the network with each node's time for a call, and without outages and losses."""
-    given = {"call": [1.0], "example": work.examples, "measured": work.measured_s}
-    amounts = np.resize(given[network.compute_per], num_nodes)
+    """Return the network with a fixed training time per node, and without outages and losses."""
+    work_by_unit = {"call": [1.0], "example": work.examples, "measured": work.measured_s}
+    amounts = np.resize(work_by_unit[network.compute_per], num_nodes)
     speeds = replace(network, compute_jitter=None, stragglers=None).compute(np.arange(num_nodes), 1)
     return replace(
         network,
@@ -185,6 +188,6 @@ def _leaving_per_s(network: Network, num_nodes: int) -> float:
     if network.availability is None:
         return 0.0
     nodes = np.arange(min(num_nodes, 1000))
-    online = np.array([network.online(nodes, float(time_s))[0] for time_s in _LOOKS_S])
+    online = np.array([network.online(nodes, float(time_s))[0] for time_s in _SAMPLE_TIMES_S])
     leaving = (online[:-1] & ~online[1:]).sum()
-    return float(leaving / max(1, online[:-1].sum()) / (_LOOKS_S[1] - _LOOKS_S[0]))
+    return float(leaving / max(1, online[:-1].sum()) / (_SAMPLE_TIMES_S[1] - _SAMPLE_TIMES_S[0]))

@@ -1,4 +1,8 @@
-"""The copy of a project in which the trials run, so that nothing they write reaches the project."""
+"""Copies a project into a scratch folder for the simulated runs (trials) of ``compare``.
+
+The trials run in the copy, so that what they write does not reach the project. A project of scripts
+is converted to a Flower app there.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ from flwr_gossip.tools.convert.scripts.script_project import has_scripts
 from .values import Setup
 
 _MOST_COPIED = 1 << 30
-"""Bytes of a project. Its largest files beyond that are linked, since they are usually data."""
+"""The limit on copied bytes. The largest files beyond it are linked, as they are usually data."""
 
 _INPUTS = "flwr-gossip-inputs"
 _SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache", VENDORED}
@@ -89,7 +93,7 @@ def copy_project(
     notes = _copy(source, files, root) + _link_siblings(source, scratch)
     folder, has_added_wrapper = root, False
     if not _is_app(root) or flags.server or flags.clients:
-        folder, has_added_wrapper, note = _made_app(root, project, flags)
+        folder, has_added_wrapper, note = _make_app(root, project, flags)
         notes += note
     notes += _commands(folder, flags)
     inputs = _Inputs(folder)
@@ -99,10 +103,10 @@ def copy_project(
         node_config=list(flags.node_config),
         network={name: inputs.add(value) for name, value in asdict(network).items()},
     )
-    code = [(source / one).read_bytes() for one in files if _is_code(source / one)]
+    code = [(source / file).read_bytes() for file in files if _is_code(source / file)]
     libraries = {name.decode() for text in code for name in _LIBRARY.findall(text)}
-    others = [(str(file), *_stamp(source / file)) for file in files if not _is_code(source / file)]
-    described = repr((code, others, inputs.contents, flags.server, flags.clients))
+    stamps = [(str(file), *_stamp(source / file)) for file in files if not _is_code(source / file)]
+    described = repr((code, stamps, inputs.contents, flags.server, flags.clients))
     digest = hashlib.sha256(described.encode()).hexdigest()
     return ProjectCopy(folder, setup, digest, sorted(libraries), has_added_wrapper, notes)
 
@@ -138,17 +142,17 @@ def _is_app(folder: Path) -> bool:
 def _files(source: Path, results: Path) -> Iterator[Path]:
     """Yield the project's files, links and empty folders, without environments and runs."""
     for parent, folders, names in os.walk(source):
-        place = Path(parent)
-        is_left_out = "pyvenv.cfg" in names or "conda-meta" in folders or place == results
-        if place != source and (is_left_out or {CONFIG, METRICS} <= set(names)):
+        folder = Path(parent)
+        is_left_out = "pyvenv.cfg" in names or "conda-meta" in folders or folder == results
+        if folder != source and (is_left_out or {CONFIG, METRICS} <= set(names)):
             folders.clear()
             continue
         folders[:] = [name for name in folders if name not in _SKIPPED]
-        links = [name for name in folders if (place / name).is_symlink()]
-        kept = [name for name in names if (place / name).is_file()]
-        yield from ((place / name).relative_to(source) for name in [*kept, *links])
-        if place != source and not (names or folders):
-            yield place.relative_to(source)
+        links = [name for name in folders if (folder / name).is_symlink()]
+        files = [name for name in names if (folder / name).is_file()]
+        yield from ((folder / name).relative_to(source) for name in [*files, *links])
+        if folder != source and not (names or folders):
+            yield folder.relative_to(source)
 
 
 def _is_code(file: Path) -> bool:
@@ -156,8 +160,8 @@ def _is_code(file: Path) -> bool:
 
 
 def _stamp(file: Path) -> tuple[int, int]:
-    found = file.stat()
-    return found.st_size, found.st_mtime_ns
+    stat = file.stat()
+    return stat.st_size, stat.st_mtime_ns
 
 
 def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
@@ -165,7 +169,7 @@ def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
     root.mkdir()
     total = 0
     linked = []
-    for file in sorted(files, key=lambda one: (source / one).stat().st_size):
+    for file in sorted(files, key=lambda file: (source / file).stat().st_size):
         original, copy = source / file, root / file
         copy.parent.mkdir(parents=True, exist_ok=True)
         total += original.stat().st_size
@@ -213,7 +217,7 @@ def _link(link: Path, target: Path) -> bool:
     return os.path.lexists(link)
 
 
-def _made_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, list[str]]:
+def _make_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, list[str]]:
     """Find the only app below ``root``, or convert its scripts.
 
     Returns the app's folder, whether its strategy was wrapped here, and notes.

@@ -1,4 +1,7 @@
-"""Runs trials in other processes: on this machine, or on a Ray cluster."""
+"""Runs the trials of ``flwr-gossip compare`` in other processes: locally, or on a Ray cluster.
+
+A trial is one simulated run of the app. It leaves its result as files in a folder.
+"""
 
 from __future__ import annotations
 
@@ -96,17 +99,17 @@ class LocalRunner:
         threads = dict.fromkeys(names, str(max(1, num_cores() // self.width)))
         # The trials have another working directory.
         entries = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-        path = os.pathsep.join(os.path.abspath(one) for one in entries if one)
-        own = {"PYTHONPATH": path, "FLWR_TELEMETRY_ENABLED": "0"}
+        path = os.pathsep.join(os.path.abspath(entry) for entry in entries if entry)
+        overrides = {"PYTHONPATH": path, "FLWR_TELEMETRY_ENABLED": "0"}
         # Otherwise Python on Windows would write to a trial's log as to a console, which fails.
-        own["PYTHONLEGACYWINDOWSSTDIO"] = "1"
+        overrides["PYTHONLEGACYWINDOWSSTDIO"] = "1"
         with self._lock:
             if self._is_closed:
                 return None
             worker = subprocess.Popen(
                 [sys.executable, "-P", "-c", PROGRAM, *self._libraries],
                 cwd=self._app,
-                env=threads | dict(os.environ) | own,
+                env=threads | dict(os.environ) | overrides,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,  # Ctrl-C would end a trial early, as if it were complete

@@ -1,4 +1,4 @@
-"""The steps of a comparison, from the flags to the report.
+"""The main function of ``flwr-gossip compare``: copy the project, run the trials, and report.
 
 If no metric gives a target, the command stops after the run of the project's own strategy. With
 ``--budget-seconds``, it shortens that strategy's runs if necessary, and ends a few seconds after
@@ -99,7 +99,7 @@ def compare(request: CompareFlags, as_json: bool) -> int:
 
 def answer_to(request: CompareFlags) -> Answer:
     """Run a comparison, and write its report."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     request.check()
     network = request.network.build()
     network.check(request.app.nodes)
@@ -116,18 +116,18 @@ def answer_to(request: CompareFlags) -> Answer:
         runner = stack.enter_context(closing(_runner(request, copy)))
         with ProgressLine(runner.width, budget_s) as progress:
             digest = f"{copy.digest} {plugin_version()} {flower_version()}"
-            trials = Trials(folder, digest, runner, progress, began + (budget_s or inf))
+            trials = Trials(folder, digest, runner, progress, started_at + (budget_s or inf))
             limits = request.target, request.network.max_seconds, budget_s
-            standings = Tournament(
+            leaderboard = Tournament(
                 trials, copy.setup, network, *limits, progress.begin_stage, copy.has_added_wrapper
             ).play()
-        answer = answer_of(standings)
+        answer = answer_of(leaderboard)
         answer = msgspec.structs.replace(
             answer,
             assumptions=[request.network.assumptions(), *answer.assumptions],
             report=str(folder / "report.html"),
         )
-        _write_report(standings, answer)
+        _write_report(leaderboard, answer)
     return answer
 
 
@@ -136,8 +136,8 @@ def _ending_on_sigterm() -> Iterator[None]:
     """Treat SIGTERM like Ctrl-C in the block, so that the copy of the project is deleted."""
     with ExitStack() as stack:
         with suppress(ValueError):  # only the main thread may
-            before = signal.signal(signal.SIGTERM, signal.default_int_handler)
-            stack.callback(signal.signal, signal.SIGTERM, before)
+            old_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+            stack.callback(signal.signal, signal.SIGTERM, old_handler)
         yield
 
 
@@ -160,31 +160,29 @@ def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
     return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4))
 
 
-def _write_report(standings: Leaderboard, answer: Answer) -> None:
+def _write_report(leaderboard: Leaderboard, answer: Answer) -> None:
     named = [
         (folder, row.name)
         for row in answer.rows
-        for one in standings.results.get(row.settings, ())
-        if (folder := one.run_folder)
+        for run in leaderboard.results.get(row.settings, ())
+        if (folder := run.run_folder)
     ]
-    readings = read_all([folder for folder, _ in named])
-    goal = standings.goal
-    readings = [
-        _for_report(one, name, goal) for one, (_, name) in zip(readings, named, strict=True)
-    ]
+    runs = read_all([folder for folder, _ in named])
+    goal = leaderboard.goal
+    runs = [_for_report(run, name, goal) for run, (_, name) in zip(runs, named, strict=True)]
     code = "\n".join(answer.code)
     lines = [answer.headline, explanation(answer), code and f"    {code}"]
     lines += [*answer.warnings, *answer.assumptions[1:]]
     target = repr(goal.value)
-    write_report(readings, Path(answer.report), target, answer=[one for one in lines if one])
+    write_report(runs, Path(answer.report), target, answer=[line for line in lines if line])
 
 
-def _for_report(reading: RunData, name: str, goal: Goal) -> RunData:
-    """Return a run with its entrant's name, and with the metric of the race only."""
-    wanted = plain(goal.metric, 40) + SERVED
+def _for_report(run_data: RunData, name: str, goal: Goal) -> RunData:
+    """Return a run with its candidate's name, and with only the goal's metric."""
+    metric = plain(goal.metric, 40) + SERVED
     evaluations = tuple(
-        replace(one, metrics={wanted: one.metrics[wanted]})
-        for one in reading.evaluations
-        if wanted in one.metrics
+        replace(evaluation, metrics={metric: evaluation.metrics[metric]})
+        for evaluation in run_data.evaluations
+        if metric in evaluation.metrics
     )
-    return replace(reading, name=name, evaluations=evaluations)
+    return replace(run_data, name=name, evaluations=evaluations)

@@ -1,4 +1,7 @@
-"""Gets the results of trials: from an earlier call of the command, or else from a runner."""
+"""Runs the trials of ``flwr-gossip compare`` in parallel, and caches their results on disk.
+
+A trial simulates one strategy with one network seed. Later calls of the command reuse its result.
+"""
 
 from __future__ import annotations
 
@@ -38,8 +41,8 @@ class FinishedTrial:
     @property
     def run_folder(self) -> Path | None:
         """The folder for the report; None if the trial has failed."""
-        found = None if self.result.error else next(self.folder.glob(f"*/{CONFIG}"), None)
-        return found and found.parent
+        config = None if self.result.error else next(self.folder.glob(f"*/{CONFIG}"), None)
+        return config and config.parent
 
     @property
     def log(self) -> Path:
@@ -48,10 +51,10 @@ class FinishedTrial:
 
     def values(self, metric: str) -> list[float]:
         """Return a metric in the evaluations that have it."""
-        return [one.metrics[metric] for one in self.result.curve if metric in one.metrics]
+        return [point.metrics[metric] for point in self.result.curve if metric in point.metrics]
 
     def finish(self, goal: Goal) -> Finish:
-        """Return the run as the judge sees it. One that has failed counts as slow."""
+        """Return the run's time to the goal, for ranking. A failed run counts as slow."""
         values = self.values(goal.metric)
         gain = max((-value if goal.is_loss else value for value in values), default=-inf)
         if point := self.result.arrival(goal):
@@ -71,10 +74,10 @@ class FinishedTrial:
 
 
 class Progress(Protocol):
-    """Is told how the trials get on."""
+    """Receives progress updates about the trials."""
 
     def add(self, finished: FinishedTrial) -> None:
-        """Take note of a result."""
+        """Record a finished trial."""
 
     def show(self, num_open: int) -> None:
         """Show the state, in which ``num_open`` trials of the current stage have no result."""
@@ -95,8 +98,8 @@ class Trials:
         self._runner = runner
         self._progress = progress
         self._deadline = deadline
-        for left in folder.glob(f"{_UNFINISHED}*"):
-            shutil.rmtree(left, ignore_errors=True)
+        for leftover in folder.glob(f"{_UNFINISHED}*"):
+            shutil.rmtree(leftover, ignore_errors=True)
 
     @property
     def width(self) -> int:
@@ -104,17 +107,17 @@ class Trials:
         return self._runner.width
 
     def seconds_left(self) -> float:
-        """Return the rest of the budget."""
+        """Return the remaining time budget."""
         return self._deadline - time.monotonic()
 
     def run(self, trials: Sequence[Trial]) -> list[FinishedTrial]:
-        """Return the results in order, without those for which the budget has no time."""
-        done = {place: one for place, trial in enumerate(trials) if (one := self.stored(trial))}
-        for one in done.values():
-            self._progress.add(one)
-        places = [p for p in range(len(trials)) if p not in done and self.seconds_left() > 0]
+        """Return the results in order, omitting trials that the time budget has cut off."""
+        done = {i: finished for i, trial in enumerate(trials) if (finished := self.stored(trial))}
+        for finished in done.values():
+            self._progress.add(finished)
+        pending = [i for i in range(len(trials)) if i not in done and self.seconds_left() > 0]
         with ThreadPoolExecutor(self.width) as threads:
-            running = {threads.submit(self._run, trials[place]): place for place in places}
+            running = {threads.submit(self._run, trials[i]): i for i in pending}
             try:
                 while running and self.seconds_left() > 0:
                     self._progress.show(len(running))
@@ -125,17 +128,17 @@ class Trials:
                 if running:  # by the budget, or by Ctrl-C
                     threads.shutdown(wait=False, cancel_futures=True)
                     self._runner.close()
-        return [done[place] for place in sorted(done)]
+        return [done[i] for i in sorted(done)]
 
     def stored(self, trial: Trial) -> FinishedTrial | None:
-        """Return the result of an earlier call. Failures are tried again: they may be mended."""
+        """Return the cached result, if any. Failures are retried, as they may have been fixed."""
         for was_cut in (False, True):
             folder = self._place(trial, was_cut)
             with suppress(OSError, msgspec.MsgspecError):
                 result = _read(folder)
-                found = FinishedTrial(trial, result, folder, is_reused=True)
-                if found.run_folder or result.cause == "too slow":
-                    return found
+                cached = FinishedTrial(trial, result, folder, is_reused=True)
+                if cached.run_folder or result.cause == "too slow":
+                    return cached
         return None
 
     def _run(self, trial: Trial) -> FinishedTrial:

@@ -1,7 +1,8 @@
-"""Computes the server's bandwidth at which an answer turns.
+"""Finds by bisection the server bandwidth at which ``flwr-gossip compare`` would answer otherwise.
 
-The trials have run with one bandwidth, and the entrants were chosen for it. For another one, the
-clock plays a server's round again, and an entrant without a server pays for its bytes on that link.
+The trials have run with one bandwidth, and the candidate strategies were chosen for it. For another
+bandwidth, a server's round is simulated again, and a candidate without a server pays for its bytes
+on the server's link.
 """
 
 from __future__ import annotations
@@ -19,35 +20,37 @@ from .values import Candidate
 _SLOWEST_MBITS, _FASTEST_MBITS = 1.0, 100_000.0
 
 
-def turning_mbits(standings: Leaderboard) -> float | None:
-    """Return the Mbit/s at which the leaders of both sides take equally long, if there are any."""
-    server, *rivals = sorted(standings.leaders(), key=lambda leader: not leader.has_server)
-    return _threshold(standings, server, rivals, NUM_DRAWS, 1.0, _FASTEST_MBITS)
+def turning_mbits(leaderboard: Leaderboard) -> float | None:
+    """Return the Mbit/s at which the leaders with and without a server tie, if there are any."""
+    server, *rivals = sorted(leaderboard.leaders(), key=lambda leader: not leader.has_server)
+    return _threshold(leaderboard, server, rivals, NUM_DRAWS, 1.0, _FASTEST_MBITS)
 
 
-def switching_mbits(standings: Leaderboard) -> float | None:
-    """Return the slower link below which an advisable entrant would clearly beat the baseline."""
-    now = min(standings.forecast.server_bytes_per_s / BYTES_PER_MBIT, _FASTEST_MBITS)
-    # Only the first draw has all entrants.
-    return _threshold(standings, standings.baseline, standings.advisable(1), 1, MARGIN, now)
+def switching_mbits(leaderboard: Leaderboard) -> float | None:
+    """Return the Mbit/s below which an advisable candidate would clearly beat the baseline."""
+    current_mbits = min(leaderboard.forecast.server_bytes_per_s / BYTES_PER_MBIT, _FASTEST_MBITS)
+    # Only the first network seed has all candidates.
+    return _threshold(
+        leaderboard, leaderboard.baseline, leaderboard.advisable(1), 1, MARGIN, current_mbits
+    )
 
 
 def _threshold(
-    standings: Leaderboard,
-    entrant: Candidate,
+    leaderboard: Leaderboard,
+    incumbent: Candidate,
     rivals: Sequence[Candidate],
     num_draws: int,
     margin: float,
     high: float,
 ) -> float | None:
-    """Return the Mbit/s, below ``high``, under which a rival beats an entrant by a factor."""
+    """Return the Mbit/s, below ``high``, under which a rival beats ``incumbent`` by ``margin``."""
 
     def seconds(candidate: Candidate, mbits: float) -> float:
-        measured_s = standings.score(candidate, num_draws)
-        return measured_s + _added_s(standings, candidate, mbits) if measured_s < inf else inf
+        measured_s = leaderboard.score(candidate, num_draws)
+        return measured_s + _added_s(leaderboard, candidate, mbits) if measured_s < inf else inf
 
     def is_beaten(mbits: float) -> bool:
-        return any(seconds(entrant, mbits) > margin * seconds(rival, mbits) for rival in rivals)
+        return any(seconds(incumbent, mbits) > margin * seconds(rival, mbits) for rival in rivals)
 
     low = _SLOWEST_MBITS
     if is_beaten(high) or not is_beaten(low):
@@ -58,12 +61,14 @@ def _threshold(
     return float(f"{sqrt(low * high):.2g}")
 
 
-def _added_s(standings: Leaderboard, entrant: Candidate, mbits: float) -> float:
-    """Return the time that another link of the server adds to an entrant's."""
-    forecast = standings.forecast
-    now, then = forecast.server_bytes_per_s, mbits * BYTES_PER_MBIT
-    if entrant.has_server:
-        round_s = forecast.server_round_s(entrant, then) - forecast.server_round_s(entrant, now)
-        return median(standings.rounds(entrant)) * round_s
-    through = median(run.result.through_server for run in standings.results[entrant])
-    return through * (1 / then - 1 / now)
+def _added_s(leaderboard: Leaderboard, candidate: Candidate, mbits: float) -> float:
+    """Return the time that a candidate loses if the server's bandwidth is ``mbits``."""
+    predictor = leaderboard.forecast
+    old_rate, new_rate = predictor.server_bytes_per_s, mbits * BYTES_PER_MBIT
+    if candidate.has_server:
+        round_s = predictor.server_round_s(candidate, new_rate) - predictor.server_round_s(
+            candidate, old_rate
+        )
+        return median(leaderboard.rounds(candidate)) * round_s
+    through = median(run.result.through_server for run in leaderboard.results[candidate])
+    return through * (1 / new_rate - 1 / old_rate)

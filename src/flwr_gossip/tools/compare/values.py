@@ -1,7 +1,7 @@
 """The values that ``flwr-gossip compare`` exchanges with the processes that run its trials.
 
-An *entrant* is a way to train the app: its own strategy, or that one with other settings. A *draw*
-is a seed of the network. A *trial* is the run of one entrant on one draw.
+A *candidate* is a way to train the app: its own strategy, possibly with other settings. A *draw* is
+a seed of the network. A *trial* is the run of one candidate (its ``entrant``) on one draw.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     topology: str = COMPLETE
     average_every: int = 0
-    """If it is not 0, the call is Gossip with its default topology, and evaluates its averages."""
+    """If not 0, the strategy is Gossip with its default topology, and evaluates its averages."""
     momentum: float = 0.0
     codec: str = "none"
     overlap: bool = False
@@ -40,9 +40,9 @@ class Mixing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def arguments(self) -> dict[str, Any]:
         """Return the options that are not at their defaults."""
-        found = dict(msgspec.to_builtins(self))
-        found.pop("keeps_evaluations", None)  # the wrappers do so by default
-        return found
+        options = dict(msgspec.to_builtins(self))
+        options.pop("keeps_evaluations", None)  # the wrappers do so by default
+        return options
 
 
 PLAIN = Mixing(keeps_evaluations=True)
@@ -96,14 +96,14 @@ class Goal(msgspec.Struct, frozen=True):
         """Return whether an evaluation reaches the goal."""
         if self.metric not in metrics:
             return False
-        found = metrics[self.metric]
-        return found <= self.value if self.is_loss else found >= self.value
+        measured = metrics[self.metric]
+        return measured <= self.value if self.is_loss else measured >= self.value
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """The flags that all trials share. Paths start in the copy of the app.
 
-    ``least`` is that of all entrants that have none, if the project's own minimum is never reached.
+    ``least`` is the default for ``Candidate.least``, set if the project's minimum is never reached.
     """
 
     nodes: int
@@ -134,7 +134,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     Attributes
     ----------
     name : str
-        Its class; FedAvg if it ``is_placeholder``.
+        Its class name; "FedAvg" if ``is_stand_in`` is set.
     written : str
         "serverless", "Gossip" or the like if the project is converted, else "".
     is_old : bool
@@ -150,8 +150,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_optimizer : bool
         True for FedAdam and the like, which need one exact mean.
     kept : dict
-        The project's options that all entrants without a server get, such as ``secure``.
-        Those that are no numbers or texts are left out.
+        The project's options that all candidates without a server get, such as ``secure``. Only
+        numbers and strings are included.
     kept_code : list of str
         The same as arguments in Python.
     stand_in_code : list of str
@@ -188,11 +188,11 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """The trainings of a run.
+    """Measurements of a run's local updates, from which times are predicted.
 
-    ``examples`` and ``measured_s``, the time of a call on this machine, are those of each node that
-    has trained. ``noise_ratio`` is the mean squared length of an update, divided by that of the
-    expected update.
+    ``examples`` and ``measured_s``, the time of a call on this machine, have an entry for each node
+    that has trained. ``noise_ratio`` is the mean squared length of an update, divided by that of
+    the expected update.
     """
 
     model_bytes: int
@@ -215,13 +215,13 @@ class Point(msgspec.Struct, frozen=True):
 
 
 class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The end of a trial. If it has an ``error``, nothing else counts.
+    """The result of a trial. If it has an ``error``, nothing else counts.
 
     Attributes
     ----------
     cause : str
         The kind of the error: "too slow" if not even one round fits into ``max_seconds``, "too few
-        nodes" are online, or "lost" if its process has died, which says nothing of the entrant.
+        nodes" are online, or "lost" if its process has died, which says nothing of the candidate.
     judge : str
         How the models were evaluated, in words.
     seconds : float
@@ -261,30 +261,32 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
         return next((point for point in self.curve if goal.is_met(point.metrics)), None)
 
 
-def sampling(strategy: StrategyFacts, entrant: Candidate, num_nodes: int) -> dict[str, float]:
-    """Return the attributes of a Flower strategy that an entrant changes, with their values."""
-    fraction, fewest = "fraction_train", "min_train_nodes"
+def sampling(strategy: StrategyFacts, candidate: Candidate, num_nodes: int) -> dict[str, float]:
+    """Return the attributes of a Flower strategy that a candidate changes, with their values."""
+    fraction_key, min_key = "fraction_train", "min_train_nodes"
     if strategy.is_old:
-        fraction, fewest = "fraction_fit", "min_fit_clients"
-    active = entrant.active or strategy.num_active
-    limits = dict.fromkeys(strategy.minimums, entrant.least or num_nodes)
-    limits[fewest] = min(active, entrant.least or active)
-    lowered = {name: limits[name] for name, own in strategy.minimums.items() if own > limits[name]}
+        fraction_key, min_key = "fraction_fit", "min_fit_clients"
+    active = candidate.active or strategy.num_active
+    limits = dict.fromkeys(strategy.minimums, candidate.least or num_nodes)
+    limits[min_key] = min(active, candidate.least or active)
+    lowered = {
+        name: limits[name] for name, value in strategy.minimums.items() if value > limits[name]
+    }
     # The minimum, and not the fraction, may have decided how many nodes the project samples.
-    if not (entrant.active or (fewest in lowered and strategy.can_sample)):
+    if not (candidate.active or (min_key in lowered and strategy.can_sample)):
         return dict(lowered)
-    return {fraction: fraction_for(active, num_nodes), **lowered}
+    return {fraction_key: fraction_for(active, num_nodes), **lowered}
 
 
 def call_of(
-    strategy: StrategyFacts, entrant: Candidate, num_nodes: int
+    strategy: StrategyFacts, candidate: Candidate, num_nodes: int
 ) -> tuple[str, dict[str, Any]]:
-    """Return the name of what makes an entrant's strategy, and the arguments for its mixing.
+    """Return the name of the wrapper that builds a candidate's strategy, and its arguments.
 
     The trial and the printed code both come from this. They add the project's ``kept`` options.
     """
-    mixing = entrant.mixing or Mixing()
-    active = entrant.active or strategy.num_active
+    mixing = candidate.mixing or Mixing()
+    active = candidate.active or strategy.num_active
     arguments = mixing.arguments()
     if mixing.average_every:
         del arguments["topology"]
@@ -308,4 +310,4 @@ def call_of(
 def fraction_for(active: int, num_nodes: int) -> float:
     """Return the shortest fraction with which Flower, which rounds down, samples so many nodes."""
     shares = (round((active + 0.2) / num_nodes, digits) for digits in range(1, 12))
-    return min(1.0, next(one for one in shares if int(num_nodes * one) == active))
+    return min(1.0, next(share for share in shares if int(num_nodes * share) == active))

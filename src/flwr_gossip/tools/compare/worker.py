@@ -1,4 +1,4 @@
-"""The process that runs trials: each in a child of its own, since apps keep state in modules.
+"""The fork server of ``compare``: each trial gets a child process, as apps keep state in modules.
 
 It reads one job per line, and answers each with the exit code of its child. Forking saves the
 seconds in which Flower and torch are imported. Without a safe ``fork``, the process runs one job
@@ -37,7 +37,7 @@ from flwr_gossip.tools.compare.worker import serve
 from flwr_gossip.tools.compare.in_app.trial import run_trial
 serve(run_trial, sys.argv[1:])
 """
-"""Joins the two sides of this package, which never import each other, as an app does."""
+"""A worker's main program. It joins this module and ``in_app``, which never import each other."""
 
 RunTrial = Callable[..., TrialResult]
 
@@ -89,9 +89,9 @@ def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
             os.dup2(nothing.fileno(), 0)
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
-        began_cpu, began = time.process_time(), time.monotonic()
+        cpu_start, wall_start = time.process_time(), time.monotonic()
         result = _result(run_trial, job.trial, folder)
-        costs = {"cpu_s": time.process_time() - began_cpu, "wall_s": time.monotonic() - began}
+        costs = {"cpu_s": time.process_time() - cpu_start, "wall_s": time.monotonic() - wall_start}
         encoded = msgspec.json.encode(msgspec.structs.replace(result, **costs))
         write_atomic(folder / RESULT, [encoded], mode=0o666)
         code = 0
@@ -105,7 +105,7 @@ def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
     setup = trial.setup
     sys.argv = sys.argv[:1]
     # Ahead of an installed version of the app, whose modules are in the project itself.
-    sys.path[:0] = [str(Path.cwd()), *(str(one) for one in Path.cwd().glob("src"))]
+    sys.path[:0] = [str(Path.cwd()), *(str(src) for src in Path.cwd().glob("src"))]
     try:
         flags = msgspec.convert(
             setup.network | {"network_seed": trial.seed}, NetworkFlags, strict=False, dec_hook=_path

@@ -1,4 +1,8 @@
-"""Wraps a strategy of Flower as an entrant says: for a trial, or to see whether that is refused."""
+"""Maps names to the wrappers with which ``flwr-gossip compare`` runs a strategy without a server.
+
+A trial uses them to build its candidate (a strategy with its settings), and :func:`is_refused` to
+check beforehand that they accept the candidate's options.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +24,18 @@ from flwr_gossip.strategies.teleportation import Teleportation
 from .values import Candidate, StrategyFacts, call_of, fraction_for
 
 WRAPPERS: dict[str, Any] = {
-    one.__qualname__: one for one in (serverless, Gossip, Teleportation, Teleportation.for_devices)
+    f.__qualname__: f for f in (serverless, Gossip, Teleportation, Teleportation.for_devices)
 }
 """By the names that :func:`.call_of` returns."""
 
 
-def is_refused(strategy: StrategyFacts, entrant: Candidate, num_nodes: int) -> bool:
-    """Return True if the run of an entrant without a server would not start.
+def is_refused(strategy: StrategyFacts, candidate: Candidate, num_nodes: int) -> bool:
+    """Return True if the run of a candidate without a server would not start.
 
     The project's strategy exists only in a trial, so one of Flower's with the same traits is
     wrapped and planned in its place.
     """
-    fraction = fraction_for(entrant.active or strategy.num_active, num_nodes)
+    fraction = fraction_for(candidate.active or strategy.num_active, num_nodes)
     similar: Any = FedAvg(fraction_train=fraction)
     if strategy.is_adaptive:
         similar = FedAdam(fraction_train=fraction)
@@ -39,7 +43,7 @@ def is_refused(strategy: StrategyFacts, entrant: Candidate, num_nodes: int) -> b
         similar = FedAvgM(fraction_train=fraction, server_momentum=0.5)
     if strategy.has_central_dp:
         similar = DifferentialPrivacyServerSideFixedClipping(similar, 1.0, 1.0, num_nodes)
-    name, arguments = call_of(strategy, entrant, num_nodes)
+    name, arguments = call_of(strategy, candidate, num_nodes)
     try:
         wrapped = WRAPPERS[name](strategy=similar, **arguments | strategy.kept)
         wrapped._new_run(Setting(has_network=True))._whole_plan(num_nodes, strategy.num_rounds)

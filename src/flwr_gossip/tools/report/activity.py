@@ -1,4 +1,4 @@
-"""The nodes that trained in each round: those of the plan, without those that failed or were away.
+"""The report's heat map of which nodes trained, idled, failed or were absent in each round.
 
 A large run is shown in at most 32 rows of nodes and 100 columns of rounds. Of a very long one, a
 random sample of the rounds is counted.
@@ -51,20 +51,20 @@ class Activity:
 
     @property
     def has_slots(self) -> bool:
-        """True if the places in the topology change hands, and that matters."""
+        """True if the slots change their holders, and that matters."""
         plan = self.plan
         return not isinstance(plan.schedule, AllActive) and (
             plan.has_idle_nodes or not plan.is_complete
         )
 
     def readers(self, round: int) -> tuple[int, ...]:
-        """Return slot -> the node that mixed a round's models; after the last one, its own do."""
+        """Return slot -> the node that mixed a round's models; for the last round, its holder."""
         later = min(round + 1, self.last)
-        nodes, lacking = self.plan.active(later), self.missing_models.get(later)
-        if not lacking:
+        nodes, missing = self.plan.active(later), self.missing_models.get(later)
+        if not missing:
             return nodes
         # A node that sits out still passes models on. One that failed may have fetched nothing.
-        return tuple(node if lacking.get(node, IDLE) == IDLE else VACANT for node in nodes)
+        return tuple(node if missing.get(node, IDLE) == IDLE else VACANT for node in nodes)
 
     def shapes(self) -> Iterator[tuple[int, str, float, str]]:
         """Yield the row, the state, the opacity and the SVG line of equal cells side by side."""
@@ -78,28 +78,31 @@ class Activity:
                         yield row, STATES[state], shade / _SHADES, f"M{first} 0h{1 + len(others)}"
 
 
-def blocks(count: int, most: int) -> list[range]:
-    """Split 0 to ``count`` into ranges; ``i`` is in the one at ``i * most // count``."""
-    return [range(-(-i * count // most), -(-(i + 1) * count // most)) for i in range(most)]
+def blocks(count: int, num_blocks: int) -> list[range]:
+    """Split 0 to ``count`` into ranges; ``i`` is in range ``i * num_blocks // count``."""
+    return [
+        range(-(-i * count // num_blocks), -(-(i + 1) * count // num_blocks))
+        for i in range(num_blocks)
+    ]
 
 
-def activity_of(reading: RunData) -> Activity | None:
+def activity_of(run_data: RunData) -> Activity | None:
     """Return who was active; None if a server averaged, or if no round is known."""
-    plan, count = reading.plan, reading.run.config.num_nodes
-    if plan is None or plan.num_nodes != count or (last := _last_known(reading, plan)) < 1:
+    plan, count = run_data.plan, run_data.run.config.num_nodes
+    if plan is None or plan.num_nodes != count or (last := _last_known(run_data, plan)) < 1:
         return None
-    most = min(last, _MAX_ROUNDS, max(MAX_COLUMNS, _MAX_TURNS // count))
-    rounds = [1 + one for one in sample(0, 0, last, most, purpose="report")]
+    num_sampled = min(last, _MAX_ROUNDS, max(MAX_COLUMNS, _MAX_TURNS // count))
+    rounds = [1 + index for index in sample(0, 0, last, num_sampled, purpose="report")]
 
-    lacking: defaultdict[int, dict[int, int]] = defaultdict(dict)
-    for one in reading.missing_models:
-        if one.kind == "offline":
-            lacking[one.round][blamed_node(one)] = ABSENT
-        elif one.reason.endswith(SITS_OUT):
-            lacking[one.round][one.holder] = IDLE
-    for failure in failures(reading):
+    missing: defaultdict[int, dict[int, int]] = defaultdict(dict)
+    for model in run_data.missing_models:
+        if model.kind == "offline":
+            missing[model.round][blamed_node(model)] = ABSENT
+        elif model.reason.endswith(SITS_OUT):
+            missing[model.round][model.holder] = IDLE
+    for failure in failures(run_data):
         for round in failure.rounds if failure.blame != "link" else ():
-            lacking[round][failure.node] = FAILED
+            missing[round][failure.node] = FAILED
 
     cells = np.zeros((len(STATES), min(count, MAX_ROWS), min(last, MAX_COLUMNS)), np.int64)
     rows = np.arange(count) * cells.shape[1] // count
@@ -109,19 +112,19 @@ def activity_of(reading: RunData) -> Activity | None:
         states[list(live or ())] = IDLE
         active = set(plan.active(round)) - {VACANT}
         states[list(active)] = TRAINED
-        for node in active.intersection(lacking[round]):
-            states[node] = lacking[round][node]
+        for node in active.intersection(missing[round]):
+            states[node] = missing[round][node]
         np.add.at(cells[:, :, (round - 1) * cells.shape[2] // last], (states, rows), 1)
-    return Activity(plan, last, rounds, cells, lacking)
+    return Activity(plan, last, rounds, cells, missing)
 
 
-def _last_known(reading: RunData, plan: Plan) -> int:
-    """Return the last round for which the plan in the folder is the one that the run followed."""
-    run = reading.run
+def _last_known(run_data: RunData, plan: Plan) -> int:
+    """Return the last round up to which the run has followed the plan in its folder."""
+    run = run_data.run
     if run.config.status != "running":
         return min(run.last_round, plan.num_rounds)
     if isinstance(plan.schedule, Chosen) or not plan.is_known_ahead:
         return 0
-    changes = [one.round for one in run.events if one.kind in ("absence", "return", "removal")]
+    changes = [e.round for e in run.events if e.kind in ("absence", "return", "removal")]
     end = min((round for round in changes if round > run.config.resumed_after), default=np.inf)
     return max((row.last for row in run.segments if row.last < end), default=0)

@@ -1,4 +1,4 @@
-"""The simulated time at which somebody held the model of an evaluation.
+"""The simulated time at which an evaluated model existed in one place, for the report's race.
 
 - A server holds the model of each round.
 - The mean that ``evaluate_fn`` gets is held once it has reached the ServerApp.
@@ -21,7 +21,7 @@ from flwr_gossip.server_free.runs.reader import Run
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """The times of a run on a simulated network: round -> its end, and its mean at the server."""
+    """A run's simulated times by round: when it ``ends``, and when the server has its mean."""
 
     ends: dict[int, float]
     served: dict[int, float]
@@ -43,10 +43,10 @@ class Delivery:
         return Delivery(ends, served, last, _collection_s(run, ends), _is_common(run, plan))
 
     def held(self, round: int, seconds: float) -> tuple[float, float]:
-        """Return when the model was held that an evaluation at this round and time has seen.
+        """Return when somebody held the model that was evaluated at this round and time.
 
         The second number is the part that was added for collecting it. It is NaN if such a part is
-        lacking, since the run has not recorded it.
+        missing, since the run has not recorded it.
         """
         if round in self.served:
             seconds = self.served[round]

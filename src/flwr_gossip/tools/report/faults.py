@@ -1,4 +1,4 @@
-"""The failures in a run, and whether a node or a link was at fault."""
+"""Groups a run's missing models into failures for the report, and blames a node or a link."""
 
 from __future__ import annotations
 
@@ -45,61 +45,61 @@ class Failure(NamedTuple):
     """The nodes that did not get its models."""
 
 
-def failures(reading: RunData) -> list[Failure]:
+def failures(run_data: RunData) -> list[Failure]:
     """Return the failures of nodes and of links, the most frequent ones first.
 
     The offline nodes and missing models of a simulated network are assumptions, and no failures.
     Nor has a node failed that the project's strategy did not select.
     """
-    run, is_simulated = reading.run, reading.is_simulated
+    run, is_simulated = run_data.run, run_data.is_simulated
 
     def is_real(reason: str) -> bool:
         is_assumed = is_simulated and _SIMULATED.search(reason)
         return not (is_assumed or reason.endswith(SITS_OUT))
 
-    missing = [one for one in reading.missing_models if is_real(one.reason)]
-    holders = {one.holder for one in missing}
+    missing = [model for model in run_data.missing_models if is_real(model.reason)]
+    holders = {model.holder for model in missing}
     absences = _absences(run.events)
     for segment in run.segments:  # nobody may have needed the model of a failed node
         for node, why in segment.missing.items():
             if node not in holders and is_real(why):
-                starts = [one.event.round for one in absences.get(node, ())]
-                left = max((start for start in starts if start <= segment.last + 1), default=0)
-                round = max(segment.first, min(left, segment.last))
+                starts = [a.event.round for a in absences.get(node, ())]
+                left_in = max((start for start in starts if start <= segment.last + 1), default=0)
+                round = max(segment.first, min(left_in, segment.last))
                 missing.append(MissingModel(round, -1, node, node, -1, "", why, ""))
     troubles = _Troubles(run, missing, absences)
     groups: defaultdict[tuple[int, str, bool], list[MissingModel]] = defaultdict(list)
     causes: dict[_Absence, str] = {}
     unreachable = {
-        (node, _cause(one.event.cause))
-        for node, own in absences.items()
-        for one in own
-        if one.event.is_unreachable
+        (node, _cause(period.event.cause))
+        for node, periods in absences.items()
+        for period in periods
+        if period.event.is_unreachable
     }
     # The first reader that has tried by itself knows best why a node is absent.
-    for one in sorted(missing, key=lambda one: (one.kind in _CONSEQUENCES, one.round)):
-        cause = _cause(one.reason)
-        absence = next((a for a in absences.get(one.holder, ()) if a.explains(one)), None)
+    for model in sorted(missing, key=lambda m: (m.kind in _CONSEQUENCES, m.round)):
+        cause = _cause(model.reason)
+        absence = next((a for a in absences.get(model.holder, ()) if a.explains(model)), None)
         if absence is not None:
-            if one.kind in _CONSEQUENCES:
+            if model.kind in _CONSEQUENCES:
                 cause = _cause(absence.event.cause)
             cause = causes.setdefault(absence, cause)
             if absence.event.is_unreachable:
-                unreachable.add((one.holder, cause))
-        elif not run.events and one.kind not in _OF_THE_NODE and _NO_CONTACT.search(one.reason):
-            unreachable.add((one.holder, cause))
-        groups[one.holder, cause, troubles.was_working(one.holder, one.round)].append(one)
-    every = [
+                unreachable.add((model.holder, cause))
+        elif not run.events and model.kind not in _OF_THE_NODE and _NO_CONTACT.search(model.reason):
+            unreachable.add((model.holder, cause))
+        groups[model.holder, cause, troubles.was_working(model.holder, model.round)].append(model)
+    all_failures = [
         Failure(
             node,
             cause,
-            sorted({one.round for one in group}),
+            sorted({model.round for model in group}),
             "link" if was_working else _blame(group, (node, cause) in unreachable),
-            frozenset(one.reader for one in group) - {node},
+            frozenset(model.reader for model in group) - {node},
         )
         for (node, cause, was_working), group in groups.items()
     ]
-    return sorted(every, key=lambda one: (-len(one.rounds), one.node, one.rounds[0]))
+    return sorted(all_failures, key=lambda f: (-len(f.rounds), f.node, f.rounds[0]))
 
 
 def _cause(reason: str) -> str:
@@ -107,7 +107,7 @@ def _cause(reason: str) -> str:
 
 
 def _blame(missing: Sequence[MissingModel], is_unreachable: bool) -> Blame:
-    kinds = {one.kind for one in missing}
+    kinds = {model.kind for model in missing}
     is_silent = bool(kinds & NO_ANSWER) and kinds.isdisjoint(_OF_THE_NODE)
     return "unreachable" if is_unreachable or is_silent else "failed"
 
@@ -128,19 +128,19 @@ class _Absence:
 
 def _absences(events: Iterable[Event]) -> dict[int, list[_Absence]]:
     """Return node -> its absences."""
-    found: dict[int, list[_Absence]] = {}
+    by_node: dict[int, list[_Absence]] = {}
     for event in events:
         for node in event.nodes:
-            own = found.setdefault(node, [])
+            periods = by_node.setdefault(node, [])
             if event.kind in ("absence", "removal"):
-                own.append(_Absence(node, event))
+                periods.append(_Absence(node, event))
             elif event.kind == "return":
-                own[:] = (_Absence(node, one.event, min(one.end, event.round)) for one in own)
-    return found
+                periods[:] = (_Absence(node, a.event, min(a.end, event.round)) for a in periods)
+    return by_node
 
 
 class _Troubles:
-    """The rounds in which a node itself was in trouble, as far as a run folder tells."""
+    """The rounds in which a node itself was in trouble, as far as a run folder shows."""
 
     def __init__(
         self, run: Run, missing: Collection[MissingModel], absences: dict[int, list[_Absence]]
@@ -150,12 +150,12 @@ class _Troubles:
         self._reporting = [segment.node_seconds.keys() for segment in run.segments]
         self._lasts = [segment.last for segment in run.segments]
         self._failed = {
-            (one.holder, one.round)
-            for one in missing
-            if one.kind in _OF_THE_NODE or one.holder == one.reader
+            (model.holder, model.round)
+            for model in missing
+            if model.kind in _OF_THE_NODE or model.holder == model.reader
         }
         # A reason that no reader gave is that of a failure which the ServerApp has seen.
-        reasons = {(one.holder, one.reason) for one in run.missing_models}
+        reasons = {(model.holder, model.reason) for model in run.missing_models}
         is_cut = run.end is not None and run.end.missing_left_out > 0
         self._suspects = [
             {
@@ -171,22 +171,23 @@ class _Troubles:
         if (node, round) in self._failed:
             return False
         # Its last model before an absence may have been unread.
-        if any(one.event.round - 1 <= round < one.end for one in self._absences.get(node, ())):
+        if any(a.event.round - 1 <= round < a.end for a in self._absences.get(node, ())):
             return False
         if round < self._resumed:  # of earlier runs, only the events are known
             return True
-        places = {bisect_left(self._lasts, one) for one in (round, round + 1)}
-        places.discard(len(self._lasts))
-        has_reported = any(node in self._reporting[place] for place in places)
-        return has_reported and not any(node in self._suspects[place] for place in places)
+        indices = {bisect_left(self._lasts, r) for r in (round, round + 1)}
+        indices.discard(len(self._lasts))
+        has_reported = any(node in self._reporting[i] for i in indices)
+        return has_reported and not any(node in self._suspects[i] for i in indices)
 
 
 def link_ends(group: Collection[Failure]) -> tuple[set[int], set[int]]:
     """Return a few nodes that all these links have at one end, and the nodes at their other ends.
 
-    A site whose own line is down misses the models of all others. It is then the only one here.
+    A site whose own network access is down misses the models of all others. It is then the only
+    node in the first set.
     """
-    pairs = {(one.node, reader) for one in group for reader in one.readers}
+    pairs = {(f.node, reader) for f in group for reader in f.readers}
     counts = Counter(node for pair in pairs for node in pair)
     holders = {holder for holder, _ in pairs}
 
@@ -209,22 +210,22 @@ def link_text(group: Collection[Failure]) -> str:
     return f"{noun} between {node_list(ends)} and {node_list(others)}"
 
 
-def failure_texts(found: Sequence[Failure]) -> Iterator[str]:
+def failure_texts(all_failures: Sequence[Failure]) -> Iterator[str]:
     """Yield a sentence for each cause."""
     groups: dict[tuple[str, Blame], list[Failure]] = {}
-    for failure in found:
+    for failure in all_failures:
         groups.setdefault((failure.cause.partition(". ")[0], failure.blame), []).append(failure)
     for (cause, blame), group in groups.items():
-        nodes = capitalized(node_list(one.node for one in group))
-        if len({one.cause for one in group}) == 1:
+        nodes = capitalized(node_list(f.node for f in group))
+        if len({f.cause for f in group}) == 1:
             cause = group[0].cause  # with the details, such as the line of code
-        first, last = min(one.rounds[0] for one in group), max(one.rounds[-1] for one in group)
+        first, last = min(f.rounds[0] for f in group), max(f.rounds[-1] for f in group)
         when = rounds_text(first, last)
         if blame == "link":
             yield f"The {link_text(group)} lost models in {when}: {cause}"
         elif blame == "unreachable":
             yield f"{nodes} could not be reached in {when}: {cause}"
         else:
-            times = sum(len(one.rounds) for one in group)
+            times = sum(len(f.rounds) for f in group)
             often = f"{times:,} times" if times > 1 else "once"
             yield f"{nodes} failed {often}, in {when}: {cause}"

@@ -1,4 +1,4 @@
-"""The topology of a run, with a picture for each set of edges that its rounds have.
+"""The report's pictures of a run's topology: one for each distinct set of edges in its rounds.
 
 An edge joins two nodes of which one has mixed the other's model: those of the plan, without the
 missing ones. If nodes take turns, the graph is over the slots. A folder has the bytes of single
@@ -66,66 +66,69 @@ class Picture:
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """The pictures of a run, its ``total`` bytes between clients, and those of relayed pairs."""
+    """A run's pictures, its ``total`` bytes between clients, and the bytes per relayed pair."""
 
     pictures: list[Picture]
     total: float
     relayed: Counter[Edge]
 
 
-def graph_of(reading: RunData, activity: Activity) -> Graph:
+def graph_of(run_data: RunData, activity: Activity) -> Graph:
     """Return the graph of an ``activity``, from round 1 until there would be too many pictures."""
     plan, count = activity.plan, activity.plan.num_slots
-    segments = [row for row in reading.run.segments if row.last <= activity.last]
-    total = segments[-1].bytes_between_clients if segments else reading.bytes_between
+    segments = [row for row in run_data.run.segments if row.last <= activity.last]
+    total = segments[-1].bytes_between_clients if segments else run_data.bytes_between
     relayed: Counter[Edge] = Counter()
     for row in segments:
         for reader, holder, size in row.relayed:
             relayed[min(reader, holder), max(reader, holder)] += size
 
-    alike: defaultdict[frozenset[Edge], list[int]] = defaultdict(list)
-    for round, edges in enumerate(_edges_by_round(reading, activity), start=1):
-        if len(alike) == MAX_PICTURES and edges not in alike:
+    by_edges: defaultdict[frozenset[Edge], list[int]] = defaultdict(list)
+    for round, edges in enumerate(_edges_by_round(run_data, activity), start=1):
+        if len(by_edges) == MAX_PICTURES and edges not in by_edges:
             break
-        alike[edges if total > 0 else frozenset()].append(round)
+        by_edges[edges if total > 0 else frozenset()].append(round)
 
     has_room = count <= MAX_CIRCLES or plan.topology.spec.startswith(("grid", "torus"))
-    has_room &= max(count, sum(map(len, alike))) <= MAX_EDGES
-    points = positions(plan.topology, sorted(chain(*alike)))  # the same places in all rounds
+    has_room &= max(count, sum(map(len, by_edges))) <= MAX_EDGES
+    points = positions(plan.topology, sorted(chain(*by_edges)))  # the same places in all rounds
     pictures = []
-    for edges, rounds in alike.items():
-        shown = count if has_room and not plan._is_global(rounds[0]) else min(count, MAX_ROWS)
-        merged = sorted({(a * shown // count, b * shown // count) for a, b in edges})
-        places = points if shown == count else positions(from_spec("ring", shown), merged)
-        pictures.append(Picture(rounds, blocks(count, shown), places, merged))
+    for edges, rounds in by_edges.items():
+        num_circles = count if has_room and not plan._is_global(rounds[0]) else min(count, MAX_ROWS)
+        merged = sorted({(a * num_circles // count, b * num_circles // count) for a, b in edges})
+        centres = (
+            points if num_circles == count else positions(from_spec("ring", num_circles), merged)
+        )
+        pictures.append(Picture(rounds, blocks(count, num_circles), centres, merged))
     return Graph(pictures, total, relayed)
 
 
-def _edges_by_round(reading: RunData, activity: Activity) -> Iterator[frozenset[Edge]]:
+def _edges_by_round(run_data: RunData, activity: Activity) -> Iterator[frozenset[Edge]]:
     """Yield the edges between slots from round 1 on, until that would take too long."""
     plan = activity.plan
     missing: defaultdict[int, set[Edge]] = defaultdict(set)
-    for one in reading.missing_models:
-        missing[one.round].add((one.slot, one.reader_slot))
-    known: dict[object, tuple[frozenset[Edge], object]] = {}
+    for model in run_data.missing_models:
+        missing[model.round].add((model.slot, model.reader_slot))
+    cache: dict[object, tuple[frozenset[Edge], object]] = {}
     num_terms = 0
     for round in range(1, len(activity.rounds) + 1):
         topology, own_round = plan.topology_in(round)
-        held, readers = (
+        occupied, readers = (
             tuple(slot for slot, node in enumerate(nodes) if node != VACANT)
             for nodes in (plan.active(round), activity.readers(round))
         )
-        key = held, readers, id(topology), topology.phase(own_round), frozenset(missing[round])
-        if key not in known:
+        key = occupied, readers, id(topology), topology.phase(own_round), frozenset(missing[round])
+        if key not in cache:
             if num_terms > _MAX_TERMS:
                 return
-            if plan._is_global(round) and len(held) > MAX_ROWS:  # one slot stands for each circle
-                circles = {slot * MAX_ROWS // plan.num_slots: slot for slot in held}
+            if plan._is_global(round) and len(occupied) > MAX_ROWS:
+                # One slot stands for each circle.
+                circles = {slot * MAX_ROWS // plan.num_slots: slot for slot in occupied}
                 sent = set(combinations(circles.values(), 2))
             else:
                 sent = {(source.slot, slot) for slot in readers for source in plan.row(slot, round)}
                 sent -= missing[round]
             num_terms += len(sent)
             # Keeping the topology prevents another one from getting its id.
-            known[key] = frozenset((min(a, b), max(a, b)) for a, b in sent if a != b), topology
-        yield known[key][0]
+            cache[key] = frozenset((min(a, b), max(a, b)) for a, b in sent if a != b), topology
+        yield cache[key][0]

@@ -1,7 +1,8 @@
-"""The judge of "faster without a server", for the report and for ``flwr-gossip compare``.
+"""Decides whether training is faster with or without a server, for the report and ``compare``.
 
-A contestant is a strategy with its settings. Its draws are runs that differ only in the seed of
-the simulated network. The fastest contestants of the two sides meet in the draws that both have.
+A *competitor* is a strategy with its settings. Its *draws* are runs that differ only in the seed of
+the simulated network. The fastest competitors of the two *sides*, with and without a server, are
+compared by their time to the target in the draws that both have.
 
 - "Faster": first in each draw, and by over 15 % in the median, even if the other got there in the
   round after its previous evaluation. It must also beat the rest of that side in these draws.
@@ -52,7 +53,7 @@ class Competitor(Generic[F]):
     @property
     def times(self) -> list[float]:
         """The seconds to the target in each draw."""
-        return [one.seconds for one in self.draws.values()]
+        return [finish.seconds for finish in self.draws.values()]
 
     @property
     def seconds(self) -> float:
@@ -62,7 +63,7 @@ class Competitor(Generic[F]):
     @property
     def typical(self) -> F:
         """The median draw; of two in the middle, the slower one."""
-        return sorted(self.draws.values(), key=lambda one: one.seconds)[len(self.draws) // 2]
+        return sorted(self.draws.values(), key=lambda f: f.seconds)[len(self.draws) // 2]
 
     @property
     def num_reached(self) -> int:
@@ -71,11 +72,11 @@ class Competitor(Generic[F]):
 
     @property
     def rank(self) -> tuple[float, float, float]:
-        """The key that sorts contestants with the same draws, the fastest first."""
+        """The key that sorts competitors with the same draws, the fastest first."""
         return self.seconds, min(self.times), -self.typical.gain
 
     def against(self, other: Competitor[F]) -> Competitor[F]:
-        """Return this contestant in the draws that the other has too; in all if there is none."""
+        """Return this competitor with only the shared draws, or with all if none is shared."""
         shared = sorted(self.draws.keys() & other.draws.keys(), key=repr)
         return replace(self, draws={draw: self.draws[draw] for draw in shared} or self.draws)
 
@@ -90,22 +91,22 @@ class Judgement(NamedTuple):
     """True if the first finalist has won."""
 
 
-def finalists(field: Collection[Competitor[F]]) -> list[Competitor[F]]:
-    """Return the fastest contestant of each side that has one, the faster of them first."""
-    sides = ([one for one in field if one.has_server == side] for side in (True, False))
-    found = [_fastest(side) for side in sides if side]
-    return found if _fastest(found) is found[0] else found[::-1]
+def finalists(competitors: Collection[Competitor[F]]) -> list[Competitor[F]]:
+    """Return the fastest competitor of each side that has one, the faster of them first."""
+    sides = ([c for c in competitors if c.has_server == side] for side in (True, False))
+    leaders = [_fastest(side) for side in sides if side]
+    return leaders if _fastest(leaders) is leaders[0] else leaders[::-1]
 
 
-def _fastest(field: Sequence[Competitor[F]]) -> Competitor[F]:
-    """Compare by shared draws, or one that was tried only in an easy draw would win."""
-    ordered = sorted(field, key=lambda one: -len(one.draws))
+def _fastest(competitors: Sequence[Competitor[F]]) -> Competitor[F]:
+    """Return the fastest in shared draws; else one tried only in an easy draw would win."""
+    ordered = sorted(competitors, key=lambda c: -len(c.draws))
     best = ordered[0]
-    for one in ordered:
+    for current in ordered:
         # With fewer draws, it must be ahead of all that have more: the best may have been unlucky.
-        rivals = [best, *(other for other in field if len(other.draws) > len(one.draws))]
-        if all(one.against(other).rank < other.against(one).rank for other in rivals):
-            best = one
+        rivals = [best, *(other for other in competitors if len(other.draws) > len(current.draws))]
+        if all(current.against(other).rank < other.against(current).rank for other in rivals):
+            best = current
     return best
 
 
@@ -115,31 +116,34 @@ def faster(a: Sequence[float], b: Sequence[float]) -> bool:
     Both have the seconds to the target for the same draws in the same order, and infinity for a
     draw that never arrives. Raises ``ValueError`` if their lengths differ.
     """
-    wins = [own < other for own, other in zip(a, b, strict=True)]
+    wins = [a_s < b_s for a_s, b_s in zip(a, b, strict=True)]
     return bool(wins) and all(wins) and median(b) > MARGIN * median(a)
 
 
 def judge(
-    first: Competitor[F], rival: Competitor[F], field: Iterable[Competitor[F]], goal: str
+    first: Competitor[F], rival: Competitor[F], competitors: Iterable[Competitor[F]], goal: str
 ) -> Judgement:
-    """Judge the two :func:`finalists` of a ``field``; ``goal`` is the target in words."""
+    """Judge the two :func:`finalists` of ``competitors``; ``goal`` is the target in words."""
     first, rival = first.against(rival), rival.against(first)
-    for one in field:
+    for competitor in competitors:
         # The second of a side may be the only one that wins a draw.
-        if one.has_server == rival.has_server and one.draws.keys() >= first.draws.keys():
-            other = one.against(first)
+        if (
+            competitor.has_server == rival.has_server
+            and competitor.draws.keys() >= first.draws.keys()
+        ):
+            other = competitor.against(first)
             if faster(first.times, rival.times) and not faster(first.times, other.times):
                 rival = other
     facts = facts_of(first, rival, goal)
     others = rival.draws.values()
-    if faster(first.times, [one.not_before for one in others]):
+    if faster(first.times, [finish.not_before for finish in others]):
         headline = "Faster with a server" if first.has_server else "Faster without a server"
         return Judgement(headline, facts, is_clear=True)
     seems_faster = faster(first.times, rival.times)
     if len(others) > 1 and not seems_faster:
         return Judgement("No clear difference", facts)
     pairs = zip(first.times, others, strict=True)
-    if any(math.isinf(one.seconds) and one.not_before <= MARGIN * own for own, one in pairs):
+    if any(math.isinf(f.seconds) and f.not_before <= MARGIN * s for s, f in pairs):
         return Judgement("Not clear yet", facts, f"Let {rival.name} train for longer.")
     if not seems_faster and rival.seconds <= MARGIN * first.typical.not_before:
         return Judgement("As fast without a server as with one", facts)
@@ -148,7 +152,7 @@ def judge(
 
 
 def facts_of(first: Competitor[F], rival: Competitor[F], goal: str) -> str:
-    """Return the times of two contestants that have the same draws."""
+    """Return the times of two competitors that have the same draws."""
     text = arrival_text(first, goal)
     if math.isfinite(rival.seconds):
         text += f", {rival.name} in {time_text(rival.seconds)}."
@@ -159,17 +163,19 @@ def facts_of(first: Competitor[F], rival: Competitor[F], goal: str) -> str:
     return f"{text} {spread_text(first, rival)}".strip()
 
 
-def arrival_text(one: Competitor[F], goal: str) -> str:
-    """Return a clause on the time of a contestant that reaches the target in some draw."""
-    if math.isfinite(one.seconds):
-        return f"{one.name} reaches {goal} in {time_text(one.seconds)} of simulated time"
-    return f"{one.name} reaches {goal} in only {_reached_text(one)}"
+def arrival_text(competitor: Competitor[F], goal: str) -> str:
+    """Return a clause on the time of a competitor that reaches the target in some draw."""
+    if math.isfinite(competitor.seconds):
+        return (
+            f"{competitor.name} reaches {goal} in {time_text(competitor.seconds)} of simulated time"
+        )
+    return f"{competitor.name} reaches {goal} in only {_reached_text(competitor)}"
 
 
-def spread_text(*contestants: Competitor[F]) -> str:
-    """Return a sentence with the ranges of those that have several draws, or ""."""
-    several = [one for one in contestants if len(one.draws) > 1]
-    ranges = ", ".join(f"{one.name} {range_text(one.times)}" for one in several)
+def spread_text(*competitors: Competitor[F]) -> str:
+    """Return a sentence with the time range of each competitor that has several draws, or ""."""
+    several = [c for c in competitors if len(c.draws) > 1]
+    ranges = ", ".join(f"{c.name} {range_text(c.times)}" for c in several)
     if not ranges:
         return ""
     return f"These are medians of {len(several[0].draws)} network seeds: {ranges}."
@@ -178,9 +184,9 @@ def spread_text(*contestants: Competitor[F]) -> str:
 def range_text(seconds: Sequence[float]) -> str:
     """Return the earliest and the latest of some times, as in "5 s to 7 s"."""
     ends = min(seconds), max(seconds)
-    texts = (time_text(one) if math.isfinite(one) else "never" for one in ends)
+    texts = (time_text(end) if math.isfinite(end) else "never" for end in ends)
     return " to ".join(dict.fromkeys(texts))
 
 
-def _reached_text(one: Competitor[F]) -> str:
-    return f"{one.num_reached} of {format_count(len(one.draws), 'draw')}"
+def _reached_text(competitor: Competitor[F]) -> str:
+    return f"{competitor.num_reached} of {format_count(len(competitor.draws), 'draw')}"

@@ -1,4 +1,4 @@
-"""The files of a report: a page, which ``page.html`` describes, and PNG pictures."""
+"""Writes a report about runs: an HTML page from the Jinja template ``page.html``, and PNG files."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ MAX_NODES = 50  # in the table of a run
 
 
 def write_report(
-    readings: Sequence[RunData],
+    runs: Sequence[RunData],
     path: Path,
     target: str | None = None,
     *,
@@ -56,49 +56,47 @@ def write_report(
 ) -> None:
     """Write the :func:`page` atomically; raises ``RunError`` if it cannot be written."""
     try:
-        write_atomic(path, [page(readings, target, answer=answer).encode()], mode=FOR_ALL)
+        write_atomic(path, [page(runs, target, answer=answer).encode()], mode=FOR_ALL)
     except OSError as error:
         raise RunError(f"{path} cannot be written: {error.strerror}.") from error
 
 
-def write_pngs(readings: Sequence[RunData], folder: Path, target: str | None = None) -> list[Path]:
+def write_pngs(runs: Sequence[RunData], folder: Path, target: str | None = None) -> list[Path]:
     """Write each chart into a folder, which is created if needed, and return the files."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"{folder} cannot be created: {error.strerror}.") from error
     written = []
-    race = race_of(readings, target)
-    metrics, axes, shown = _charted(_typical(readings, race), race)
-    marked = _marked([story_of(reading) for reading in shown])
-    for place, metric in enumerate(metrics):
+    race = race_of(runs, target)
+    metrics, axes, charted = _charted(_typical(runs, race), race)
+    marked = _marked([story_of(run_data) for run_data in charted])
+    for index, metric in enumerate(metrics):
         for axis in axes:
-            written.append(folder / f"metric{place}-{axis}.png")
-            figure = draw(shown, metric, axis, 8.0, race, marked)
+            written.append(folder / f"metric{index}-{axis}.png")
+            figure = draw(charted, metric, axis, 8.0, race, marked)
             save_picture(figure, written[-1])
     return written
 
 
-def page(
-    readings: Sequence[RunData], target: str | None = None, *, answer: Sequence[str] = ()
-) -> str:
+def page(runs: Sequence[RunData], target: str | None = None, *, answer: Sequence[str] = ()) -> str:
     """Return the report as an HTML page without scripts and references to other files.
 
     ``target`` is the value that runs on a simulated network have to reach, such as "90%" or
     "loss=0.3". Raises ``RunError`` if it is invalid. Of such runs, those of the same name are draws
-    of one contestant, and the details are those of its median draw.
+    (network seeds) of one competitor, and the details are those of its median draw.
 
     An ``answer`` replaces that of the race. Its first line is the headline, and each other line a
     paragraph of plain text, or code if it starts with four spaces.
     """
     from markupsafe import Markup
 
-    race = race_of(readings, target)
-    num_runs, readings = len(readings), _typical(readings, race)
-    metrics, axes, charted = _charted(readings, race)
+    race = race_of(runs, target)
+    num_runs, runs = len(runs), _typical(runs, race)
+    metrics, axes, charted = _charted(runs, race)
     device_runs = _device_runs(charted)
     palette = dict(zip(map(id, charted), colors(charted), strict=True))
-    timelines = [story_of(reading) for reading in charted]
+    timelines = [story_of(run_data) for run_data in charted]
     marked = _marked(timelines)
 
     def chart(metric: str, axis: str, width: float) -> Markup:
@@ -115,7 +113,7 @@ def page(
         blocks=blocks,
         chart=chart,
         charted=charted,
-        color=lambda reading: palette.get(id(reading)),
+        color=lambda run_data: palette.get(id(run_data)),
         device_runs=device_runs,
         devices=simulated_network,
         epsilon_text=epsilon_text,
@@ -135,15 +133,15 @@ def page(
         points=points,
         race=race,
         range_text=range_text,
-        readings=readings,
-        settings=_settings(readings),
+        readings=runs,
+        settings=_settings(runs),
         shares=_shares,
         sign=sign,
         sites=sites,
         span=_span(device_runs),
         states=STATES,
         time_ticks=time_ticks,
-        timelines=[one for one in timelines if one],
+        timelines=[story for story in timelines if story],
         verdicts=verdicts,
         widths=(WIDE, NARROW),
     )
@@ -163,33 +161,33 @@ def _template() -> Template:
     return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
 
 
-def _typical(readings: Sequence[RunData], race: Race | None) -> list[RunData]:
-    """Return the runs, but of each contestant only the median draw."""
-    contestants = race.competitors if race else []
+def _typical(runs: Sequence[RunData], race: Race | None) -> list[RunData]:
+    """Return the runs, but of each competitor only the median draw."""
+    competitors = race.competitors if race else []
     others = {
-        id(one.run_data) for c in contestants for one in c.draws.values() if one is not c.typical
+        id(draw.run_data) for c in competitors for draw in c.draws.values() if draw is not c.typical
     }
-    return [reading for reading in readings if id(reading) not in others]
+    return [run_data for run_data in runs if id(run_data) not in others]
 
 
 def _charted(
-    readings: Sequence[RunData], race: Race | None
+    runs: Sequence[RunData], race: Race | None
 ) -> tuple[list[str], dict[str, str], list[RunData]]:
     """Return the metrics, the axes and the runs of the charts; the best run comes first."""
-    metrics = common_metrics(readings)
+    metrics = common_metrics(runs)
     order = []
     if race:
         metrics = [*dict.fromkeys([race.metric, *metrics])][: len(metrics)]
-        order = [one.typical.run_data for one in (*race.finalists, *race.competitors)]
-    order += verdicts.ranked(readings, metrics[0] if metrics else "")
-    charted = [*{id(reading): reading for reading in order}.values()][:MAX_RUNS]
+        order = [c.typical.run_data for c in (*race.finalists, *race.competitors)]
+    order += verdicts.ranked(runs, metrics[0] if metrics else "")
+    charted = [*{id(run_data): run_data for run_data in order}.values()][:MAX_RUNS]
     return metrics, verdicts.axes_of(charted), charted
 
 
 def _device_runs(charted: Sequence[RunData]) -> list[tuple[RunData, DevicesRow]]:
-    """Return the runs that have the states of their devices, with these."""
-    rows = ((reading, reading.run.devices) for reading in charted)
-    return [(one, row) for one, row in rows if row and row.shares and row.simulated_seconds > 0]
+    """Return the runs that have recorded the states of their devices, each with that record."""
+    rows = ((run_data, run_data.run.devices) for run_data in charted)
+    return [(run, row) for run, row in rows if row and row.shares and row.simulated_seconds > 0]
 
 
 def _span(runs: Sequence[tuple[RunData, DevicesRow]]) -> float:
@@ -199,16 +197,16 @@ def _span(runs: Sequence[tuple[RunData, DevicesRow]]) -> float:
 
 
 def _marked(timelines: Sequence[Story | None]) -> list[list[Episode]]:
-    return [one.listed_episodes if one else [] for one in timelines]
+    return [story.listed_episodes if story else [] for story in timelines]
 
 
-def _about(readings: Sequence[RunData], name: str = "", num_runs: int = 1) -> str:
+def _about(runs: Sequence[RunData], name: str = "", num_runs: int = 1) -> str:
     """Return in a line what the runs have in common, without what their name says already."""
     texts = [f"{num_runs} runs"] if num_runs > 1 else []
     for key in ("strategy", "topology", "nodes", "active nodes", "rounds"):
         # Without a plan, a topology is just a value of the app's run config.
-        values = {r.settings.get(key) if r.plan or key != "topology" else None for r in readings}
-        if key == "active nodes" and values == {reading.settings["nodes"] for reading in readings}:
+        values = {r.settings.get(key) if r.plan or key != "topology" else None for r in runs}
+        if key == "active nodes" and values == {run_data.settings["nodes"] for run_data in runs}:
             continue
         if len(values) == 1 and (value := values.pop()):
             is_name = key in ("strategy", "topology")
@@ -216,25 +214,25 @@ def _about(readings: Sequence[RunData], name: str = "", num_runs: int = 1) -> st
     return ", ".join(text for text in texts if text not in name)
 
 
-def _nodes(reading: RunData, metric: str) -> tuple[list[int], int]:
-    """Return the odd, the worst and the best nodes, and the number of all nodes."""
-    last = reading.last(metric)
+def _nodes(run_data: RunData, metric: str) -> tuple[list[int], int]:
+    """Return the outliers, the worst and the best nodes, and the number of all nodes."""
+    last = run_data.last(metric)
     if not last or not last.nodes:
         return [], 0
-    odd = verdicts.outlier_nodes(reading, metric)
+    outliers = verdicts.outlier_nodes(run_data, metric)
 
     def order(node: int) -> tuple[bool, float]:
         value = last.nodes.get(node, {}).get(metric)
-        return node not in odd, sign(metric) * value if is_finite(value) else -math.inf
+        return node not in outliers, sign(metric) * value if is_finite(value) else -math.inf
 
-    nodes, half = sorted({*last.nodes, *odd}, key=order), MAX_NODES // 2
-    shown = nodes if len(nodes) <= MAX_NODES else nodes[:half] + nodes[-half:]
-    return shown, len(nodes)
+    nodes, half = sorted({*last.nodes, *outliers}, key=order), MAX_NODES // 2
+    listed = nodes if len(nodes) <= MAX_NODES else nodes[:half] + nodes[-half:]
+    return listed, len(nodes)
 
 
-def _shares(reading: RunData) -> list[tuple[int, float, float]]:
-    """Return nodes with their real and intended shares; of many, those that differ most."""
-    verdict = reading.verdict
+def _shares(run_data: RunData) -> list[tuple[int, float, float]]:
+    """Return nodes with their real and intended shares; of many, only the largest deviations."""
+    verdict = run_data.verdict
     pairs = enumerate(zip(verdict.shares, verdict.intended_shares, strict=False))
     rows = [(node, real, intended) for node, (real, intended) in pairs]
     if len(rows) <= MAX_NODES:
@@ -242,33 +240,33 @@ def _shares(reading: RunData) -> list[tuple[int, float, float]]:
     return sorted(rows, key=lambda row: -abs(row[1] - row[2]))[:MAX_NODES]
 
 
-def _mixer_metrics(reading: RunData) -> list[tuple[str, list[float]]]:
+def _mixer_metrics(run_data: RunData) -> list[tuple[str, list[float]]]:
     """Return each metric of the user's mixer with its first, lowest, highest and last value."""
     values: dict[str, list[float]] = {}
-    for row in reading.run.segments:
+    for row in run_data.run.segments:
         for metrics in row.mixer_metrics.values():
             for name, value in metrics.items():
                 if value is not None and value == value:
                     values.setdefault(name, []).append(value)
-    return [(name, [one[0], min(one), max(one), one[-1]]) for name, one in values.items()]
+    return [(name, [v[0], min(v), max(v), v[-1]]) for name, v in values.items()]
 
 
-def _named(reading: RunData, caller: Callable[[], str]) -> str:
+def _named(run_data: RunData, caller: Callable[[], str]) -> str:
     """Render a block of the template with the names of a run's sites."""
-    with naming(reading.names):
+    with naming(run_data.names):
         return caller()
 
 
-def _late_nodes(reading: RunData) -> list[tuple[int, Lateness]]:
+def _late_nodes(run_data: RunData) -> list[tuple[int, Lateness]]:
     """Return the nodes that were late most often."""
-    return sorted(reading.run.late.items(), key=lambda one: -one[1].rounds)[:MAX_NODES]
+    return sorted(run_data.run.late.items(), key=lambda pair: -pair[1].rounds)[:MAX_NODES]
 
 
-def _settings(readings: Sequence[RunData]) -> list[list[str]]:
-    """Return each setting with its value in each run; those that differ come first."""
-    keys = dict.fromkeys(key for reading in readings for key in reading.settings)
-    rows = [[key, *(reading.settings.get(key, "-") for reading in readings)] for key in keys]
-    rows.append(["folder", *(plain(reading.run.folder.name) for reading in readings)])
+def _settings(runs: Sequence[RunData]) -> list[list[str]]:
+    """Return each setting with its value in each run; differing settings come first."""
+    keys = dict.fromkeys(key for run_data in runs for key in run_data.settings)
+    rows = [[key, *(run_data.settings.get(key, "-") for run_data in runs)] for key in keys]
+    rows.append(["folder", *(plain(run_data.run.folder.name) for run_data in runs)])
     return sorted(rows, key=lambda row: len({*row[1:]} - {"-"}) == 1)
 
 

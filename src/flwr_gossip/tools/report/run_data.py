@@ -1,4 +1,4 @@
-"""Runs as a report sees them: each evaluation with what the run had cost by then.
+"""Loads run folders for a report: each evaluation, with the updates, bytes and time until then.
 
 Runs are named by what differs between them, such as ``learning-rate=0.3``. Seconds count from the
 start of the run, also across resumes. Runs in one process have no chart over time without a
@@ -106,30 +106,32 @@ class RunData:
 
     @property
     def compared(self) -> str:
-        """The subject of a claim of agreement: "the nodes", or only those that were compared."""
+        """The words for the nodes that agree: "the nodes", or "the N nodes that were compared"."""
         count, slots = self.verdict.num_compared, self.run.config.num_slots
         return f"the {count:,} nodes that were compared" if 0 < count < slots else "the nodes"
 
     @property
     def has_one_model(self) -> bool:
-        """True if all nodes evaluated the same model at the end, that of a server or the mean."""
+        """True if all nodes evaluated the same model at the end: a server's, or the mean."""
         options = self.run.config.strategy.get("settings")
         if self.plan is None or not isinstance(options, dict):
             return self.has_server
         if self.verdict.no_exchange or self.verdict.without_final_model or self.verdict.older_round:
             return False
-        own = options.get("robust") or options.get("private") or not options.get("final_average")
-        own = own or self.plan.mixer
+        may_differ = (
+            options.get("robust") or options.get("private") or not options.get("final_average")
+        )
+        may_differ = may_differ or self.plan.mixer
         topology = self.plan.topology
         num_rounds = topology.period if self.plan.average_every else self.plan.num_rounds
         is_connected = (
             not topology._gossip_window_s and num_parts_in_run(topology, num_rounds or 1) == 1
         )
-        return is_connected and not own and self.run.config.status == "finished"
+        return is_connected and not may_differ and self.run.config.status == "finished"
 
     @property
     def ends_with_mean(self) -> bool:
-        """True if only the last evaluation at the nodes is one of the global model."""
+        """True if the nodes evaluated the global model only in their last evaluation."""
         plan, rows = self.plan, self.run.evaluations
         if plan is None or len(self.evaluations) < 2 or not rows:
             return False
@@ -144,9 +146,9 @@ class RunData:
 
     @property
     def missing_models(self) -> tuple[MissingModel, ...]:
-        """The models that did not arrive, also those before a resume."""
-        earlier = self.run.earlier.missing_models if self.run.earlier else ()
-        return earlier + self.run.missing_models
+        """The models that did not arrive, including before a resume."""
+        pre_resume = self.run.earlier.missing_models if self.run.earlier else ()
+        return pre_resume + self.run.missing_models
 
     @property
     def lacks_missing_models(self) -> bool:
@@ -175,10 +177,10 @@ class RunData:
 
     @property
     def is_timed(self) -> bool:
-        """False if its time says nothing about real machines, as one process was all nodes."""
-        known = any(math.isfinite(e.seconds) for e in self.evaluations)
+        """False if its times are unknown, or meaningless since one process ran all nodes."""
+        has_times = any(math.isfinite(e.seconds) for e in self.evaluations)
         is_one_process = self.run.config.runtime in ("in-process", "sharded")
-        return known and (self.is_simulated or not is_one_process)
+        return has_times and (self.is_simulated or not is_one_process)
 
     @property
     def seconds(self) -> float:
@@ -242,8 +244,8 @@ class RunData:
 
     def at_nodes(self, metric: str) -> str:
         """Return the nodes' own form of a metric of the global model, if it is as recent."""
-        last, own = self.last(metric), metric.removesuffix(SERVED)
-        return own if last and own in last.metrics else metric
+        last, base_name = self.last(metric), metric.removesuffix(SERVED)
+        return base_name if last and base_name in last.metrics else metric
 
     @property
     def names(self) -> dict[int, str]:
@@ -264,17 +266,17 @@ class RunData:
 
     def received(self, node: int) -> int:
         """Return the bytes that a node got from other clients."""
-        return sum(one.node_bytes.get(node, (0, 0))[0] for one in self.run.segments)
+        return sum(row.node_bytes.get(node, (0, 0))[0] for row in self.run.segments)
 
 
-def plain(text: object, most: int = 80) -> str:
+def plain(text: object, max_length: int = 80) -> str:
     """Return text of a run as one short printable line.
 
     Paths lose their folders, which may contain the name of a user.
     """
     line = "".join(c if c.isprintable() else " " for c in str(text)[:4000])
     line = _FOLDERS.sub("", line).strip()
-    return line if len(line) <= most else f"{line[: most - 1]}…"
+    return line if len(line) <= max_length else f"{line[: max_length - 1]}…"
 
 
 def sign(metric: str) -> int:
@@ -282,14 +284,14 @@ def sign(metric: str) -> int:
     return -1 if is_loss(metric) else 1
 
 
-def common_metrics(readings: Sequence[RunData], most: int = 3) -> list[str]:
+def common_metrics(runs: Sequence[RunData], most: int = 3) -> list[str]:
     """Return the metrics that most runs have; accuracies come before losses."""
-    known = [dict.fromkeys(name for e in r.evaluations for name in e.metrics) for r in readings]
+    by_run = [dict.fromkeys(name for e in r.evaluations for name in e.metrics) for r in runs]
 
     def order(name: str) -> tuple[int, int]:
-        return -sum(name in own for own in known), metric_kind(name)
+        return -sum(name in names for names in by_run), metric_kind(name)
 
-    return sorted(dict.fromkeys(name for own in known for name in own), key=order)[:most]
+    return sorted(dict.fromkeys(name for names in by_run for name in names), key=order)[:most]
 
 
 def read_all(paths: Sequence[Path]) -> list[RunData]:
@@ -299,41 +301,41 @@ def read_all(paths: Sequence[Path]) -> list[RunData]:
     which the nodes trained alone for comparison. Raises ``RunError`` if a path is not a run or is
     named twice.
     """
-    places = [path.expanduser().resolve() for path in paths]
-    for place, path in enumerate(paths):
-        if places[place] in places[:place]:
+    resolved = [path.expanduser().resolve() for path in paths]
+    for index, path in enumerate(paths):
+        if resolved[index] in resolved[:index]:
             raise RunError(f"{path} is named twice; name each run once.")
-    baselines = [path / ALONE for path in places if (path / ALONE / CONFIG).is_file()]
-    runs = [_read(path) for path in dict.fromkeys([*places, *baselines])]
-    weighted = any(map(logs_weighted_means, runs))  # the others have both kinds of mean
-    readings = [_reading(run, weighted) for run in runs]
-    firsts = _first_draws(readings)
-    named = {first: readings[first] for first in firsts}
+    baselines = [path / ALONE for path in resolved if (path / ALONE / CONFIG).is_file()]
+    raw_runs = [_read(path) for path in dict.fromkeys([*resolved, *baselines])]
+    weighted = any(map(logs_weighted_means, raw_runs))  # the others have both kinds of mean
+    runs = [_run_data_of(run, weighted) for run in raw_runs]
+    firsts = _first_draws(runs)
+    named = {first: runs[first] for first in firsts}
     settings = [{"strategy": "", "base": base_of(r)} | r.settings for r in named.values()]
     names = dict(zip(named, _names(settings), strict=True))
-    rows = zip(readings, firsts, _methods(readings), strict=True)
+    rows = zip(runs, firsts, _methods(runs), strict=True)
     return [replace(r, name=names[first], method=method) for r, first, method in rows]
 
 
-def _methods(readings: Sequence[RunData]) -> list[str]:
+def _methods(runs: Sequence[RunData]) -> list[str]:
     """Return the ``method`` of each run."""
-    setups = [_setup(reading) for reading in readings]
+    setups = [_setup(run_data) for run_data in runs]
     settings = {
-        setup: {"strategy": "", "base": base_of(reading)} | _without_seeds(reading.settings)
-        for setup, reading in zip(setups, readings, strict=True)
+        setup: {"strategy": "", "base": base_of(run_data)} | _without_seeds(run_data.settings)
+        for setup, run_data in zip(setups, runs, strict=True)
     }
-    if len(settings) == len(readings):
-        return [""] * len(readings)
+    if len(settings) == len(runs):
+        return [""] * len(runs)
     names = dict(zip(settings, _names(list(settings.values())), strict=True))
     return [names[setup] for setup in setups]
 
 
-def _setup(reading: RunData) -> str:
+def _setup(run_data: RunData) -> str:
     """Return what the repetitions of a run share; ``RunData.settings`` has only shortened texts."""
-    config = reading.run.config
-    groups = (reading.settings, config.hyperparameters, config.strategy.get("settings"))
-    settings = [_without_seeds(one) for one in (*groups, config.network) if isinstance(one, dict)]
-    graph = reading.plan and reading.plan.topology.payload
+    config = run_data.run.config
+    groups = (run_data.settings, config.hyperparameters, config.strategy.get("settings"))
+    settings = [_without_seeds(g) for g in (*groups, config.network) if isinstance(g, dict)]
+    graph = run_data.plan and run_data.plan.topology.payload
     return repr((settings, graph, config.parameters, config.model_bytes))
 
 
@@ -354,22 +356,22 @@ def logs_weighted_means(run: Run) -> bool:
     )
 
 
-def _first_draws(readings: Sequence[RunData]) -> list[int]:
-    """Return for each run the place of the first that differs at most in the network's seed."""
+def _first_draws(runs: Sequence[RunData]) -> list[int]:
+    """Return for each run the index of the first that differs at most in the network's seed."""
     firsts: dict[tuple[str, int], int] = {}
     repeats: Counter[tuple[str, str]] = Counter()
-    found = []
-    for place, reading in enumerate(readings):
-        config, settings = reading.run.config, dict(reading.settings)
+    indices = []
+    for index, run_data in enumerate(runs):
+        config, settings = run_data.run.config, dict(run_data.settings)
         settings.pop("folder", None)
-        if reading.plan and isinstance(reading.plan.schedule, Chosen):
+        if run_data.plan and isinstance(run_data.plan.schedule, Chosen):
             del settings["active nodes"]  # the strategy chose among those that were online
-        network = {**config.network, "seed": None} if config.network else place
+        network = {**config.network, "seed": None} if config.network else index
         setup = repr((settings, network, config.parameters, config.model_bytes))
         # A run with the seed of an earlier one differs in something that is not recorded.
-        found.append(firsts.setdefault((setup, repeats[setup, reading.network_seed]), place))
-        repeats[setup, reading.network_seed] += 1
-    return found
+        indices.append(firsts.setdefault((setup, repeats[setup, run_data.network_seed]), index))
+        repeats[setup, run_data.network_seed] += 1
+    return indices
 
 
 def _read(path: Path) -> Run:
@@ -377,38 +379,40 @@ def _read(path: Path) -> Run:
     return read_single_file(path) if is_file else read_run(path)
 
 
-def base_of(reading: RunData) -> str:
-    """Return the built-in strategy from which that of a run is derived."""
-    if reading.plan is None:
-        return plain(reading.run.config.strategy.get("base") or "with a server", 40)
-    return "Teleportation" if isinstance(reading.plan.schedule, Teleport | Batches) else "Gossip"
+def base_of(run_data: RunData) -> str:
+    """Return the built-in strategy from which a run's strategy is derived."""
+    if run_data.plan is None:
+        return plain(run_data.run.config.strategy.get("base") or "with a server", 40)
+    return "Teleportation" if isinstance(run_data.plan.schedule, Teleport | Batches) else "Gossip"
 
 
 def _names(settings: Sequence[dict[str, str]]) -> list[str]:
     """Return names such as "Gossip (ring)", with as few settings as tell the runs apart."""
-    keys = dict.fromkeys(key for own in settings for key in own if key != "run")
+    keys = dict.fromkeys(key for options in settings for key in options if key != "run")
     # A run of an earlier release lacks the newer options, which must not hide a real difference.
     # So settings that all runs of a group have come first. The number is the last resort.
     attempts = [*product([True, False], keys), (False, "run")]
-    settings = [{**own, "run": str(number)} for number, own in enumerate(settings, start=1)]
+    settings = [{**options, "run": str(number)} for number, options in enumerate(settings, start=1)]
     parts: list[tuple[str, ...]] = [()] * len(settings)
     for only_if_shared, key in attempts:
         for group in {part for part in parts if parts.count(part) > 1}:
-            alike = [place for place, part in enumerate(parts) if part == group]
-            if only_if_shared and any(key not in settings[place] for place in alike):
+            alike = [i for i, part in enumerate(parts) if part == group]
+            if only_if_shared and any(key not in settings[i] for i in alike):
                 continue
-            values = [settings[place].get(key, "default") for place in alike]
-            for place, value in zip(alike, values, strict=True):
+            values = [settings[i].get(key, "default") for i in alike]
+            for index, value in zip(alike, values, strict=True):
                 if len(set(values)) > 1:
                     text = value if key in ("strategy", "base", "topology") else f"{key}={value}"
-                    parts[place] = (*group, text)
-    named = (own or (settings[0]["strategy"],) for own in parts)
+                    parts[index] = (*group, text)
+    named = (part or (settings[0]["strategy"],) for part in parts)
     names = [plain(f"{a} ({', '.join(more)})" if more else a, 60) for a, *more in named]
     # Two long names may differ only in the part that was cut off.
-    return [f"{one} #{n}" if names.count(one) > 1 else one for n, one in enumerate(names, start=1)]
+    return [
+        f"{name} #{n}" if names.count(name) > 1 else name for n, name in enumerate(names, start=1)
+    ]
 
 
-def _reading(run: Run, weighted: bool) -> RunData:
+def _run_data_of(run: Run, weighted: bool) -> RunData:
     config = run.config
     try:
         plan = config.plan if config.plan_json else None
@@ -426,8 +430,10 @@ def _reading(run: Run, weighted: bool) -> RunData:
     for record in run.simulated:
         models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
         for prefix, suffix in ((models, ""), ("served_", SERVED)):
-            own = simulated_metrics(record, prefix)
-            rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))
+            metrics = simulated_metrics(record, prefix)
+            rows.append(
+                (int(record["round"]), record.get("seconds", math.nan), metrics, {}, suffix)
+            )
     rounds, *totals = _costs(run, plan, max((row[0] for row in rows), default=0))
     evaluations: dict[int, Evaluation] = {}
     delivery = Delivery.of(run, plan) if _is_simulated(run) else None
@@ -436,14 +442,16 @@ def _reading(run: Run, weighted: bool) -> RunData:
         updates, between, through = (float(np.interp(round, rounds, total)) for total in totals)
         new = Evaluation(round, updates, between + through, float(held_s), {}, nodes, collection_s)
         evaluations.setdefault(round, new).metrics.update(_spreads(values, nodes, suffix, weighted))
-    found = tuple(evaluation for evaluation in evaluations.values() if evaluation.metrics)
+    with_metrics = tuple(evaluation for evaluation in evaluations.values() if evaluation.metrics)
     updates, between, through = (float(total[-1]) for total in totals)
     settings, distance = _settings(config, plan), _distance(run)
-    return RunData(run, plan, "", settings, found, updates, between, through, distance, weighted)
+    return RunData(
+        run, plan, "", settings, with_metrics, updates, between, through, distance, weighted
+    )
 
 
 def _is_simulated(run: Run) -> bool:
-    return run.config.network is not None or any("seconds" in one for one in run.simulated)
+    return run.config.network is not None or any("seconds" in record for record in run.simulated)
 
 
 def _seconds(run: Run, row: Any) -> float:
@@ -453,7 +461,7 @@ def _seconds(run: Run, row: Any) -> float:
 
 
 def _seconds_before(run: Run) -> float:
-    """Return the wall time from the start of the training to that of the run which resumed it."""
+    """Return the wall time from the start of the training until this run resumed it."""
     if run.earlier is None or run.config.network is not None:
         return 0.0
     clock = WallClock.of(run)
@@ -463,16 +471,16 @@ def _seconds_before(run: Run) -> float:
 def _earlier_evaluations(
     run: Run,
 ) -> Iterator[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]]:
-    """Yield those before a resume, unless the run has them again; their times are interpolated."""
+    """Yield the evaluations before a resume, with interpolated times, unless they were repeated."""
     if run.earlier is None:
         return
     clock = WallClock.of(run)
     is_timed = run.config.network is None and clock.rounds[0] == 0
-    for by_round, own, suffix in (
+    for by_round, current_rows, suffix in (
         (run.earlier.evaluations, run.evaluations, ""),
         (run.earlier.server_evaluations, run.server_evaluations, SERVED),
     ):
-        for round in by_round.keys() - {row.round for row in own}:
+        for round in by_round.keys() - {row.round for row in current_rows}:
             seconds = clock.end_of(round) - clock.times[0] if is_timed else math.nan
             yield round, seconds, by_round[round], {}, suffix
 
@@ -482,19 +490,21 @@ def _costs(run: Run, plan: Plan | None, last: int) -> list[tuple[float, ...]]:
     slots = run.config.num_slots or math.nan
     updates, sent = 0.0, 0.0
     steps = [(float(run.config.resumed_after), 0.0, 0.0, 0.0)]
-    if earlier := run.earlier:
+    if pre_resume := run.earlier:
         updates = run.config.resumed_after * slots
-        totals = earlier.bytes_between_clients, earlier.bytes_through_server
+        totals = pre_resume.bytes_between_clients, pre_resume.bytes_through_server
         steps = [(0.0, 0.0, 0.0, 0.0), (run.config.resumed_after, updates, *totals)]
     for record in run.simulated:
         updates, sent = updates + record.get("active", 0), sent + record.get("bytes", 0)
         steps.append((record["round"], updates, sent, 0.0))
-    for one in run.segments:
-        updates += (one.last - one.first + 1) * min(slots, one.live)
+    for segment in run.segments:
+        updates += (segment.last - segment.first + 1) * min(slots, segment.live)
         if plan and plan.decided:
-            for round in filter(plan._decision, range(one.first, one.last + 1)):
-                updates -= max(0, min(slots, one.live) - len(holders(plan, round)))
-        steps.append((one.last, updates, one.bytes_between_clients, one.bytes_through_server))
+            for round in filter(plan._decision, range(segment.first, segment.last + 1)):
+                updates -= max(0, min(slots, segment.live) - len(holders(plan, round)))
+        steps.append(
+            (segment.last, updates, segment.bytes_between_clients, segment.bytes_through_server)
+        )
     if len(steps) == 1:  # saved from a result of Flower, which does not tell the traffic
         steps.append((last, slots * last, math.nan, math.nan))
     return list(zip(*steps, strict=True))
@@ -503,20 +513,20 @@ def _costs(run: Run, plan: Plan | None, last: int) -> list[tuple[float, ...]]:
 def _spreads(
     values: Mapping[str, Any], nodes: Mapping[int, Any], suffix: str, weighted: bool
 ) -> dict[str, Spread]:
-    """Return each metric over the nodes, without those that are not finite."""
-    found = {}
+    """Return the mean, worst and best of each metric whose mean is finite."""
+    spreads = {}
     names = dict.fromkeys(re.sub("-(weighted|min|max)$", "", name) for name in values)
     of_active_nodes = {f"{name}-active" for name in names}
     for name in islice((name for name in names if name not in of_active_nodes), MAX_SETTINGS):
         kinds = (f"{name}-weighted", name) if weighted else (name, f"{name}-weighted")
         mean = next((values[kind] for kind in kinds if kind in values), None)
         if is_finite(mean) and name.replace("_", "-") != "num-examples":
-            given = [values.get(f"{name}-min"), values.get(f"{name}-max")]
-            given += [measured(node, name) for node in nodes.values()]
-            ends = [value for value in given if is_finite(value)] or [math.nan]
+            samples = [values.get(f"{name}-min"), values.get(f"{name}-max")]
+            samples += [measured(node, name) for node in nodes.values()]
+            ends = [value for value in samples if is_finite(value)] or [math.nan]
             worst, best = (max, min) if is_loss(name) else (min, max)
-            found[plain(name, 40) + suffix] = Spread(mean, worst(ends), best(ends))
-    return found
+            spreads[plain(name, 40) + suffix] = Spread(mean, worst(ends), best(ends))
+    return spreads
 
 
 def is_finite(value: Any) -> TypeGuard[float]:
@@ -532,17 +542,17 @@ def measured(metrics: Mapping[str, Any], name: str) -> float:
 
 def _settings(config: RunConfig, plan: Plan | None) -> dict[str, str]:
     """Return the settings of a run, the most important ones first."""
-    found = {"strategy": plain(config.strategy.get("name") or "run", 40)}
+    settings = {"strategy": plain(config.strategy.get("name") or "run", 40)}
     if plan:
-        found["topology"] = plain(plan.topology.spec, 40)
-        found["active nodes"] = f"{plan.num_slots:,}"
-    found |= {"nodes": f"{config.num_nodes:,}", "rounds": f"{config.num_rounds:,}"}
+        settings["topology"] = plain(plan.topology.spec, 40)
+        settings["active nodes"] = f"{plan.num_slots:,}"
+    settings |= {"nodes": f"{config.num_nodes:,}", "rounds": f"{config.num_rounds:,}"}
     for group in (config.hyperparameters, config.strategy.get("settings")):
         for key, stored in islice(group.items() if isinstance(group, dict) else (), MAX_SETTINGS):
             value = current_value(key, stored)  # or an old run would differ from its repetition
             text = "default" if value is None else "none" if value in ("", []) else plain(value)
-            found.setdefault(plain(key, 40), text)
-    return found
+            settings.setdefault(plain(key, 40), text)
+    return settings
 
 
 def _verdict(run: Run) -> Verdict:
@@ -550,16 +560,16 @@ def _verdict(run: Run) -> Verdict:
     if run.end and run.end.verdict:
         return run.end.verdict
     is_cut_off = bool(run.end and run.segments and not run.segments[-1].bytes_between_clients)
-    no_exchange = is_cut_off and any(one.holder != one.reader for one in run.missing_models)
+    no_exchange = is_cut_off and any(m.holder != m.reader for m in run.missing_models)
     return Verdict(no_exchange=no_exchange, num_compared=run.config.num_slots)
 
 
 def _with_missing_rows(verdict: Verdict, run: Run) -> Verdict:
     """Add the rounds that lacked models, for a run that is unfinished or of an earlier release."""
     holders: defaultdict[int, set[int]] = defaultdict(set)
-    for one in run.missing_models:
-        if not one.reason.endswith(SITS_OUT):
-            holders[one.round].add(blamed_node(one))
+    for model in run.missing_models:
+        if not model.reason.endswith(SITS_OUT):
+            holders[model.round].add(blamed_node(model))
     # The rows tell nothing of the rounds before a resume, nor of those after the last row that fit.
     is_cut = run.end is not None and run.end.missing_left_out > 0
     last = max(holders, default=0) if is_cut else run.last_round
@@ -575,9 +585,11 @@ def _distance(run: Run) -> float:
     verdict = _verdict(run)
     if verdict.num_compared < 2 or verdict.no_exchange:
         return math.nan
-    found = [d for segment in run.segments for _, d in sorted(segment.consensus_distances.items())]
-    found += [r["consensus_distance"] for r in run.simulated if "consensus_distance" in r]
-    if not found or run.model is None:
+    distances = [
+        d for segment in run.segments for _, d in sorted(segment.consensus_distances.items())
+    ]
+    distances += [r["consensus_distance"] for r in run.simulated if "consensus_distance" in r]
+    if not distances or run.model is None:
         return math.nan
     from safetensors import SafetensorError, safe_open
 
@@ -590,4 +602,4 @@ def _distance(run: Run) -> float:
                     square += float(np.square(array, dtype=np.float64).sum())
     except (OSError, SafetensorError, TypeError, ValueError):
         return math.nan  # the file is damaged, or numpy lacks the type of its numbers
-    return math.sqrt(found[-1] / square) if square > 0 and found[-1] >= 0 else math.nan
+    return math.sqrt(distances[-1] / square) if square > 0 and distances[-1] >= 0 else math.nan

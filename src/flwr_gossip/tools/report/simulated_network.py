@@ -1,4 +1,4 @@
-"""The simulated devices in a report: the network's assumptions, and the shapes of the timeline.
+"""The report's section on a simulated network: its assumptions, and an SVG timeline of devices.
 
 Up to 16 devices have a row: of more, 12 typical ones and the 4 that spent longest on training and
 transfers in a round. A device that trains while it sends counts as training, and one that is not
@@ -56,18 +56,18 @@ _PER = {
 }
 
 
-def _network(reading: RunData) -> dict[str, Any]:
-    config = reading.run.config
+def _network(run_data: RunData) -> dict[str, Any]:
+    config = run_data.run.config
     return {"nodes": config.num_nodes, **(config.network or {})}
 
 
-def _differing(readings: Sequence[RunData]) -> list[str]:
-    recorded = [reading for reading in readings if reading.run.config.network]
-    keys = dict.fromkeys(key for reading in recorded for key in _network(reading) if key != "seed")
+def _differing(runs: Sequence[RunData]) -> list[str]:
+    recorded = [run_data for run_data in runs if run_data.run.config.network]
+    keys = dict.fromkeys(key for run in recorded for key in _network(run) if key != "seed")
 
     def differs(key: str) -> bool:
-        users = [one for one in recorded if key != _RELAY or not one.has_server]
-        values = [_network(one).get(key) for one in users]
+        users = [run for run in recorded if key != _RELAY or not run.has_server]
+        values = [_network(run).get(key) for run in users]
         return any(value != values[0] for value in values)
 
     return list(filter(differs, keys))
@@ -77,57 +77,57 @@ def _label(key: str) -> str:
     return _FIELDS[key][0] if key in _FIELDS else plain(key.replace("_", " "), 40)
 
 
-def differences(readings: Sequence[RunData]) -> list[str]:
+def differences(runs: Sequence[RunData]) -> list[str]:
     """Return the names of the assumptions in which the networks differ, other than the seed."""
-    return [_label(key) for key in _differing(readings)]
+    return [_label(key) for key in _differing(runs)]
 
 
-def is_random(reading: RunData) -> bool:
+def is_random(run_data: RunData) -> bool:
     """Return whether anything in the network of a run is drawn with its seed."""
-    network = _network(reading)
+    network = _network(run_data)
     kinds = (value.get("kind") for value in network.values() if isinstance(value, dict))
     return bool(network.get("loss_probability")) or any(k not in ("table", "trace") for k in kinds)
 
 
-def assumptions(readings: Sequence[RunData]) -> list[list[str]]:
+def assumptions(runs: Sequence[RunData]) -> list[list[str]]:
     """Return each assumption with its value: one for all runs, or for each if networks differ."""
-    differing = _differing(readings)
-    is_known = all(reading.run.config.network for reading in readings)
-    shown = list(readings)
+    differing = _differing(runs)
+    is_known = all(run_data.run.config.network for run_data in runs)
+    columns = list(runs)
     if is_known and not differing:
-        shown = [min(readings, key=lambda one: one.has_server)]  # only the others use a relay
-    further = [key for one in shown for key, value in _network(one).items() if value]
+        columns = [min(runs, key=lambda run: run.has_server)]  # only the others use a relay
+    further = [key for run in columns for key, value in _network(run).items() if value]
     further = [key for key in further if key not in ("compute_per", "seed")]
     keys = dict.fromkeys([*_FIELDS, *further, *differing])
-    return [[_label(key), *(_assumption(reading, key) for reading in shown)] for key in keys]
+    return [[_label(key), *(_assumption(run_data, key) for run_data in columns)] for key in keys]
 
 
-def _assumption(reading: RunData, key: str) -> str:
-    network = _network(reading)
+def _assumption(run_data: RunData, key: str) -> str:
+    network = _network(run_data)
     _, number, missing = _FIELDS.get(key, ("", "{:,}".format, ""))
     if key not in network:
-        return (missing or "none") if reading.run.config.network else "not recorded"
+        return (missing or "none") if run_data.run.config.network else "not recorded"
     value, unit = network[key], ""
     if key == "compute_s":
-        unit = _PER.get("step" if reading.run.simulated else str(network.get("compute_per")), "")
+        unit = _PER.get("step" if run_data.run.simulated else str(network.get("compute_per")), "")
 
-    def text(name: str, given: Any) -> str:
-        has_unit = is_finite(given) and name not in ("sigma", "nodes")
-        return number(given) + unit if has_unit else str(given)
+    def text(name: str, raw: Any) -> str:
+        has_unit = is_finite(raw) and name not in ("sigma", "nodes")
+        return number(raw) + unit if has_unit else str(raw)
 
     if not isinstance(value, dict):
         return plain(text("", value))
-    texts = {name: text(name, given) for name, given in value.items()}
+    texts = {name: text(name, raw) for name, raw in value.items()}
     kind = texts.pop("kind", "")
     try:
         return plain(_KINDS[kind].format_map(texts), 200)
     except KeyError:  # such as a distribution of the user's own
-        return plain(", ".join([kind, *(f"{name} {one}" for name, one in texts.items())]), 200)
+        return plain(", ".join([kind, *(f"{name} {t}" for name, t in texts.items())]), 200)
 
 
-def late_start(reading: RunData) -> str:
+def late_start(run_data: RunData) -> str:
     """Return a remark if no device worked in the first tenth of a run, or else ""."""
-    row = reading.run.devices
+    row = run_data.run.devices
     busy = (
         [*map(any, zip(*(row.shares.get(s, []) for s in _DRAWN[:2]), strict=False))] if row else []
     )
@@ -135,7 +135,7 @@ def late_start(reading: RunData) -> str:
     if not row or idle < 0.1:
         return ""
     return (
-        f"{reading.name} began only after about {time_text(idle * row.simulated_seconds)}. If it "
+        f"{run_data.name} began only after about {time_text(idle * row.simulated_seconds)}. If it "
         "waited for absent devices, lower its minimum numbers of nodes."
     )
 
@@ -163,7 +163,7 @@ def lines(stretches: Sequence[tuple[State, int]]) -> Iterator[tuple[str, str]]:
     """Yield an SVG path for each state of a device, with a line for each of its stretches."""
     for state in _DRAWN:
         path, start = "", 0
-        for own, length in stretches:
-            path += f"M{start} 0h{length}" if own == state else ""
+        for current, length in stretches:
+            path += f"M{start} 0h{length}" if current == state else ""
             start += length
         yield state, path

@@ -1,4 +1,4 @@
-"""Compares the common model of a run with those that the sites have trained alone.
+"""For the report, tests whether each site gains from the common model over training alone.
 
 The intervals are Wilson's 95 % intervals of an accuracy; for other metrics up to 1, such as an AUC,
 they are rough. A site gained if Newcombe's interval of the difference lies above 0. In the mean of
@@ -71,7 +71,7 @@ class SiteComparison(NamedTuple):
     alone_everywhere: float = math.nan
 
 
-def baseline(readings: Sequence[RunData], together: RunData) -> RunData | None:
+def baseline(runs: Sequence[RunData], together: RunData) -> RunData | None:
     """Return the run in which the nodes of the run ``together`` trained alone, if there is one.
 
     It must have finished: a model that was trained for only a few rounds makes any other look good.
@@ -79,30 +79,30 @@ def baseline(readings: Sequence[RunData], together: RunData) -> RunData | None:
     """
     if together.is_alone:
         return None
-    found = [
-        reading
-        for reading in readings
-        if reading.is_alone
-        and reading.run.config.status == "finished"
-        and reading.run.config.nodes == together.run.config.nodes
+    baselines = [
+        run_data
+        for run_data in runs
+        if run_data.is_alone
+        and run_data.run.config.status == "finished"
+        and run_data.run.config.nodes == together.run.config.nodes
     ]
     inside = together.run.folder / ALONE
-    return min(found, key=lambda reading: reading.run.folder != inside, default=None)
+    return min(baselines, key=lambda run_data: run_data.run.folder != inside, default=None)
 
 
 def sites(together: RunData, baseline: RunData, metric: str) -> list[SiteComparison]:
     """Compare the last evaluations of two runs, for each node that took part in both."""
-    ends = [reading.last(metric) for reading in (baseline, together)]
-    own, common = (end.nodes if end else {} for end in ends)
+    ends = [run_data.last(metric) for run_data in (baseline, together)]
+    local, common = (end.nodes if end else {} for end in ends)
     others = {row.owner: row.nodes for row in baseline.run.cross_site}
     best = min if is_loss(metric) else max
-    found = []
-    for node in sorted(own.keys() & common.keys()):
-        alone, with_others = _estimate(own[node], metric), _estimate(common[node], metric)
+    comparisons = []
+    for node in sorted(local.keys() & common.keys()):
+        alone, with_others = _estimate(local[node], metric), _estimate(common[node], metric)
         gain = with_others.value - alone.value
         margin = _margin(alone, with_others)
         verdict = _verdict(sign(metric) * gain, margin, alone.value)
-        size = _examples(own[node])
+        size = _examples(local[node])
         site = SiteComparison(
             node,
             size,
@@ -113,14 +113,14 @@ def sites(together: RunData, baseline: RunData, metric: str) -> list[SiteCompari
                 filter(is_finite, (measured(o.get(node, {}), metric) for o in others.values())),
                 default=math.nan,
             ),
-            _mean({node: own[node], **others[node]}, metric) if node in others else math.nan,
+            _mean({node: local[node], **others[node]}, metric) if node in others else math.nan,
         )
-        found.append(site)
-    return found
+        comparisons.append(site)
+    return comparisons
 
 
 def overall(
-    found: Sequence[SiteComparison], metric: str, weighted: bool = False
+    comparisons: Sequence[SiteComparison], metric: str, weighted: bool = False
 ) -> SiteComparison | None:
     """Return the mean over the sites that evaluated both models; None if there are none.
 
@@ -130,32 +130,32 @@ def overall(
     """
     from scipy.special import stdtrit  # the quantile of Student's t; scipy.stats takes a second
 
-    known = [site for site in found if math.isfinite(site.together.value - site.alone.value)]
-    if not known:
+    valid = [site for site in comparisons if math.isfinite(site.together.value - site.alone.value)]
+    if not valid:
         return None
-    rows = [(s.examples, s.alone.value, s.together.value) for s in known]
+    rows = [(s.examples, s.alone.value, s.together.value) for s in valid]
     sizes, alone, together = np.array(rows).T
-    weights = sizes if weighted and np.isfinite(sizes).all() else np.ones(len(known))
+    weights = sizes if weighted and np.isfinite(sizes).all() else np.ones(len(valid))
     weights = weights / weights.sum()
-    before, after = float(weights @ alone), float(weights @ together)
-    verdict = known[0].verdict
-    if len(known) > 1 and (verdict == TOO_FEW or any(site.verdict != verdict for site in known)):
+    mean_alone, mean_together = float(weights @ alone), float(weights @ together)
+    verdict = valid[0].verdict
+    if len(valid) > 1 and (verdict == TOO_FEW or any(site.verdict != verdict for site in valid)):
         gains = sign(metric) * (together - alone)
         gain = float(weights @ gains)
-        error = np.linalg.norm(weights * (gains - gain)) * math.sqrt(len(known) / (len(known) - 1))
-        combined = np.linalg.norm(weights * [_margin(s.alone, s.together) for s in known])
-        margin = np.fmin(combined, stdtrit(len(known) - 1, 0.975) * error)
-        verdict = _verdict(gain, margin, before, UNCLEAR)
-    return SiteComparison(-1, float(sizes.sum()), Score(before), Score(after), verdict)
+        error = np.linalg.norm(weights * (gains - gain)) * math.sqrt(len(valid) / (len(valid) - 1))
+        combined = np.linalg.norm(weights * [_margin(s.alone, s.together) for s in valid])
+        margin = np.fmin(combined, stdtrit(len(valid) - 1, 0.975) * error)
+        verdict = _verdict(gain, margin, mean_alone, UNCLEAR)
+    return SiteComparison(-1, float(sizes.sum()), Score(mean_alone), Score(mean_together), verdict)
 
 
-def summary(found: Sequence[SiteComparison]) -> str:
+def summary(comparisons: Sequence[SiteComparison]) -> str:
     """Return in a sentence how many of several sites have each verdict."""
-    counts = Counter(site.verdict for site in found)
+    counts = Counter(site.verdict for site in comparisons)
     if len(counts) == 1:
-        return f"Each of the {len(found):,} sites {_PREDICATES[found[0].verdict]}."
+        return f"Each of the {len(comparisons):,} sites {_PREDICATES[comparisons[0].verdict]}."
     texts = [f"{counts[key]:,} {text}" for key, text in _PREDICATES.items() if counts[key]]
-    return f"Of the {len(found):,} sites, {format_list(texts)}."
+    return f"Of the {len(comparisons):,} sites, {format_list(texts)}."
 
 
 def _examples(metrics: Mapping[str, Any]) -> float:
@@ -165,10 +165,10 @@ def _examples(metrics: Mapping[str, Any]) -> float:
 
 def _mean(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> float:
     """Return the mean of a metric over the nodes, weighted by their examples, or NaN."""
-    known = [(_examples(o), o[metric]) for o in nodes.values() if is_finite(measured(o, metric))]
-    if not known:  # for instance the loss of a model that has diverged
+    pairs = [(_examples(o), o[metric]) for o in nodes.values() if is_finite(measured(o, metric))]
+    if not pairs:  # for instance the loss of a model that has diverged
         return math.nan
-    sizes, values = zip(*known, strict=True)
+    sizes, values = zip(*pairs, strict=True)
     return float(np.average(values, weights=sizes))
 
 
@@ -183,12 +183,12 @@ def _estimate(metrics: Mapping[str, Any], metric: str) -> Score:
     return Score(value, float(low), float(high))
 
 
-def _margin(one: Score, other: Score) -> float:
+def _margin(first: Score, second: Score) -> float:
     """Return how much of the difference of two shares chance explains, NaN if it is not known.
 
     This is the side towards 0 of the interval of Newcombe (1998, method 10), which lies in -1..1.
     """
-    smaller, larger = sorted((one, other))
+    smaller, larger = sorted((first, second))
     return math.hypot(smaller.high - smaller.value, larger.value - larger.low)
 
 

@@ -1,4 +1,4 @@
-"""The story of a run: what has happened to its coordinator and its sites, and when.
+"""The report's timeline of a run: what happened to its coordinator and its sites, and when.
 
 The timeline shows outages and resumes, and when each site paused, was away, joined or was removed.
 The report of a resumed run also covers the rounds before the resume.
@@ -59,7 +59,7 @@ _MEMBERS = ("join", "removal")
 
 @dataclass(frozen=True, slots=True)
 class Episode:
-    """A stretch of the run, or a moment. Times are in seconds since 1970."""
+    """An incident on the timeline, with or without a duration. Times are in seconds since 1970."""
 
     kind: str
     nodes: tuple[int, ...]
@@ -80,7 +80,7 @@ class Episode:
         """A sentence without its full stop."""
         nodes = node_list(self.nodes) if self.nodes else "The nodes"
         are = "was" if len(self.nodes) == 1 else "were"
-        said = {
+        sentence = {
             "outage": f"The coordinator could not reach {nodes if self.nodes else 'the nodes'}",
             "resume": "No ServerApp ran, until a new one resumed the run",
             "pause": f"{nodes} paused",
@@ -91,7 +91,7 @@ class Episode:
             "join": f"{nodes} joined",
             "removal": f"{nodes} {are} removed",
         }[self.kind]
-        return capitalized(said) + (f": {with_names(self.cause)}" if self.cause else "")
+        return capitalized(sentence) + (f": {with_names(self.cause)}" if self.cause else "")
 
     @property
     def rounds(self) -> str:
@@ -128,28 +128,28 @@ class Story:
     @property
     def kinds(self) -> dict[str, str]:
         """Kind -> label, for the kinds that the run has."""
-        found = {one.kind for one in self.episodes}
-        return {kind: label for kind, label in LABELS.items() if kind in found}
+        present = {e.kind for e in self.episodes}
+        return {kind: label for kind, label in LABELS.items() if kind in present}
 
     @property
     def listed_episodes(self) -> list[Episode]:
         """The episodes for a list and for the curve. Failed trainings have a table of their own."""
-        return _joined(one for one in self.episodes if one.kind != "failure")
+        return _merge_pauses(e for e in self.episodes if e.kind != "failure")
 
     @property
     def summary(self) -> str:
         """A sentence or two about all episodes, or "" if nodes have only failed."""
         by_kind: defaultdict[str, list[Episode]] = defaultdict(list)
-        lost = {one.node for one in self.lost}  # see `losses`
-        for one in self.listed_episodes:
-            if one.kind != "absence" or not lost.issuperset(one.nodes):
-                by_kind[one.kind].append(one)
+        lost = {failure.node for failure in self.lost}  # see `losses`
+        for episode in self.listed_episodes:
+            if episode.kind != "absence" or not lost.issuperset(episode.nodes):
+                by_kind[episode.kind].append(episode)
         counts = []
         for kind in ("outage", "resume", "pause"):
-            if found := by_kind[kind]:
-                seconds = sum(one.ended - one.started_at for one in found)
+            if episodes := by_kind[kind]:
+                seconds = sum(e.ended - e.started_at for e in episodes)
                 took = f" ({time_text(seconds)})" if seconds else ""
-                counts.append(f"{format_count(f'{len(found):,}', kind)}{took}")
+                counts.append(f"{format_count(f'{len(episodes):,}', kind)}{took}")
         texts = [f"The run had {format_list(counts)}."] if counts else []
         with naming(self.run_data.names):
             clauses = [
@@ -167,16 +167,18 @@ class Story:
             cause = "no connection." if failure.blame == "unreachable" else failure.cause
             by_cause[cause].add(failure.node)
         for cause, nodes in by_cause.items():
-            own = [e for e in self.episodes if e.kind == "absence" and nodes.intersection(e.nodes)]
-            yield f"{capitalized(_clause('absence', own))}: {cause}"
+            absences = [
+                e for e in self.episodes if e.kind == "absence" and nodes.intersection(e.nodes)
+            ]
+            yield f"{capitalized(_clause('absence', absences))}: {cause}"
 
     def nodes(self) -> list[int]:
-        """Return the nodes with a lane: all of a few, else those with the most episodes."""
+        """Return the nodes with a lane: all, or the ``MAX_LANES`` with the most episodes."""
         count = self.run_data.run.config.num_nodes
         if count <= MAX_LANES:
             return list(range(count))
-        often = Counter(node for one in self.episodes for node in one.nodes)
-        return sorted(node for node, _ in often.most_common(MAX_LANES))
+        counts = Counter(node for e in self.episodes for node in e.nodes)
+        return sorted(node for node, _ in counts.most_common(MAX_LANES))
 
     def name(self, node: int | None) -> str:
         """Return the short name of a lane."""
@@ -185,14 +187,14 @@ class Story:
     def lane(self, node: int | None) -> list[Shape]:
         """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
         if node is None:
-            own = [one for one in self.episodes if one.kind in ("outage", "resume")]
+            episodes = [e for e in self.episodes if e.kind in ("outage", "resume")]
         else:
-            own = [one for one in self.episodes if one.kind != "outage" and node in one.nodes]
-        begin = max((one.started_at for one in own if one.kind == "join"), default=self.started_at)
-        end = min((one.started_at for one in own if one.kind == "removal"), default=self.ended)
+            episodes = [e for e in self.episodes if e.kind != "outage" and node in e.nodes]
+        begin = max((e.started_at for e in episodes if e.kind == "join"), default=self.started_at)
+        end = min((e.started_at for e in episodes if e.kind == "removal"), default=self.ended)
         shapes = [Shape("present", self._path([(begin, end)]))]
         for kind in ("link", "skip", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
-            if spans := [(one.started_at, one.ended) for one in own if one.kind == kind]:
+            if spans := [(e.started_at, e.ended) for e in episodes if e.kind == kind]:
                 shapes.append(Shape(kind, self._path(spans)))
         return shapes
 
@@ -213,33 +215,33 @@ class Story:
         return "".join(f"M{left} 0h{length}" for left, length in sorted(lines))
 
 
-def story_of(reading: RunData) -> Story | None:
+def story_of(run_data: RunData) -> Story | None:
     """Return the timeline of a run; None if nothing has happened, or if its time is simulated."""
-    run = reading.run
-    if reading.is_simulated or run.simulated:
+    run = run_data.run
+    if run_data.is_simulated or run.simulated:
         return None
     clock = WallClock.of(run)
-    events = events_of(run, reading.plan, clock)
-    times = [*clock.times, *(at for one in events for at in (one.began, one.ended) if at)]
+    events = events_of(run, run_data.plan, clock)
+    times = [*clock.times, *(at for e in events for at in (e.began, e.ended) if at)]
     episodes = list(_of_events(events, clock, max(times), run.last_round))
     absent: defaultdict[int, list[Episode]] = defaultdict(list)
-    for one in episodes:
-        for node in one.nodes if one.kind == "absence" else ():
-            absent[node].append(one)
-    with naming(reading.names):
-        found = failures(reading)
-        episodes += _of_failures(found, clock)
-    lost = [one for one in found if one.blame != "link" and _is_within(one, absent[one.node])]
+    for episode in episodes:
+        for node in episode.nodes if episode.kind == "absence" else ():
+            absent[node].append(episode)
+    with naming(run_data.names):
+        all_failures = failures(run_data)
+        episodes += _of_failures(all_failures, clock)
+    lost = [f for f in all_failures if f.blame != "link" and _is_within(f, absent[f.node])]
     episodes += _of_skips(events, clock)
     if not episodes:
         return None
-    episodes.sort(key=lambda one: one.started_at)
-    return Story(reading, clock, episodes, min(times), max(times), lost)
+    episodes.sort(key=lambda e: e.started_at)
+    return Story(run_data, clock, episodes, min(times), max(times), lost)
 
 
 def _is_within(failure: Failure, absences: Sequence[Episode]) -> bool:
     """Return whether all its rounds are in absences; the last model before one may be unread."""
-    return all(any(one.first - 1 <= t <= one.last for one in absences) for t in failure.rounds)
+    return all(any(a.first - 1 <= t <= a.last for a in absences) for t in failure.rounds)
 
 
 def _of_events(
@@ -247,7 +249,7 @@ def _of_events(
 ) -> Iterator[Episode]:
     """Yield the episodes of events, in a run that has got to round ``last`` by ``end``."""
     absent: dict[int, Event] = {}
-    for place, event in enumerate(events):
+    for index, event in enumerate(events):
         if event.kind == "absence":
             absent = dict.fromkeys(event.nodes, event) | absent
         elif event.kind in ("return", "removal"):
@@ -257,7 +259,7 @@ def _of_events(
             continue
         ended = event.began if event.ended is None else event.ended
         if event.kind in ("outage", "pause") and event.ended is None:  # its run has died meanwhile
-            resumes = (one.began for one in events[place:] if one.kind == "resume")
+            resumes = (e.began for e in events[index:] if e.kind == "resume")
             ended = max(event.began, next(resumes, end))
         cause, round = plain(event.cause, 200), event.round
         yield Episode(event.kind, event.nodes, event.began, ended, round, round, cause)
@@ -274,15 +276,15 @@ def _absences(
     for nodes in together.values():
         event = absent[nodes[0]]
         # The ServerApp may learn of it many rounds later, and an outage may come in between.
-        began = min(event.began, clock.end_of(event.round))
+        started_at = min(event.began, clock.end_of(event.round))
         cause = plain(event.cause, 200)
-        yield Episode("absence", tuple(nodes), began, end, event.round, last, cause)
+        yield Episode("absence", tuple(nodes), started_at, end, event.round, last, cause)
 
 
-def _of_failures(found: Sequence[Failure], clock: WallClock) -> Iterator[Episode]:
+def _of_failures(all_failures: Sequence[Failure], clock: WallClock) -> Iterator[Episode]:
     """Yield an episode for each stretch of rounds in which a node failed, or links did."""
     links: defaultdict[int, list[Failure]] = defaultdict(list)
-    for failure in found:
+    for failure in all_failures:
         if failure.blame == "link":
             for round in failure.rounds:
                 links[round].append(failure)
@@ -291,7 +293,7 @@ def _of_failures(found: Sequence[Failure], clock: WallClock) -> Iterator[Episode
                 span = clock.start_of(first), clock.end_of(last)
                 yield Episode("failure", (failure.node,), *span, first, last, failure.cause)
     # With a topology that changes, a link is not used in every round.
-    for first, last in _stretches(sorted(links), most_apart=3):
+    for first, last in _stretches(sorted(links), max_gap=3):
         group = list({id(f): f for t in range(first, last + 1) for f in links.get(t, ())}.values())
         ends, others = link_ends(group)
         nodes = tuple(sorted(ends | others if len(others) <= len(ends) else ends))
@@ -308,41 +310,41 @@ def _of_skips(events: Sequence[Event], clock: WallClock) -> Iterator[Episode]:
             yield Episode("skip", event.nodes, *span, first, last, plain(event.cause, 200), subject)
 
 
-def _stretches(rounds: Sequence[int], most_apart: int = 1) -> list[tuple[int, int]]:
+def _stretches(rounds: Sequence[int], max_gap: int = 1) -> list[tuple[int, int]]:
     """Return the first and the last of each group of close rounds, which are sorted."""
-    found: list[tuple[int, int]] = []
+    stretches: list[tuple[int, int]] = []
     for round in rounds:
-        if found and round - found[-1][1] <= most_apart:
-            found[-1] = found[-1][0], round
+        if stretches and round - stretches[-1][1] <= max_gap:
+            stretches[-1] = stretches[-1][0], round
         else:
-            found.append((round, round))
-    return found
+            stretches.append((round, round))
+    return stretches
 
 
-def _joined(episodes: Iterable[Episode]) -> list[Episode]:
-    """Return the episodes with one pause in place of those of several nodes that overlap."""
-    found: list[Episode] = []
-    latest = -1  # the place of the last pause
-    for one in episodes:
-        if one.kind == "pause" and latest >= 0 and one.started_at <= found[latest].ended:
-            before = found[latest]
-            nodes = tuple(sorted({*before.nodes, *one.nodes}))
-            found[latest] = replace(before, nodes=nodes, ended=max(before.ended, one.ended))
+def _merge_pauses(episodes: Iterable[Episode]) -> list[Episode]:
+    """Return the episodes, with overlapping pauses of several nodes merged into one."""
+    merged: list[Episode] = []
+    latest = -1  # the index of the last pause
+    for episode in episodes:
+        if episode.kind == "pause" and latest >= 0 and episode.started_at <= merged[latest].ended:
+            pause = merged[latest]
+            nodes = tuple(sorted({*pause.nodes, *episode.nodes}))
+            merged[latest] = replace(pause, nodes=nodes, ended=max(pause.ended, episode.ended))
             continue
-        if one.kind == "pause":
-            latest = len(found)
-        found.append(one)
-    return found
+        if episode.kind == "pause":
+            latest = len(merged)
+        merged.append(episode)
+    return merged
 
 
 def _clause(kind: str, episodes: Sequence[Episode]) -> str:
     """Return a clause about the absences, the joins or the removals of a run."""
-    nodes = {node for one in episodes for node in one.nodes}
+    nodes = {node for e in episodes for node in e.nodes}
     are = "was" if len(nodes) == 1 else "were"
     verb = {"absence": f"{are} absent", "join": "joined", "removal": f"{are} removed"}[kind]
     if len(episodes) == 1:
-        (one,) = episodes
-        when = one.rounds if one.last < one.first else f"in {one.rounds}"
+        (episode,) = episodes
+        when = episode.rounds if episode.last < episode.first else f"in {episode.rounds}"
         return f"{node_list(nodes)} {verb} {when}"
     often = f" {len(episodes):,} times in all" if kind == "absence" else ""
     return f"{node_list(nodes)} {verb}{often}"

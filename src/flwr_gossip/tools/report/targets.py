@@ -1,4 +1,7 @@
-"""The target of a race, on plain numbers: its default, and its text in a flag and in an answer."""
+"""The target of a race between runs: its default, the parsing of ``--target``, and its text.
+
+A race compares runs by the time that they need to bring a metric to the target value.
+"""
 
 from __future__ import annotations
 
@@ -10,18 +13,18 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs import metric_names
 from flwr_gossip.server_free.support.logs import format_list
 
-from . import run_data as reading
+from . import run_data
 from .verdicts import as_text
 
 _PROGRESS = 0.95  # the default target lies before the plateau, where chance decides the time
 
 
 def default_target(curves: Sequence[Sequence[float]], is_loss: bool) -> float:
-    """Return a round value about 95 % of the way from the first to the best value of a contestant.
+    """Return a round value about 95 % of the way from a strategy's first to its best value.
 
-    ``curves`` has the values of each draw, from its first evaluation on. The weakest draw counts,
-    so all reach the target. A loss that falls to under a tenth at once counts from there. Values
-    that are not finite are skipped. Raises ``RunError`` if there are no others.
+    ``curves`` has the values of each draw (network seed), from its first evaluation on. The weakest
+    draw counts, so all reach the target. A loss that falls to under a tenth at once counts from
+    there. Values that are not finite are skipped. Raises ``RunError`` if there are no others.
     """
     sign = -1 if is_loss else 1
     draws = [[sign * value for value in curve if math.isfinite(value)] for curve in curves]
@@ -59,11 +62,13 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     its keys; "loss" also finds "loss of the global model". Raises ``RunError`` for invalid text.
     """
     name, _, number = (part.strip() for part in text.rpartition("="))
-    name = name.replace(" of the mean model", reading.SERVED)  # as earlier releases called it
-    matches = [key for key in values if name in ("", key, key.removesuffix(reading.SERVED))]
+    name = name.replace(" of the mean model", run_data.SERVED)  # as earlier releases called it
+    matches = [key for key in values if name in ("", key, key.removesuffix(run_data.SERVED))]
     if not matches:
-        known = format_list([*dict.fromkeys(key.removesuffix(reading.SERVED) for key in values)])
-        raise RunError(f"--target is {text!r}, but the runs have {known or 'no metric'}.")
+        available = format_list(
+            [*dict.fromkeys(key.removesuffix(run_data.SERVED) for key in values)]
+        )
+        raise RunError(f"--target is {text!r}, but the runs have {available or 'no metric'}.")
     metric = name if name in values else matches[0]
     is_percent = number.endswith("%")
     try:
@@ -86,6 +91,6 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
 
 def target_text(metric: str, target: float) -> str:
     """Return a target as in "90.0 % accuracy" or "loss 0.3 (global model)"."""
-    name, value = metric.removesuffix(reading.SERVED), as_text(metric, target)
+    name, value = metric.removesuffix(run_data.SERVED), as_text(metric, target)
     goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
     return goal if name == metric else f"{goal} (global model)"

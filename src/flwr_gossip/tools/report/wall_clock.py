@@ -1,4 +1,4 @@
-"""The times of a run's rounds and events, also for folders that have no events."""
+"""Reconstructs when a run's rounds and events happened, also for run folders without events."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from flwr_gossip.server_free.runs.reader import Run
 
 @dataclass(frozen=True, slots=True)
 class WallClock:
-    """Tells when rounds have ended, in seconds since 1970.
+    """Maps rounds to the times at which they ended, in seconds since 1970.
 
     Between the ``rounds`` whose ``times`` are known, it interpolates. Of the runs before a resume,
     only their events are known.
@@ -37,16 +37,16 @@ class WallClock:
         with suppress(ValueError, OverflowError, OSError):
             started = datetime.fromisoformat(run.config.started)
             opened, zone = started.timestamp(), started.tzinfo
-        known = []
+        points = []
         for event in run.events:
             if event.kind in ("start", "resume"):
                 opened = event.began if event.ended is None else event.ended
             if event.kind in ("start", "resume") or event.round <= run.config.resumed_after:
-                known += [(event.began, event.round - 1), (event.ended, event.round - 1)]
-        known.append((opened, run.config.resumed_after))
-        known += [(opened + row.seconds, row.round) for row in (*run.rounds, run.end) if row]
-        known += [(opened + row.seconds, row.last) for row in run.segments]
-        valid = sorted((at, round) for at, round in known if at is not None and math.isfinite(at))
+                points += [(event.began, event.round - 1), (event.ended, event.round - 1)]
+        points.append((opened, run.config.resumed_after))
+        points += [(opened + row.seconds, row.round) for row in (*run.rounds, run.end) if row]
+        points += [(opened + row.seconds, row.last) for row in run.segments]
+        valid = sorted((at, round) for at, round in points if at is not None and math.isfinite(at))
         times, rounds = zip(*valid, strict=True)
         rising = np.maximum.accumulate(np.array(rounds, float))  # some rounds were trained twice
         return WallClock(tuple(rising.tolist()), times, opened, zone or UTC)
@@ -66,33 +66,33 @@ class WallClock:
         except (ValueError, OverflowError, OSError):
             return "?"
 
-    def _between(self, place: int, round: int) -> float:
-        """Interpolate between the entry at ``place`` and the one before it."""
-        if not 0 < place < len(self.times):
-            return self.times[min(place, len(self.times) - 1)]
-        pair = slice(place - 1, place + 1)
+    def _between(self, index: int, round: int) -> float:
+        """Interpolate between the entries at ``index - 1`` and ``index``."""
+        if not 0 < index < len(self.times):
+            return self.times[min(index, len(self.times) - 1)]
+        pair = slice(index - 1, index + 1)
         return float(np.interp(round, self.rounds[pair], self.times[pair]))
 
 
 def events_of(run: Run, plan: Plan | None, clock: WallClock) -> list[Event]:
-    """Return the events of a run; for a folder of an earlier release, those that its plan shows."""
+    """Return a run's events; for a folder of an earlier release, derive them from its plan."""
     if run.events:
         return list(run.events)
-    found: list[tuple[Kind, int, set[int]]] = []
+    derived: list[tuple[Kind, int, set[int]]] = []
     if run.config.resumed_after:
-        found.append(("resume", run.config.resumed_after + 1, set()))
+        derived.append(("resume", run.config.resumed_after + 1, set()))
     if plan and plan.live:
-        known = set(range(plan.num_nodes - len(plan.joined)))
-        for (_, before), (round, live) in pairwise([(0, tuple(known)), *plan.live]):
+        members = set(range(plan.num_nodes - len(plan.joined)))
+        for (_, was_live), (round, live) in pairwise([(0, tuple(members)), *plan.live]):
             changes: dict[Kind, set[int]] = {
-                "absence": set(before).difference(live),
-                "return": known.intersection(live).difference(before),
-                "join": set(live) - known,
+                "absence": set(was_live).difference(live),
+                "return": members.intersection(live).difference(was_live),
+                "join": set(live) - members,
             }
-            known.update(live)
+            members.update(live)
             if round <= run.last_round:
-                found += [(kind, round, nodes) for kind, nodes in changes.items() if nodes]
+                derived += [(kind, round, nodes) for kind, nodes in changes.items() if nodes]
     return [
         Event(kind=kind, round=round, nodes=tuple(sorted(nodes)), began=clock.start_of(round))
-        for kind, round, nodes in sorted(found, key=lambda one: one[1])
+        for kind, round, nodes in sorted(derived, key=lambda change: change[1])
     ]

@@ -1,4 +1,7 @@
-"""Makes the strategy of a trial from the one that the project starts."""
+"""Builds the strategy for a trial of ``flwr-gossip compare`` from the project's own strategy.
+
+It runs in the trial's process, once the app's call that starts the training has been intercepted.
+"""
 
 from __future__ import annotations
 
@@ -67,30 +70,30 @@ _NO_RECORDS: dict[str, Any] = {
 
 
 class Project:
-    """The project's strategy, as it is written and with a server.
+    """The project's strategy, both as written and in its form with a server.
 
     FedAvg stands in for a Gossip or Teleportation that has no ``strategy``.
     """
 
     def __init__(self, start: Start, num_nodes: int) -> None:
-        written = start.strategy
+        original = start.strategy
         self._planner: Decentralized | None = None
         self._num_nodes = num_nodes
-        self.plain = with_server(written)
+        self.plain = with_server(original)
         self._topology: Any = "complete"
         self._options: dict[str, Any] = {}
-        self._is_stand_in = isinstance(written, Decentralized)
+        self._is_stand_in = isinstance(original, Decentralized)
         kind = ""
-        if self.plain is not written:
-            self._topology, self._options = vars(written)["_arguments"]
-            self._planner, kind = vars(written)["_planner"], written._label
+        if self.plain is not original:
+            self._topology, self._options = vars(original)["_arguments"]
+            self._planner, kind = vars(original)["_planner"], original._label
         elif self._is_stand_in:
-            self._planner = written
-            self.plain = _stand_in(written, num_nodes, start.is_old)
-            self._options = dict(written.settings.changed())
-            kind = type(written).__name__
-        chosen = self._planner._chosen() if self._planner else self._options
-        for name in filter(chosen.get, _WITHOUT_SERVER_ONLY):
+            self._planner = original
+            self.plain = _stand_in(original, num_nodes, start.is_old)
+            self._options = dict(original.settings.changed())
+            kind = type(original).__name__
+        set_options = self._planner._chosen() if self._planner else self._options
+        for name in filter(set_options.get, _WITHOUT_SERVER_ONLY):
             raise PlanError(
                 f"the project's option {name} has no counterpart, so its runs cannot be compared. "
                 f"Leave {name} out for the comparison, or race your own runs with simulate."
@@ -100,22 +103,22 @@ class Project:
             for name, value in self._options.items()
             if name in _KEPT
         }
-        self.facts = self._facts(kind, start.num_rounds, _mixing_of(written, start.num_rounds))
+        self.facts = self._facts(kind, start.num_rounds, _mixing_of(original, start.num_rounds))
 
-    def strategy_for(self, entrant: Candidate, num_rounds: int) -> Any:
-        """Return the strategy of an entrant. It shares the project's object, so call this once."""
-        for name, value in sampling(self.facts, entrant, self._num_nodes).items():
+    def strategy_for(self, candidate: Candidate, num_rounds: int) -> Any:
+        """Return a candidate's strategy. It shares the project's object, so call this only once."""
+        for name, value in sampling(self.facts, candidate, self._num_nodes).items():
             setattr(unwrapped(self.plain), name, value)
-        if entrant.server_momentum:
+        if candidate.server_momentum:
             arguments = _given_arguments(self.plain)
-            return _fedavgm_for(self.plain)(**arguments, server_momentum=entrant.server_momentum)
-        if entrant.mixing:
-            name, arguments = call_of(self.facts, entrant, self._num_nodes)
+            return _fedavgm_for(self.plain)(**arguments, server_momentum=candidate.server_momentum)
+        if candidate.mixing:
+            name, arguments = call_of(self.facts, candidate, self._num_nodes)
             arguments |= self._kept
-            if entrant.mixing.evaluates_at_end:
+            if candidate.mixing.evaluates_at_end:
                 arguments["evaluate_every"] = num_rounds
             return WRAPPERS[name](strategy=self.plain, **arguments)
-        if not entrant.is_converted:
+        if not candidate.is_converted:
             return self.plain
         if planner := self._planner:
             if planner._own_search():
@@ -125,7 +128,7 @@ class Project:
                 )
             periods = _fixed_periods(planner, self.facts, self._num_nodes)
             planner.settings = replace(planner.settings, **periods, **_NO_RECORDS)
-            planner._gossip_draws_seed = False  # all entrants get the same nodes
+            planner._gossip_draws_seed = False  # all candidates get the same nodes
             return planner if self._is_stand_in else adapt(planner, self.plain)
         options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
         return serverless(self.plain, topology=self._topology, **options)
@@ -136,15 +139,15 @@ class Project:
         minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
         num_active, can_sample, optimizer = self._num_nodes, False, None
         try:
-            traits = StrategyInfo.of(strategy, Setting())
-            if not traits.selects:  # otherwise Flower's fraction and minimum may not apply
-                num_active = min(self._num_nodes, traits.num_trained(self._num_nodes))
+            info = StrategyInfo.of(strategy, Setting())
+            if not info.selects:  # otherwise Flower's fraction and minimum may not apply
+                num_active = min(self._num_nodes, info.num_trained(self._num_nodes))
             # Central differential privacy has its noise set for a number of nodes.
-            can_sample = not traits.selects and not is_central_dp(self.plain)
-            optimizer = server_optimizer(traits)
+            can_sample = not info.selects and not is_central_dp(self.plain)
+            optimizer = server_optimizer(info)
         except PlanError:  # it needs a server, which the trial of serverless reports
             converted = None
-        kept = {k: v for k, v in self._kept.items() if isinstance(v, str | int | float)}
+        scalar_options = {k: v for k, v in self._kept.items() if isinstance(v, str | int | float)}
         can_add_momentum = _is_plain_fedavg(self.plain)
         return StrategyFacts(
             name=type(strategy).__name__,
@@ -152,12 +155,12 @@ class Project:
             is_old=is_old,
             num_rounds=int(num_rounds),
             num_active=int(num_active),
-            minimums={name: one for name, one in minimums.items() if type(one) is int},
+            minimums={name: value for name, value in minimums.items() if type(value) is int},
             can_sample=can_sample,
             can_add_momentum=can_add_momentum,
             has_optimizer=optimizer is not None,
             is_adaptive=isinstance(optimizer, FedAdagrad),
-            kept=kept | ({"secure": True} if is_central_dp(self.plain) else {}),
+            kept=scalar_options | ({"secure": True} if is_central_dp(self.plain) else {}),
             stand_in_code=[
                 f"{name}={self._options[name]!r}"
                 for name in _SHARED_ARGUMENTS
@@ -171,15 +174,15 @@ class Project:
         )
 
 
-def _mixing_of(written: Any, num_rounds: int) -> Mixing:
-    """Return the momentum and the evaluations of the project's line, or of the one it would get."""
-    if with_server(written) is not written:
-        written = written._new_run(Setting())
-    if not isinstance(written, Decentralized):
+def _mixing_of(original: Any, num_rounds: int) -> Mixing:
+    """Return the momentum and the evaluations of the project's strategy, once it is converted."""
+    if with_server(original) is not original:
+        original = original._new_run(Setting())
+    if not isinstance(original, Decentralized):
         return PLAIN
     return Mixing(
-        momentum=getattr(written.settings.method, "beta", 0.0),
-        keeps_evaluations=written._evaluate_every(num_rounds) == 1,
+        momentum=getattr(original.settings.method, "beta", 0.0),
+        keeps_evaluations=original._evaluate_every(num_rounds) == 1,
     )
 
 
@@ -195,9 +198,9 @@ def _fixed_periods(planner: Decentralized, facts: StrategyFacts, num_nodes: int)
     }
 
 
-def _stand_in(written: Decentralized, num_nodes: int, is_old: bool) -> Any:
-    settings = written.settings
-    active = getattr(written, "num_active", None)
+def _stand_in(original: Decentralized, num_nodes: int, is_old: bool) -> Any:
+    settings = original.settings
+    active = getattr(original, "num_active", None)
     share = fraction_for(min(active, num_nodes), num_nodes) if isinstance(active, int) else 1.0
     if is_old:
         return old.FedAvg(fraction_fit=share, fraction_evaluate=settings.fraction_evaluate)

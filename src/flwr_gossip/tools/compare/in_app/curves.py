@@ -1,4 +1,7 @@
-"""Gives the evaluations of a trial their simulated times, and puts them into its run folder."""
+"""Builds the learning curve of a ``compare`` trial: its evaluations over simulated time.
+
+For the report, this curve replaces the app's own evaluations in the trial's run folder.
+"""
 
 from __future__ import annotations
 
@@ -46,14 +49,14 @@ def curve_of(
 def _reads_means(run: Run, model_bytes: int) -> bool:
     """Return whether the server got each mean; otherwise only the last round moves one more."""
     totals = [through or 0 for row in run.segments for _, through in row._traffic.values()]
-    per_round = [after - before for before, after in pairwise(totals)]
+    per_round = [end - start for start, end in pairwise(totals)]
     return len(per_round) > 1 and per_round[-1] - per_round[-2] < model_bytes / 2
 
 
 def _upload_s(run: Run, round: int, network: Network, model_bytes: int) -> float:
     """Return the time in which a node of a round sends the mean to the server."""
-    calm = replace(network, availability=None, loss_probability=0.0)
-    clock = TransferClock(calm, run.config.num_nodes, lambda _: None)
+    reliable = replace(network, availability=None, loss_probability=0.0)
+    clock = TransferClock(reliable, run.config.num_nodes, lambda _: None)
     holders = set(run.config.plan.active(round)) - {VACANT}
     collect(clock, sorted(holders) or [0], model_bytes, round)
     return clock.now
@@ -64,10 +67,10 @@ def replace_evaluations(run: Run, curve: list[Point]) -> None:
     file = run.folder / METRICS
     lines = file.read_bytes().splitlines(keepends=True)
     replaced = EvaluationRow | ServerEvaluationRow
-    *rows, end = (one for one in lines if not isinstance(parse_row(one, str(file)), replaced))
-    real = {row.round: row.seconds for row in run.rounds}
+    *rows, end = (line for line in lines if not isinstance(parse_row(line, str(file)), replaced))
+    wall_s = {row.round: row.seconds for row in run.rounds}
     evaluations = [
-        ServerEvaluationRow(one.round, real.get(one.round, 0.0), one.metrics, one.seconds)
-        for one in curve
+        ServerEvaluationRow(point.round, wall_s.get(point.round, 0.0), point.metrics, point.seconds)
+        for point in curve
     ]
     write_atomic(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)

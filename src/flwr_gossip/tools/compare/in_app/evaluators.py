@@ -1,4 +1,4 @@
-"""Evaluates a model with the app's own code, in the same way for all entrants.
+"""Evaluates models with the app's own code, in the same way for all strategies of ``compare``.
 
 The server's evaluation is used if the app has one. Otherwise a fixed panel of nodes evaluates,
 weighted by examples. The app's own evaluations at the nodes would not do: each strategy samples
@@ -33,7 +33,7 @@ PANEL_SIZE = 24
 
 Metrics = dict[str, float]
 Ask = Callable[[int, RecordDict], Message]
-"""Has a node, by its index, evaluate; returns its reply."""
+"""Asks the node with this index to evaluate, and returns its reply."""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Evaluator:
 
 @dataclass(frozen=True)
 class Evaluators:
-    """The evaluations that an app has. ``arguments`` are those of the message API's ``start``."""
+    """The evaluations that an app has. ``arguments`` come from the message API's ``start``."""
 
     strategy: Any
     is_old: bool
@@ -65,8 +65,10 @@ class Evaluators:
 
     def _at_server(self, round: int, model: Model) -> Metrics:
         if self.is_old:
-            found = self.strategy.evaluate(round, old.ndarrays_to_parameters([*model.values()]))
-            return {} if found is None else _numbers(old_evaluation(*found))
+            evaluation = self.strategy.evaluate(
+                round, old.ndarrays_to_parameters([*model.values()])
+            )
+            return {} if evaluation is None else _numbers(old_evaluation(*evaluation))
         function = self.arguments.get("evaluate_fn")
         if function is None or not takes_flowers_arguments(function):
             return {}
@@ -76,16 +78,16 @@ class Evaluators:
         panel = np.linspace(0, self.num_nodes - 1, min(PANEL_SIZE, self.num_nodes)).round()
         # Code at the nodes may count on rounds from 1.
         replies = [self.ask(int(node), self._request(max(1, round), model)) for node in panel]
-        found = [_metrics_in(reply) for reply in replies]
-        measured = [one for one in found if not isinstance(one, str)]
+        outcomes = [_metrics_in(reply) for reply in replies]
+        measured = [outcome for outcome in outcomes if not isinstance(outcome, str)]
         if not measured:
             raise PlanError(
                 "the app has no evaluation to compare models by: the server has none, and at the "
-                f"nodes it fails with: {found[0]} Give the strategy an evaluate_fn."
+                f"nodes it fails with: {outcomes[0]} Give the strategy an evaluate_fn."
             )
         key = getattr(unwrapped(self.strategy), "weighted_by_key", "num-examples")
         means = aggregate(measured, key)
-        names = dict.fromkeys(name for one in measured for name in one if name != key)
+        names = dict.fromkeys(name for metrics in measured for name in metrics if name != key)
         return _numbers({name: means.get(f"{name}-weighted", means.get(name)) for name in names})
 
     def _request(self, round: int, model: Model) -> RecordDict:

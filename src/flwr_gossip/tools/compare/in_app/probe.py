@@ -1,4 +1,4 @@
-"""Observes the mean model after each round, without a cost on the simulated clock.
+"""A client mod that records each round's mean model for ``compare``, at no simulated cost.
 
 The models from which round t + 1 starts are those after round t. Their mean is the server's model,
 or the one that a run without a server would collect if it ended there. With overlap, the nodes
@@ -25,7 +25,7 @@ from flwr_gossip.tools.compare.values import Work
 
 @dataclass
 class _Sum:
-    """A weighted sum of models. Arrays that are no floats are those of the first model."""
+    """A weighted sum of models. Non-float arrays are taken from the first model."""
 
     arrays: dict[str, np.ndarray] = field(default_factory=dict)
     first: Model = field(default_factory=dict)
@@ -63,10 +63,10 @@ class _Updates:
     _round_squares: float = 0.0
     _count: int = 0
 
-    def add(self, before: Model, after: Model) -> None:
-        if [one.shape for one in before.values()] != [one.shape for one in after.values()]:
+    def add(self, initial: Model, trained: Model) -> None:
+        if [a.shape for a in initial.values()] != [a.shape for a in trained.values()]:
             return
-        pairs = zip(before.values(), after.values(), strict=True)
+        pairs = zip(initial.values(), trained.values(), strict=True)
         parts = [np.subtract(new, old).ravel() for old, new in pairs if old.dtype.kind == "f"]
         update = np.concatenate([np.zeros(0, np.float32), *parts])
         if self._total is None:
@@ -92,7 +92,7 @@ class _Updates:
 
 
 class _Call(NamedTuple):
-    """A training: its round if the message tells it, its records, and its reply's."""
+    """A call of the train function. ``round`` is None if the message does not name it."""
 
     node_id: int
     round: int | None
@@ -122,7 +122,7 @@ class Probe:
     def begin(
         self, arrays_key: str, examples_key: str, is_weighted: bool, measures_updates: bool
     ) -> None:
-        """Take the keys of the strategy, and whether its mean is weighted by examples."""
+        """Set the strategy's record keys, and whether its mean is weighted by examples."""
         self._arrays_key = arrays_key
         self._examples_key = examples_key
         self._is_weighted = is_weighted
@@ -133,17 +133,17 @@ class Probe:
     ) -> Message:
         """Pass a message on, and keep its arrays for :meth:`add_calls` if it is for a training."""
         is_training = msg.metadata.message_type.partition(".")[0] == MessageType.TRAIN
-        given = _models_in(msg.content) if is_training and msg.has_content() else {}
-        if not given:
+        received = _models_in(msg.content) if is_training and msg.has_content() else {}
+        if not received:
             return call_next(msg, ctxt)
         round = _round_of(msg)
-        began = perf_counter()
+        started_at = perf_counter()
         reply = call_next(msg, ctxt)
-        seconds = perf_counter() - began
+        seconds = perf_counter() - started_at
         if isinstance(reply, Message) and reply.has_content():
             returned, metrics = _models_in(reply.content), metrics_of(reply.content)
             with self._lock:
-                self._new.append(_Call(ctxt.node_id, round, given, returned, metrics, seconds))
+                self._new.append(_Call(ctxt.node_id, round, received, returned, metrics, seconds))
         return reply
 
     def add_calls(self) -> None:
@@ -170,7 +170,7 @@ class Probe:
         return means
 
     def work(self) -> Work | None:
-        """Return the trainings so far; None if there was none."""
+        """Return the measurements of the local updates so far; None if there was none."""
         if not self._calls:
             return None
         calls = [self._calls[node] for node in sorted(self._calls)]
@@ -183,25 +183,25 @@ class Probe:
         )
 
     def _add(self, call: _Call) -> None:
-        before = self._model_among(call.given)
-        if not before:
+        initial = self._model_among(call.given)
+        if not initial:
             self._unclear = list(call.given)
             return
         round = call.round
-        if round is None:  # a strategy of the project need not tell it
+        if round is None:  # a custom strategy need not send it
             round = self._round + (not self._is_open)
         if round != self._round:
             self._end_round()
         self._round, self._is_open = round, True
         self.local_updates[round] += 1
-        found = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
-        examples = float(found) if isinstance(found, int | float) and found >= 0 else 1.0
-        self._sum.add(before, examples if self._is_weighted else 1.0)
+        reported = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
+        examples = float(reported) if isinstance(reported, int | float) and reported >= 0 else 1.0
+        self._sum.add(initial, examples if self._is_weighted else 1.0)
         self._calls[call.node_id] = examples, call.seconds
-        after = self._model_among(call.returned) or before
-        self._sizes = num_bytes(after), sum(array.size for array in after.values())
+        trained = self._model_among(call.returned) or initial
+        self._sizes = num_bytes(trained), sum(array.size for array in trained.values())
         if self._measures_updates:
-            self._updates.add(before, after)
+            self._updates.add(initial, trained)
 
     def _model_among(self, records: dict[str, Model]) -> Model:
         if len(records) == 1:
@@ -218,7 +218,7 @@ class Probe:
 def _models_in(content: RecordDict) -> dict[str, Model]:
     """Return the arrays of each record that has any; {} if they are not numpy's."""
     try:
-        return {name: from_record(one) for name, one in content.array_records.items() if one}
+        return {name: from_record(r) for name, r in content.array_records.items() if r}
     except (TypeError, ValueError):
         return {}
 
@@ -229,6 +229,6 @@ def _shapes(model: Model) -> dict[str, tuple[int, ...]]:
 
 def _round_of(msg: Message) -> int | None:
     for config in msg.content.config_records.values():
-        if isinstance(told := config.get("server-round"), int):
-            return told
+        if isinstance(round := config.get("server-round"), int):
+            return round
     return int(msg.metadata.group_id) if msg.metadata.group_id.isdecimal() else None

@@ -1,4 +1,7 @@
-"""Catches the call with which an app starts its training, in either of Flower's APIs."""
+"""Patches both of Flower's APIs to intercept the call with which an app starts its training.
+
+A trial of ``flwr-gossip compare`` then repeats that call with the strategy that it tests.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from flwr_gossip.strategies.bridge.message_api import MessageApiStrategy, start_
 from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 from flwr_gossip.strategies.strategy import Decentralized
 
-_FLOWERS = [*signature(Strategy.start).parameters][1:]
+_START_PARAMETERS = [*signature(Strategy.start).parameters][1:]
 _DEFAULT_ROUNDS = signature(Strategy.start).parameters["num_rounds"].default
 
 
@@ -65,10 +68,10 @@ def taking_over(take: Take) -> Iterator[None]:
             return catch
 
         classes: list[type[Any]] = [Strategy, MessageApiStrategy]
-        for one in classes:  # grows meanwhile
-            classes += [sub for sub in one.__subclasses__() if sub not in classes]
-            if "start" in vars(one):
-                patches.enter_context(patch.object(one, "start", catching(_message_api)))
+        for base in classes:  # grows meanwhile
+            classes += [sub for sub in base.__subclasses__() if sub not in classes]
+            if "start" in vars(base):
+                patches.enter_context(patch.object(base, "start", catching(_message_api)))
         try:
             start_grid, workflow = old.start_grid, old.DefaultWorkflow
         except FlowerVersionError:  # then no app can use the old API either
@@ -92,43 +95,45 @@ def _message_api(strategy: Any, /, *args: Any, **kwargs: Any) -> Start:
         args = ()
         inner = FedAvg()
     # These are for monitoring, and a strategy with a server may not take them.
-    own = signature(inner.start).parameters
-    kwargs = {k: v for k, v in kwargs.items() if k in own or k not in ("on_round", "should_stop")}
+    parameters = signature(inner.start).parameters
+    kwargs = {
+        k: v for k, v in kwargs.items() if k in parameters or k not in ("on_round", "should_stop")
+    }
     arguments = start_arguments(inner, args, kwargs)
     run = partial(_start, inner, args, kwargs)
     return Start(strategy, arguments.get("num_rounds", _DEFAULT_ROUNDS), run, arguments, False)
 
 
 def _start(
-    project: Strategy,
+    app_strategy: Strategy,
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
     strategy: Any,
     num_rounds: int | None,
     timeout: float | None,
 ) -> object:
-    parameters = signature(project.start).parameters.values()
-    named = [one.name for one in parameters if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
-    places = [*named, *_FLOWERS[len(named) :]][: len(args)]
-    takes_any = any(one.kind is Parameter.VAR_KEYWORD for one in parameters)
+    parameters = signature(app_strategy.start).parameters.values()
+    named = [p.name for p in parameters if p.kind is Parameter.POSITIONAL_OR_KEYWORD]
+    positional = [*named, *_START_PARAMETERS[len(named) :]][: len(args)]
+    takes_any = any(p.kind is Parameter.VAR_KEYWORD for p in parameters)
     in_order = list(args)
     by_name = dict(kwargs)
     for name, value in (("num_rounds", num_rounds), ("timeout", timeout)):
         if value is None:
             continue
-        if name in places:
-            in_order[places.index(name)] = value
-        elif takes_any or any(one.name == name for one in parameters):
+        if name in positional:
+            in_order[positional.index(name)] = value
+        elif takes_any or any(p.name == name for p in parameters):
             by_name[name] = value
         elif name == "timeout":  # with its own number of rounds, it can still take part
-            raise PlanError(f"{type(project).__name__}.start has no argument timeout.")
+            raise PlanError(f"{type(app_strategy).__name__}.start has no argument timeout.")
     return strategy.start(*in_order, **by_name)
 
 
-def _server(start_grid: Callable[..., Any], /, **given: Any) -> Start:
-    server = given.get("server")
-    config = given.get("config") or old.ServerConfig()
-    own = server.strategy if server else given.get("strategy") or old.FedAvg()
+def _server(start_grid: Callable[..., Any], /, **kwargs: Any) -> Start:
+    server = kwargs.get("server")
+    config = kwargs.get("config") or old.ServerConfig()
+    app_strategy = server.strategy if server else kwargs.get("strategy") or old.FedAvg()
 
     def run(strategy: Any, num_rounds: int | None, timeout: float | None) -> object:
         changed = {"config": _config(config, num_rounds, timeout)}
@@ -136,9 +141,9 @@ def _server(start_grid: Callable[..., Any], /, **given: Any) -> Start:
             server.set_strategy(strategy)
         else:
             changed["strategy"] = strategy
-        return start_grid(**given | changed)
+        return start_grid(**kwargs | changed)
 
-    return Start(own, config.num_rounds, run)
+    return Start(app_strategy, config.num_rounds, run)
 
 
 def _workflow(workflow: Any, /, grid: Any, context: Any) -> Start:
@@ -152,7 +157,7 @@ def _workflow(workflow: Any, /, grid: Any, context: Any) -> Start:
     return Start(context.strategy, context.config.num_rounds, run)
 
 
-def _config(own: Any, num_rounds: int | None, timeout: float | None) -> Any:
+def _config(config: Any, num_rounds: int | None, timeout: float | None) -> Any:
     return old.ServerConfig(
-        num_rounds=num_rounds or own.num_rounds, round_timeout=timeout or own.round_timeout
+        num_rounds=num_rounds or config.num_rounds, round_timeout=timeout or config.round_timeout
     )

@@ -1,4 +1,7 @@
-"""Runs one trial in this process, which must not be used for anything else afterwards."""
+"""Runs one trial of ``flwr-gossip compare``: simulates the app with a candidate strategy.
+
+It evaluates the mean models, and stops at the goal. The process must not be reused afterwards.
+"""
 
 from __future__ import annotations
 
@@ -113,11 +116,11 @@ def run_trial(
     for name, generator in global_generators().items():
         (generator.manual_seed if name == "torch" else generator.seed)(trial.seed)
     app = load_flower_app(Path(), trial.setup.run_config)
-    plain = with_first_mods(app.client, [], without=gossip_mod)
+    client_app = with_first_mods(app.client, [], without=gossip_mod)
     probe = Probe()
     mods: list[Mod] = [probe] if trial.entrant.has_server else [gossip_mod, probe]
     grid = _WatchedGrid(
-        with_first_mods(plain, mods),
+        with_first_mods(client_app, mods),
         trial.setup.nodes,
         run_config=app.config,
         node_config=node_config,
@@ -125,7 +128,7 @@ def run_trial(
         network=network,
         max_seconds=trial.max_seconds,
     )
-    ask = partial(grid.evaluate_aside, plain)
+    ask = partial(grid.evaluate_aside, client_app)
 
     def take(start: Start) -> NoReturn:
         project = Project(start, grid.num_nodes)
@@ -145,7 +148,7 @@ def run_trial(
 
 
 class _JudgedRun:
-    """Evaluates the models of a run as they come, and ends the run once it has arrived."""
+    """Evaluates the models of a run as they come, and ends the run once it reaches the goal."""
 
     def __init__(
         self, trial: Trial, folder: Path, grid: _WatchedGrid, probe: Probe, evaluators: Evaluators
@@ -165,14 +168,14 @@ class _JudgedRun:
         self._error: Exception | None = None
 
     def run(self, project: Project, start: Start, network: Network) -> TrialResult:
-        """Train as the entrant does, and return the result."""
+        """Train with the trial's candidate, and return the result."""
         trial = self._trial
-        entrant = structs.replace(trial.entrant, least=trial.entrant.least or trial.setup.least)
-        strategy = project.strategy_for(entrant, trial.num_rounds or start.num_rounds)
-        plain = unwrapped(project.plain)
+        candidate = structs.replace(trial.entrant, least=trial.entrant.least or trial.setup.least)
+        strategy = project.strategy_for(candidate, trial.num_rounds or start.num_rounds)
+        inner = unwrapped(project.plain)
         self._probe.begin(
-            arrays_key=getattr(plain, "arrayrecord_key", "arrays"),
-            examples_key=getattr(plain, "weighted_by_key", "num-examples"),
+            arrays_key=getattr(inner, "arrayrecord_key", "arrays"),
+            examples_key=getattr(inner, "weighted_by_key", "num-examples"),
             is_weighted=not _has_equal_weights(strategy),
             measures_updates=trial.goal is None,
         )
@@ -247,13 +250,13 @@ class _JudgedRun:
         goal = self._trial.goal
         if goal is None:
             return False
-        first, before = (self._metrics.get(one, {}).get(goal.metric) for one in (0, round - 1))
-        if first is None or before is None or first == goal.value:
+        first, previous = (self._metrics.get(r, {}).get(goal.metric) for r in (0, round - 1))
+        if first is None or previous is None or first == goal.value:
             return False
-        return (before - first) / (goal.value - first) < _EARLY
+        return (previous - first) / (goal.value - first) < _EARLY
 
     def _evaluate(self, evaluator: Evaluator, round: int, model: Model) -> None:
-        """Evaluate a model; if it has arrived, also the one before, if that was put off."""
+        """Evaluate a model; if it meets the goal, also the previous model, if that was skipped."""
         self._metrics[round] = evaluator.evaluate(round, model)
         goal, put_off = self._trial.goal, self._put_off
         self._put_off = None
@@ -292,8 +295,8 @@ def _has_equal_weights(strategy: Any) -> bool:
 
 def _check_together(run: Run, round: int) -> None:
     """Raise ``PlanError`` if the model of a round is not the work of several devices."""
-    [reading] = read_all([run.folder])
-    if reason := how_isolated(reading, round):
+    [run_data] = read_all([run.folder])
+    if reason := how_isolated(run_data, round):
         raise PlanError(f"{reason}.")
 
 
