@@ -46,7 +46,7 @@ class EndedRounds:
     replies: Mapping[int, Message]
     """Node -> its latest interim reply."""
     bytes_fetched: dict[int, int]
-    """Round -> all nodes' bytes in this segment up to that round. Some nodes may be further on."""
+    """Round -> the total in this segment up to that round. Some nodes may be further on."""
     model_bytes: int = 0
     """The size of the largest model that a node has published in this segment."""
     sums: Mapping[int, Mapping[int, SumReport]] = field(default_factory=dict)
@@ -166,8 +166,10 @@ class Interims:
                 *report.secure_sums,
                 *(t + 1 for t in report.evaluations.evaluated),
             ]
+        # If the reply has further rounds, keep the node, so that they do not end without its
+        # metrics.
         if max(rounds, default=0) <= self._reached.get(node, 0):
-            self._reached.pop(node, None)  # otherwise later rounds need its reply's metrics
+            self._reached.pop(node, None)
         if rounds and len(self._rounds) > 1:
             self._note_progress(max(rounds))
 

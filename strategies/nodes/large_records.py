@@ -1,7 +1,7 @@
 """Warns if the nodes' replies carry records so large that they may contain a model.
 
-Only a reply's arrays are exchanged between peers. Metrics and other records go to the server, so a
-model in them would defeat decentralized training. The ServerApp checks the answers to its orders.
+A reply's arrays go to the peers, but its metrics and other records go to the server, so a model in
+them would defeat decentralized training. The ServerApp checks the answers to its orders.
 """
 
 from __future__ import annotations

@@ -14,7 +14,10 @@ from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.reachability import hard_to_reach
 
 _RELAYED_SPEED = 0.6
-"""The cap on the relative speed of a node whose models pass a relay, since they share one link."""
+"""The cap on the relative speed of a node whose models pass a relay.
+
+All relayed models share the relay's link, so such a node should reduce fewer parts.
+"""
 
 
 @dataclass(slots=True)
@@ -70,7 +73,7 @@ class LinkSpeeds:
         return min(filter(None, rates), default=None)
 
     def speeds(self) -> dict[int, float]:
-        """Return node -> bandwidth relative to the median, for outliers and heavy relay users."""
+        """Return node -> speed relative to the median, for outliers and the main relay users."""
         outliers = speeds.unusual(self._rates)
         pairs = {
             (reader, holder): 1 for reader, holders in self._relayed.items() for holder in holders

@@ -34,7 +34,7 @@ class PauseWatch:
     roster: Roster
     leases: Leases
     has_turns: bool
-    """True if the plan has idle nodes, so that the nodes take turns."""
+    """True if the plan has idle nodes that take turns, and the run is not server-directed."""
     _events: dict[int, Event] = field(default_factory=dict)  # of the nodes that pause now
     _paused_at: float = 0.0
     _key: object = field(default_factory=object)

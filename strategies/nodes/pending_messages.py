@@ -132,9 +132,8 @@ class PendingMessages:
         channel = self.channel
         with announced_replies(channel.grid) as announced:
             pulled = channel.pull_messages(pending_ids)
-        self._interim += channel.take_interim(
-            pending_ids
-        )  # afterwards, so that none is left behind
+        # Take the interim reports after the replies, so that none is left behind.
+        self._interim += channel.take_interim(pending_ids)
         replies = []
         for reply in pulled:
             message = self.messages.pop(reply.metadata.reply_to_message_id, None)

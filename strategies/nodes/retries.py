@@ -72,7 +72,7 @@ class Retries:
     segments never follow each other, or a run with unreliable nodes would mostly wait for orders.
     """
     _is_stalled: bool = False  # no node has completed the latest round
-    _invalid: set[int] = field(default_factory=set)  # nodes whose last failure: invalid model
+    _invalid: set[int] = field(default_factory=set)  # nodes that last failed with an invalid model
     _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
     _logged: dict[int, int] = field(default_factory=dict)  # node -> logged end of its pause
 

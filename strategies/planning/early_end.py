@@ -25,9 +25,9 @@ class EarlyEnd:
     """The attempts to end one segment."""
 
     shorten: Callable[[Sequence[WorkRequest]], int | None]
-    """Has the peers end the segment of these requests, and returns the new last round, if any."""
+    """Asks the peers to end the segment of these requests; returns the new last round, if any."""
     is_calm: Callable[[], bool] | None
-    """Returns whether all live nodes are in contact and unpaused. None without leases."""
+    """Returns whether all live nodes are in contact and unpaused. Only leases can show that."""
     _next_at: float = -math.inf
     _failures: int = 0
 

@@ -1,6 +1,6 @@
 """Plans federated evaluation at the ServerApp: which nodes evaluate which models, and when.
 
-In Teleportation, most nodes are idle at an evaluation, so their metrics are cached. In its last
+In Teleportation, some nodes are idle at an evaluation, so their metrics are cached. In its last
 active round before an evaluation, a node evaluates the mixed model from which it started. It does
 so after its training, so that nobody waits; with ``private`` layers, it does so before. The
 ``server-round`` in the config is the round of that model, and 0 for the initial one.
@@ -83,7 +83,8 @@ class Evaluators:
         slots = slots or range(plan.num_slots)
         active = plan.active(round)
         if plan.is_known_ahead and not plan._averages(round):
-            active = plan._scheduled(round)  # a skipped node has the mean of its neighbours
+            # A node that the user's code has excluded has the mean of its neighbours.
+            active = plan._scheduled(round)
         if plan.topology._gossip_window_s:
             return {slot: slot for slot in slots if active[slot] in self.roster.live}
         occupied = [slot for slot in slots if active[slot] != VACANT] or slots
@@ -117,7 +118,11 @@ class Evaluators:
 
 
 class Evaluations:
-    """Schedules the evaluations within a segment, and the sketches for the consensus distance."""
+    """Schedules the evaluations within a segment, and the sketches for the consensus distance.
+
+    ``enabled`` is False if the settings or the ClientApp rule out evaluation. ``idle`` has the
+    evaluations of idle nodes, if the metrics include them.
+    """
 
     def __init__(
         self, evaluators: Evaluators, idle: IdleNodes | None, asks_for_sketches: bool

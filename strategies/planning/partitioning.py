@@ -41,7 +41,7 @@ def next_cutting(
         set(r.model.omitted) for r in reports if last in r.rounds and r.model.published[0]
     ]:
         cutting = _without(cutting, spec, set.intersection(*omitted_sets))
-        # Once an array has been sent, it never counts as omitted again, which keeps changes rare.
+        # Once any cutting has omitted arrays, their set can only shrink, which keeps changes rare.
         has_omitted = any(c.omitted for c in cuttings.values())
         if has_omitted and not cutting.omitted <= latest.omitted:
             omitted_before = {spec.signature[index].name for index in latest.omitted}

@@ -177,7 +177,7 @@ class SegmentScheduler:
         return self._pause_s + rounds * round_s
 
     def _stands(self, policy: Policy) -> bool:
-        """Return whether orders have spare rounds; half an order must last a normal segment."""
+        """Return whether orders have spare rounds; half of one must cover a normal segment."""
         is_free = policy.length is None and not policy.by_round
         return policy.stands and is_free and self._longest_s >= 2 * self._target_s
 
