@@ -111,7 +111,10 @@ class SharedPeer(Runtime):
         )
 
     def has_stored_models(self, timeout_s: float) -> bool:
-        """Return whether no write has failed since the last call. This peer ends with the run."""
+        """Return whether the peer has written all models to disk since the last call.
+
+        Unlike a site's peer, it ends with the run, so a resumed run finds only its files.
+        """
         previous = self._failed_writes
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
         return self._failed_writes <= previous

@@ -1,7 +1,8 @@
 """Derives a round's compute and transfer costs on a simulated network from the clients' reports.
 
-A :class:`.Cost` has the bytes to send and an *amount* of training, which the clocks multiply by the
-device's time per unit (``compute_per``).
+A :class:`.Cost` has the bytes to send and an *amount* of training: calls, examples or measured
+seconds, as the network's ``compute_per`` says. The clocks multiply it by the device's time per
+unit.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ class RoundCosts:
     def guess(self) -> Cost:
         """Return the cost to expect before any training.
 
-        Unless the time is per call, the guess is zero, so all nodes that might finish are asked to
-        train.
+        Unless the time is per call, the guessed training time is zero, so all nodes that might
+        finish are asked to train.
         """
         coded = coded_bytes(self._initial, self._codec.quantizer, self._spec.initial.roles)
         return Cost(float(self._compute_per == "call"), coded, 0, self._spec.model_bytes)

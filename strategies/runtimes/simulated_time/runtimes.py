@@ -115,7 +115,7 @@ class PlannedNetwork(SimulatedNetwork):
         return {node: {"arrived": arrived} for node, arrived in arrivals.items()}
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
-        """Return the missing and stale models that this round's nodes report."""
+        """Return the models that are missing or stale for this round's nodes."""
         return self.time.start_round(order.first)
 
     def timings(self, answers: Answers) -> dict[int, tuple[float | None, float | None]]:

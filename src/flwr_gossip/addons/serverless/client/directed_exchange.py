@@ -133,7 +133,8 @@ class DirectedExchange:
         extra = {name: array for name, array in mixed.model.items() if name not in main}
         id = ModelId(round, number, self.peer_client.context.node, Kind.ORDERED)
         if self.options.secure and not (mixed.is_average or self.model_order.upload):
-            # A fallback must not pass for the mean: its readers could then join no secure sum.
+            # No model has arrived, so `mixed` is a fallback. It must not pass for the mean: a
+            # secure sum needs all nodes to train the same model, so its readers would be left out.
             notice = ModelMetadata(failure="it has not got the mean itself")
             self.peer_client.publish(id, notice.attached_to({}, ()), (), keep=True)
             return

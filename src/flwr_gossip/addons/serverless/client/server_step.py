@@ -139,7 +139,8 @@ class ServerStep:
     def _stepped(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
         """Return the state after the step towards the averaged ``weights``.
 
-        The findings name presumed variances that the step has made negative, as Flower's would.
+        The findings name the arrays that may be variances and that the step has made negative, as
+        Flower's step would too.
         """
         roles, keys = self.roles, self.optimizer.own
         new_state = {key: dict(state[key]) for key in keys}

@@ -55,7 +55,7 @@ _BY_EXAMPLES = "wait_for cannot tell the weight of a node without a reply: leave
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """The messages of one cohort: each goes to a different node, and all have the same model."""
+    """The messages of one order: each goes to a different node, and all have the same model."""
 
     model: ModelRef
     places: dict[int, int]
@@ -69,7 +69,7 @@ class _Batch:
 
 
 class DirectedRounds(Rounds):
-    """Runs each batch of train or evaluate messages; ``initial`` is the initial model's content."""
+    """Runs a strategy's train and evaluate messages; ``initial`` is the initial model's content."""
 
     def __init__(
         self, strategy: ProjectStrategy, loop: SegmentLoop, refusals: Refusals, initial: Any
@@ -268,7 +268,7 @@ class DirectedRounds(Rounds):
 
         In Flower, a ClientApp's crash costs only one reply, since each message starts a new
         ClientApp. So the order waits for its absent recipients. It also waits for an absent node
-        whose peer has the only copy of a model.
+        whose peer has the only copy of a model, which the others must fetch from there.
         """
         run = self._run
         nodes = {run.roster.node_of(message.node_id) for message in sent}
@@ -317,7 +317,7 @@ class DirectedRounds(Rounds):
             comment_on_codec(name, run.spec.settings, may_be_adaptive=True, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:
-        """Refuse unless training continues from the optimizer's single step, with its moments."""
+        """Refuse unless the nodes train the result of one optimizer step, and get its moments."""
         stepped, self._stepped = self._stepped, []
         is_followed = len(sent) == 1 and stepped in ([], list(sent))
         if not (is_followed and all(map(self._store.is_at_nodes, sent))):

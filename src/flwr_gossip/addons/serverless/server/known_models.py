@@ -40,7 +40,7 @@ class KnownModels:
         self._initial = self._new_initial()
 
     def follow_first(self, content: Any) -> None:
-        """Restart from the first model sent for training, if the initial model lacks its arrays.
+        """Restart from the first model sent for training, if it has arrays that the run lacks.
 
         A strategy may send extra arrays with each model, such as control variates. A resumed run
         could not know them, so this needs a run without a checkpoint.

@@ -55,7 +55,10 @@ class MeanChanges:
         return bool(mean.weights) and not mean.stand_ins and mean.round in self._start
 
     def rebuild(self, spec: RunSpec, mean: ModelAtNodes, change: memoryview | None) -> Model | None:
-        """Rebuild the mean from a node's change. None means that the full model is needed."""
+        """Rebuild the mean from a node's change, or return None.
+
+        After an invalid change, this mean has to be sent whole.
+        """
         if change is None or mean.round not in self._start:
             return None
         try:

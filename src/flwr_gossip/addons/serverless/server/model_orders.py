@@ -88,7 +88,8 @@ def order_for(
     if is_concurrent(run):
         receivers = [node for node in nodes if node not in sources]
         parents = passing_tree(sorted(sources), receivers, has_it=not averagers)
-    replicas = {*parents.values(), *averagers} - {VACANT}  # any average may win the vote
+    # All averagers store their averages: if these differ, the ServerApp may pick any of them.
+    replicas = {*parents.values(), *averagers} - {VACANT}
     if trains:
         replicas.update(nodes[:NUM_REPLICAS])
     elif run.runtime.deployed:  # most of them will train this model next

@@ -42,7 +42,7 @@ STEPS_AT_NODES = (
 
 
 def server_optimizer(info: StrategyInfo) -> Algorithm | None:
-    """Return the algorithm that matches the strategy's current hyperparameters, or None."""
+    """Return the strategy's optimizer with its current settings, or None if it only averages."""
     if not info.has_optimizer:
         return None
     strategy, kind = info.strategy, _BY_NAME[info.base.__name__]

@@ -1,8 +1,9 @@
 """Chooses how ``serverless`` runs a user's Flower strategy, and checks the options.
 
 A run is either *server-directed*, with an order for each step that the strategy takes, or
-*planned*: it follows a plan of Gossip or Teleportation, for example with a sparse topology. The
-nodes may also take over the strategy's server optimizer and its central differential privacy.
+*planned*: it follows a plan of Gossip or Teleportation, because the strategy's rounds are known in
+advance or an option such as a sparse topology requires it. The nodes may also take over the
+strategy's server optimizer and its central differential privacy.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ _SPARSE = "base-graph:3"
 
 
 class Serverless(ProjectStrategy):
-    """The decentralized strategy that runs a user's strategy in place of a server.
+    """One run of a user's strategy, which gives the same result as with a server.
 
     Attributes
     ----------
@@ -109,7 +110,7 @@ class Serverless(ProjectStrategy):
         return _is_seeded(self._options)
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return a plan whose nodes the strategy chooses, or a Gossip or Teleportation plan."""
+        """Return a plan whose nodes the strategy chooses, unless they are known in advance."""
         if self._is_ordered():
             slots = min(max(1, self.strategy_info.num_trained(num_nodes)), num_nodes)
             schedule = Chosen(num_nodes, slots)
@@ -271,7 +272,10 @@ def _check_wait_for(
 
 
 def _why_planned(topology: str | Topology, settings: Settings) -> str:
-    """Return the setting that forces a planned run, for messages; "" if there is none."""
+    """Return the setting that forces a planned run, for messages; "" if there is none.
+
+    Apart from a rehearsal, these settings give the nodes other models than the strategy's mean.
+    """
     spec = topology if isinstance(topology, str) else topology.spec
     causes = {
         f"the topology {spec!r}": spec != _COMPLETE,
