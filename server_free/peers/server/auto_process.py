@@ -4,9 +4,9 @@ The peer keeps its key, port and models in its folder, so a new process can repl
 Final models are saved in a separate folder that outlives the peer.
 
 The peer listens on loopback only, and inherits the SuperNode's proxy variables. It exits after an
-idle hour, or an idle day if it has not seen a run end. To stop it sooner, delete the file ``ready``
-in its folder. The node's next message replaces a peer that has exited, or that has another version
-or other proxy variables.
+idle hour, or an idle day if one of its runs is unfinished. To stop it sooner, delete the file
+``ready`` in its folder. The node's next message replaces a peer that has exited, or that has
+another version or other proxy variables.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ IDLE_S = 3600.0
 """Idle time after which the peer exits. Until then, absent nodes can fetch a final model."""
 
 IDLE_IN_RUN_S = 24 * 3600.0
-"""The idle time if the peer has not seen a run end.
+"""The idle time if the peer has a run whose end it has not seen.
 
 A node that Teleportation leaves idle gets no messages, so to its peer the run looks aborted.
 """
@@ -119,7 +119,7 @@ def _delete_abandoned(parent: Path) -> None:
     """Delete the folders of peers that exited more than a week ago."""
     for folder in parent.iterdir():
         with suppress(OSError):
-            # After a power failure, a peer's folder still has the modification time of its start.
+            # Check READY too: after a power failure, the folder's own time is the peer's start.
             unused_s = min(map(_unused_s, [folder, *folder.glob(READY)]))
             if unused_s > MAX_AGE_S and not is_running(folder):
                 delete_folder(folder)

@@ -2,9 +2,9 @@
 
 The relaying peer forwards the reader's request unchanged. So the request's token (:mod:`..auth`)
 still authenticates the reader to the holder, and the holder refuses a replayed request. The answer
-is streamed through one frame at a time, so the relay never has a whole model in memory. A relay
-calls the holder's Peer service and never another relay, so there are no chains and no loops. It
-serves only the pairs of nodes that the ServerApp has assigned to it.
+is streamed frame by frame, so the relay never has a whole model in memory. A relay calls the
+holder's Peer service and never another relay, so there are no chains and no loops. It serves only
+the pairs of nodes that the ServerApp has assigned to it.
 
 This is ``unreachable="forward"``, not the relay server of :mod:`..tunnel`.
 """

@@ -34,7 +34,7 @@ MAX_REQUEST_BYTES = 64 << 10
 BUFFERED_BYTES = 65_535
 """Bytes that gRPC buffers for a request; the least that HTTP/2 allows, since requests are small."""
 MESSAGE_TIMEOUT_S = 10.0
-"""Timeout for a request's message. gRPC counts a request as soon as its headers arrive."""
+"""Timeout for a request's message. Its headers alone already count toward ``MAX_REQUESTS``."""
 MAX_SILENT = 1024
 """Requests whose message has not arrived yet; one more evicts the oldest.
 

@@ -14,8 +14,8 @@ holds the last model, the mixed model and, at one site, the mean.
 
 A round's models are dropped when nobody needs them. A run's last models, and up to four copies of
 its client's ``Context.state``, stay until the peer exits or another run needs the memory. In a
-store they stay permanently if the run has a checkpoint. Otherwise their files are deleted when they
-leave memory, or a week after their last use, when the peer starts or another run begins.
+store they stay permanently if the run has a checkpoint. Otherwise their files are deleted on
+eviction, or a week after their last use, when the peer starts or another run begins.
 ``flwr-gossip run`` has them deleted as soon as it has finished; see :meth:`.Trainings.release`.
 
 Beyond its limit, a peer needs up to 256 MB for files that it reuses, and a buffer for each
@@ -119,7 +119,7 @@ class PeerMemory:
         with self._lock:
             state = self._states.get(training)
             if state is not None and num_slots and training in self._disk.provisional:
-                # These ids from an earlier release's files depend on num_slots. Drop the models
+                # Decoding the ids in an earlier release's files needs num_slots. Drop the models
                 # whose slot is out of range, so that they are read again with the right id.
                 self._disk.provisional.remove(training)
                 state.drop(lambda id: id.slot >= num_slots)
@@ -164,7 +164,7 @@ class PeerMemory:
         """Reserve ``nbytes`` for a model of ``round`` that is being received.
 
         Pass the reservation to :meth:`.Mailbox.put`. Raises ``MailboxFull`` if the model does not
-        fit. With ``is_optional``, it never evicts models that another training needs for a resume.
+        fit. With ``is_optional``, no other training loses models that it needs for a resume.
         """
         with self._lock:
             reservation = self.hold(training, nbytes, round, is_optional=is_optional)

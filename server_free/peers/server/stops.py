@@ -7,8 +7,8 @@ round that no client has begun yet.
 
 A client can save the call by piggybacking the announcement on a publication. In an all-reduce it
 uses the average: the parts of all models have arrived by then, so no node is still training the
-previous round. It uses a half-step model only after a quick round, because a fast node then counts
-as being ahead of a slow one, and a stop may take a round longer.
+previous round. With a half-step model, a fast node would count as being ahead of a slow one, and a
+stop may take a round longer. So a client uses that model only after a quick round.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Stops:
         return progress.begin(request.round)
 
     def obey(self, order: pb.StopRequest) -> pb.StopReply:
-        """Apply a hold or a last round, whose signature the caller has checked. Idempotent."""
+        """Apply a hold or a last round; idempotent. The caller has checked the signature."""
         progress = self._progress(order)
         if order.hold_s and not progress.held_until:
             progress.held_until = time.monotonic() + min(order.hold_s, MAX_HOLD_S)

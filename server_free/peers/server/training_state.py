@@ -75,7 +75,7 @@ class _Entry:
     freed_in: str | None = None  # the segment in which a sum was emptied; "" outside one
 
     def is_freed_for(self, segment: str) -> bool:
-        """Return whether the model is gone for a reader in ``segment``; later ones republish it."""
+        """Return whether the model is gone in ``segment``. A later segment publishes it again."""
         if self.freed_in is None:
             return False
         return not segment or self.freed_in in ("", segment)
@@ -190,16 +190,18 @@ class TrainingState:
     _pinned: dict[ModelId, _Entry] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
     _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
-    _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its last part
+    # Node -> the round of the all-reduce part that it last published or requested here.
+    _in_parts: dict[int, int] = field(default_factory=dict)
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
     _retries_until: float = 0.0  # monotonic time before which no retry window closes
 
     def rekey(self, key: bytes, resumed: int, run_no: int, adopted: int = 0) -> list[ModelId]:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
 
-        Models of rounds after both ``resumed`` and ``adopted`` are dropped, because the new run
-        trains these rounds again. The other models stay readable, and the new run may replace them.
-        The state of clients, readers and missing nodes belongs to the old run and is cleared.
+        The new run may reuse models up to round ``adopted``. Models of rounds after both
+        ``resumed`` and ``adopted`` are dropped, because it trains these rounds again. The other
+        models stay readable, and the new run may replace them. The state of clients, readers and
+        missing nodes belongs to the old run and is cleared.
 
         Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint, since it
         would drop the models that the newest checkpoint needs.
@@ -402,8 +404,9 @@ class TrainingState:
             return NotComing("dropped", "it has freed this message of an average")
         if entry is not None and entry.freed_in is None:
             return Ready(entry.model, state.state(self.missing.reasons(segment)))
-        # Outside a segment, readers wait for clients that only read: for their messages of a secure
-        # sum and, in the last evaluation's sum, also for the final model that they pass on.
+        # Outside a segment, a secure sum waits for clients that only read, so report a failed one
+        # as gone. The same goes for the final model: the last evaluation's sum also waits for the
+        # nodes that pass that model on.
         if id.kind in (Kind.MASKED, Kind.FINAL) and not segment:
             is_reading = id.node in self._only_reading.values()
             if is_reading and id.kind == Kind.MASKED:

@@ -52,7 +52,7 @@ class Tunnels:
     async def diagnose(
         self, training: str, node: int, tickets: Sequence[bytes], direct: bool
     ) -> str | None:
-        """Return why no relay reaches ``node``, or accepts ``tickets`` if given; else None."""
+        """Return why no relay reaches ``node`` (or accepts any given ticket); None if one does."""
         if tickets:
             return await try_relays([Hold(Ticket.decode(ticket)) for ticket in tickets], direct)
         return await self.site.diagnose(training, node)
