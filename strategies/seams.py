@@ -83,7 +83,7 @@ class AddOn:
 
 
 class Supervision(Protocol):
-    """The ServerApp's view of ``flwr-gossip run``, which submits it and resubmits it if it dies."""
+    """The ServerApp's view of the command ``flwr-gossip run``, which resubmits a run that dies."""
 
     def is_stop_requested(self) -> bool:
         """Return whether the user has pressed Ctrl-C at the command."""

@@ -34,8 +34,8 @@ _NEUTRAL = re.compile(
 def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
     """Return the first loss that tells the candidates apart, else the accuracy, else "".
 
-    ``evaluations`` has the metrics of each candidate. If no such metric varies, the first is
-    returned.
+    ``evaluations`` has the metrics of each candidate. If neither a loss nor the accuracy varies,
+    the first of them that exists is returned anyway.
     """
     names = {name for metrics in evaluations for name in metrics}
     options = [name for name in LOSSES if name in names] + best_accuracies(names)[:1]

@@ -96,6 +96,7 @@ class Rule:
     why: str
     only: Option | None = None
     unless: OptionScope | None = None
+    # The template of the message for a rule that applies in a scope.
     in_place: ClassVar[str] = "{option} is {value}, but {place} {why}"
 
     def message(self, option: str, options: ChosenOptions, scopes: tuple[OptionScope, ...]) -> str:

@@ -36,7 +36,10 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     examples: float
 
     def delay(self, round: int) -> int:
-        """Return the rounds that this training missed, or the next one by ``round``, if more."""
+        """Return how many rounds late this update has arrived.
+
+        If the node's next update is already later than that by ``round``, return its delay instead.
+        """
         return max(self.arrived - self.round, round - self.arrived)
 
 

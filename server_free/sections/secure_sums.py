@@ -71,7 +71,7 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     update_bits: Literal[0, 4, 8] = 0
     """The precision of a node's update, if it is compressed."""
     in_turn: bool = False
-    """True in a simulation whose clients run sequentially, cannot wait, and so use no masks."""
+    """True in a simulation without masks, whose sequential clients cannot wait for each other."""
     noise: SharedNoise | None = None
     weighs_trainings: bool = False
     """True if train metrics are weighted by examples, whichever weights the models have."""
@@ -82,7 +82,7 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Unsummed(msgspec.Struct, frozen=True):
-    """A node's data for a sum that the ServerApp computes in a simulation without masks."""
+    """A node's data for a sum that the ServerApp has yet to compute, under ``Secure.in_turn``."""
 
     model: str
     """The digest of the model that the node received."""
@@ -96,10 +96,18 @@ class Unsummed(msgspec.Struct, frozen=True):
     False if the node has changed nothing, so that other nodes may sum from that model again.
     """
     is_unchanged: bool = False
-    """True if the update is zero and has no noise, so it hides no others; see :class:`.Input`."""
+    """True if the update is zero and has no noise, so that it cannot hide other nodes' updates."""
     bounds: dict[str, float] = {}
+    """Array name -> the largest magnitude that this node would quantize, including its weight.
+
+    That is usually its weighted update. The members' bounds add up to the quantization range.
+    """
     limits: dict[str, float] = {}
-    """Per-array values for quantization; see :class:`.StartModel` for both."""
+    """Array name -> the largest mean change at which this node's small numbers survive rounding.
+
+    If the quantization range divided by the total weight exceeds it, the array is listed in
+    ``SumReport.swallowed``. :class:`.StartModel` computes the bounds and the limits.
+    """
 
 
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -111,7 +119,7 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """The reason why this node has no result, or ""."""
     is_refusal: bool = False
-    """True if an earlier sum from the same model, on other conditions, forbids this sum."""
+    """True if an earlier sum from the same model, with other members or settings, forbids this."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Names of values that stay at the node: they are not numbers, or some members lack them."""
     swallowed: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
