@@ -40,7 +40,7 @@ NO_MAJORITY_S = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Headcount:
-    """The result of one node's poll of the other peers. The caller always reaches itself."""
+    """The result of a poll of the peers by one node, the *caller*, which always reaches itself."""
 
     reachable: Nodes
     down: Nodes = frozenset()
@@ -94,7 +94,7 @@ def is_cut_off(voters: Set[int], count: Headcount, unreached: Set[int]) -> bool:
 def is_left_behind(count: Headcount, has_paused: bool) -> bool:
     """Return whether a client must end its order because a neighbour has evicted a needed model.
 
-    The nodes that went on must outnumber the client's side, itself included, or a single faulty
+    The nodes that went on must outnumber the other nodes that are still in step, or a single faulty
     node could end the order of any reader. After a pause, two are enough: in a large ring, only the
     nearby nodes know of it yet.
     """
@@ -108,7 +108,7 @@ class Standstill:
     voters: Nodes
     """The voters, without nodes that have become absent, unless these may train out of contact."""
     reached: Nodes
-    """The live nodes that the ServerApp is in contact with, including non-voters."""
+    """The live voters and paused non-voters that the ServerApp is in contact with."""
     pauses: Mapping[int, PauseState]
     """Node -> its pause, for the paused nodes in ``reached``."""
     is_standing: bool
@@ -118,7 +118,7 @@ class Standstill:
     paused_s: float
     """The age of the oldest pause."""
     finished: Nodes = frozenset()
-    """The voters that have replied. Voters not sent the order count once no voter is awaited."""
+    """The voters that have replied. Voters not sent the order count only once none is awaited."""
 
 
 def side_to_go_on(state: Standstill) -> Nodes | None:
@@ -137,7 +137,8 @@ def side_to_go_on(state: Standstill) -> Nodes | None:
     largest = max(sides, key=rank)
     if has_majority(voters, largest):
         return largest
-    # A relay's outage says nothing about the sites behind it, so it suspends the next two rules.
+    # If a relay is down, the sites behind it may still be healthy. So the next two rules do not
+    # apply, and the ServerApp waits for NO_MAJORITY_S.
     lacks_relay = any(pause.lacks_relay for pause in state.pauses.values())
     if not lacks_relay and has_majority(voters, state.finished & working):
         return working
@@ -154,7 +155,7 @@ def side_to_go_on(state: Standstill) -> Nodes | None:
 
 
 def _sides(pauses: Mapping[int, PauseState], reached: Nodes) -> list[Nodes]:
-    """Return the strongly connected components of the ``reached`` nodes that have a paused node.
+    """Return the strongly connected components, within ``reached``, that contain a paused node.
 
     Within a component, models can get from each node to any other. A node that has not paused is
     assumed to reach the nodes that reach it.

@@ -14,7 +14,7 @@ import msgspec
 from . import SERVER, Count, Payload, Seconds
 
 LAST_REPLY = "flwr-gossip.last-reply"
-"""Key of the array that carries ``LeaseReply.reply``. A proxy would refuse it as a plain value."""
+"""Key of the array that carries ``LeaseReply.reply``: a proxy would refuse so large a value."""
 
 Ending = Literal["told", "uncalled", "silent", "cut"]
 """Why a lease has ended.

@@ -156,8 +156,8 @@ class MixFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     averaged : list of int
         The slots whose models are in the mean that the node returns.
     lacking : list of int
-        The slots whose models are missing from the server-directed mean that the node has computed
-        or fetched.
+        The slots whose models are missing from a mean that the ServerApp has specified
+        (``RunSetup.ordered``), and that the node has computed or fetched.
     mean_parts : MeanParts
         Where other nodes can fetch that mean in parts, if they can.
     mixer_metrics : dict of int to dict

@@ -113,8 +113,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     layout : ArrayLayout
         The form in which the user's functions get a model, as far as the ServerApp knows it.
     ordered : ModelOrder, optional
-        In a server-directed run, the model to train, evaluate or return instead of the plan's mixed
-        model.
+        A *server-directed* model: the ServerApp has chosen it, and the node trains, evaluates or
+        returns it instead of the plan's mixed model.
     evaluators : tuple of int
         The nodes that sum their metrics, in the evaluation of a secure run.
     stored_rounds : tuple of int
@@ -159,8 +159,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 class Routes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node's routes to other peers, as in :class:`.RunContext`, and the peers to ``probe`` first.
 
-    The node does not read the nodes in ``cut``, since they cannot connect, and is not read by
-    ``unread_by``.
+    The node does not read from the nodes in ``cut``, with which it has no connection. The nodes in
+    ``unread_by`` do not read from it.
     """
 
     probe: list[int] = []
@@ -300,8 +300,9 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     in its peer's folder, if the peer names one, or in ``save_in`` in a simulation. Without
     ``evaluate`` it does nothing else. With ``collect``, the reply has the model.
 
-    If ``save_as`` is :data:`.late_models.RELEASE`, the client only releases its store, as far as
-    the mark in ``checkpoint`` says. Without a ``digest``, each site has a final model of its own.
+    If ``save_as`` is :data:`.late_models.RELEASE`, the client only lets its peer delete stored
+    models, and ``checkpoint`` is a mark that says which. Without a ``digest``, each site has a
+    final model of its own.
     """
 
     KIND: ClassVar[str] = "evaluation"

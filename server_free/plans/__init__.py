@@ -70,8 +70,8 @@ class Plan(BasePlan):
     is_known_ahead : bool (default: True)
         False if ``configure_round`` may change each round just before it begins.
     decided : tuple of Decision
-        The rounds that ``configure_round`` has changed, or in which nodes have sat out, sorted.
-        They override the schedule and the topology.
+        The rounds that ``configure_round`` has changed, or that were replanned without nodes that
+        the user's code has excluded; sorted. They override the schedule and the topology.
     speeds : mapping of node to tuple of (first round, float)
         The models per second that a node uploads, as measured before each of these rounds; sorted.
         Only for an algorithm that ``uses_speeds``.

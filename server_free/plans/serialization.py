@@ -1,7 +1,7 @@
 """Converts a plan to and from the form that requests, checkpoints and run folders contain.
 
 Each schedule has fields of its own: ``Chosen`` lists its active sets as *turns*, (first round,
-nodes), while ``Teleport`` and ``Batches`` need only a seed and their sizes.
+nodes), while ``Teleport`` and ``Batches`` recompute theirs from a seed.
 """
 
 from __future__ import annotations
@@ -161,8 +161,8 @@ class PlanContent(msgspec.Struct):
 def plan_to_json(plan: BasePlan) -> str:
     """Return the plan as JSON, in the oldest format that can express it."""
     text = to_json(PlanContent.of(plan)).decode()
-    # Earlier releases would recompute these plans wrongly, so they get a format number. All other
-    # plans need none.
+    # The plans below get a format number, since earlier releases would recompute them wrongly.
+    # Those releases can read all other plans.
     if plan.average_every or plan.in_phase_from or (plan.decided and plan.is_known_ahead):
         format_number = PLAN.number
     elif plan.mixer or plan.speeds or plan._has_own_schedule or not plan.is_known_ahead:

@@ -2,8 +2,8 @@
 
 In a *complete* round, every holder averages the models of all slots. Evaluations and the next round
 start from the stored averages, so the models are averaged only once. If transfers have failed, the
-averages differ, and these rules pick among them. The ServerApp, the clients and the simulated clock
-all follow them.
+averages may differ, and these rules pick among them. The ServerApp, the clients and the simulated
+clock all follow the rules.
 
 In a global average (``average_every``), and with weights by examples, the models that arrive share
 the weight of the missing ones. Holders that are missing the same models then have the same mean,
@@ -52,7 +52,7 @@ def warn_of_several(warned: set[str], round: int, nodes: Collection[int]) -> Non
 def any_holder_serves(plan: Plan, round: int) -> bool:
     """Return whether the global model has the same bits, whichever holder sends it to the server.
 
-    That holder substitutes the counter arrays of the lowest slot.
+    That holder sends the model with the lowest slot's counter arrays.
     """
     is_plain_gossip = plan.average_every is None and type(plan.schedule) is AllActive
     return is_plain_gossip or plan._averages(round)

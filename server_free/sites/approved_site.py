@@ -16,7 +16,7 @@ APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
 """The environment variable with the folder in which such a site installs its app."""
 
 DECISION_MARKER_VARIABLE = "FLWR_GOSSIP_DECISION_MARKER"
-"""The variable with a random token that marks the site's decisions in its subprocesses' output."""
+"""The variable with a random token that marks a SuperNode's output on which runs it admits."""
 
 _BUILT_IN = "flwr_gossip.server_free.algorithms"
 
@@ -27,7 +27,7 @@ def is_approving() -> bool:
 
 
 def is_approved(module: str) -> bool:
-    """Return whether importing ``module`` runs only the approved app's code or this package's.
+    """Return whether importing ``module`` runs only the approved app or a built-in algorithm.
 
     A module that is already imported is always allowed.
     """

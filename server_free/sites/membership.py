@@ -14,8 +14,7 @@ class Membership:
     version : int (default: 0)
         Grows within a run. A peer keeps the list with the highest version.
     certificates : tuple[str, ...] (default: none)
-        The self-signed certificate of each node's peer, in PEM; empty if the peers have no such
-        keys.
+        The self-signed certificate of each node's peer, in PEM; empty if the run uses none.
     removed : frozenset[int] (default: none)
         The nodes that peers no longer serve.
     server : str (default: "")
