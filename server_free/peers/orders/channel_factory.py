@@ -220,7 +220,10 @@ async def _answers_soon(channel: Any) -> bool:
 
 
 async def _why_no_answer(channel: Any) -> str:
-    """Probe the peer, and return the error, or "" if it answers; raises ``TimeoutError``."""
+    """Send an empty probe, which any peer answers; return the error, or "" on success.
+
+    Raises ``TimeoutError`` after ``ATTEMPT_S``.
+    """
     try:
         await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=ATTEMPT_S)
     except grpc.aio.AioRpcError as error:

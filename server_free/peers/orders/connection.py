@@ -33,7 +33,7 @@ from .stream import Content, Pieces, Stream, StreamMessage
 TICK_S = 0.5
 """Silence is counted in ticks, so that a pause of this process is not held against a node."""
 END_S = 60.0
-"""How long to keep sending the end of the orders to a client that lacks it, and may yet start."""
+"""How long to keep trying to deliver the ``END`` message, since the client may yet start."""
 _SHORT_S, _MAX_BREAKS = 2.0, 20
 """Answers stop counting after ``_MAX_BREAKS`` short calls in a row without progress.
 
@@ -159,7 +159,7 @@ class OrderConnection:
             await asyncio.sleep(TICK_S)
             if self._silent_s >= self._patience_s:
                 await race(dial(), wait_for_answer(self._patience_s))
-        # Back off: on a very slow link, every single frame may take longer than the delay.
+        # Back off: on a very slow link, every single frame may outlast the redial delay.
         was_brief = time.monotonic() - started_at < ATTEMPT_S
         self._patience_s = min(2 * self._patience_s, ATTEMPT_S) if was_brief else REDIAL_S
 

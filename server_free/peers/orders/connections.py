@@ -66,7 +66,8 @@ class OrderConnections:
         self._current: dict[int, OrderConnection] = {}  # by node
         # This includes ended connections whose client may not know of the end yet.
         self._unfinished: set[OrderConnection] = set()
-        self._stripes: dict[OrderConnection, int] = {}  # -> node, until finished or ended
+        # A stripe's connection -> its node, until the connection finishes or is ended.
+        self._stripes: dict[OrderConnection, int] = {}
         self._events: deque[tuple[OrderConnection, Event]] = deque()
         self._is_woken = False
         self._running: set[OrderConnection] = set()  # belongs to the loop

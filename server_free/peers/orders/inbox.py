@@ -288,7 +288,8 @@ class OrderInbox:
         channel = self._channel
         if channel is None:
             return
-        # A visit may be about to begin. Excuse its end too, and skip its number below.
+        # Another visit may be about to begin, and its end must not count as a crash either. So the
+        # request covers its number, which is skipped below.
         request = pb.LeaveRequest(
             desk=self._invitation.desk, client=self._id, visit=self._visits + 1, for_good=for_good
         )

@@ -275,7 +275,7 @@ class Stream:
     def _wake_writer(self) -> None:
         if self._writer is not None:
             loop, has_work = self._writer
-            # the loop has ended for a fork; the next writer will check
+            # The loop may have ended for a fork. The next writer then finds the work by itself.
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(has_work.set)
 

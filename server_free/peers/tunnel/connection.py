@@ -63,7 +63,7 @@ class Connection:
             try:
                 connection = cls(socket.socket(family, kind))
                 if shares_port:
-                    # connect could pick a port that is already shared
+                    # Bind first, since `connect` could pick a port that other sockets use too.
                     connection.sock.bind(("", 0))
                     connection.share_port()
                 async with asyncio.timeout(CONNECT_S if num_left > 1 else None):

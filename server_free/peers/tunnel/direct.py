@@ -79,7 +79,8 @@ class DirectPath:
             if is_reader:  # opening another tunnel is quicker than awaiting the holder's attempt
                 raise TunnelError("the pair takes the relay")
             return await punch(tunnel, [], remote.secret, is_reader, 0.0)
-        # After a false private address, dial only the verified host, to prevent a port scan.
+        # False private addresses must not add up to a port scan. So after a miss, ignore the node's
+        # private address for a while, unless the node was last reached on that host.
         if (
             remote.local
             and remote.local[0] != self._found_at

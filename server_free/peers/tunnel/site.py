@@ -1,8 +1,9 @@
 """A site's end of the tunnels through relays, which connect sites that have no open port.
 
-It runs in the site's peer. For each run, it stays registered at the relays with the ServerApp's
-*tickets*, and forwards incoming tunnels to the peer's port. It also offers a *gateway*, an HTTP
-CONNECT proxy through which the site's client reaches the other nodes.
+It runs in the site's peer, and in the ServerApp for sending orders. For each run, it stays
+registered at the relays with *tickets* from the ServerApp, and forwards incoming tunnels to the
+peer's port. It also offers a *gateway*, an HTTP CONNECT proxy through which the site's client
+reaches the other nodes.
 
 The gateway listens on loopback, with a random password for each run. A hash of the two nodes
 chooses among several relays. A site redials a refusing relay at least every two seconds, and a
@@ -167,7 +168,7 @@ class _Run:
         addresses: Callable[[], Sequence[str]],
     ) -> None:
         self.tickets: dict[str, Ticket] = {}  # by relay
-        # source ports that forward direct connections to the peer
+        # The source ports from which direct connections are forwarded to the peer.
         self.direct_ports: set[str] = set()
         self._own = peer_address
         self._direct = direct
