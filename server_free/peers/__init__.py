@@ -1,9 +1,9 @@
 """Transport and storage of models: each node's *peer* serves them to other nodes over gRPC.
 
-A client calls its local peer through a Unix socket, to publish models and exchange orders and
-reports, and fetches models from the peers of other sites. The ServerApp calls each peer to send
-orders and get reports. Calls between machines go through the run's relay if there is no direct
-route. Nobody calls the ServerApp.
+A client calls its local peer through a private socket (by default a Unix socket), to publish models
+and exchange orders and reports, and fetches models from the peers of other sites. The ServerApp
+calls each peer to send orders and get reports. Calls between machines go through the run's relay if
+there is no direct route. Nobody calls the ServerApp.
 
 Another transport needs both sides: a class with the methods of ``PeerClient``
 (``client/interface.py``), created in ``client/connect.py``, and a host based on

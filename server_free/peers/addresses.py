@@ -127,7 +127,7 @@ def check_can_listen(address: HostPort, field: str) -> None:
 
 
 def grpc_target(address: str) -> str:
-    """Escape ``address`` for gRPC, which parses a path as a URI with special "%", "?" and "#"."""
+    """Return ``address`` for gRPC, which parses a path as a URI: escape "%", "?" and "#"."""
     path = address.removeprefix("unix:")
     return address if path == address else f"unix:{quote(os.fsencode(path))}"
 

@@ -2,8 +2,9 @@
 
 The loop has its own thread. A fork copies only the forking thread, so neither the loop's thread nor
 gRPC's threads exist in the child, and gRPC may crash if it is active during a fork. Training code
-does fork, for example in a PyTorch ``DataLoader`` with workers. Peer clients therefore use a
-:class:`ForkSafeLoop`, which disconnects before a fork and reconnects afterwards.
+does fork, for example in a PyTorch ``DataLoader`` with workers. Peer clients and both ends of a
+lease therefore use a :class:`ForkSafeLoop`, which disconnects before a fork and reconnects
+afterwards.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class LoopThread:
 
 
 class ForkSafeLoop:
-    """A peer client's handle on the shared loop, which is released during a fork.
+    """A gRPC client's handle on the shared loop. It releases the loop during a fork.
 
     Pass it to :func:`suspend_during_forks`. Any thread may call its methods.
 

@@ -201,8 +201,8 @@ class InProcessPeerClient(PeerClient):
     ) -> Iterator[Model | Missing]:
         """Read the models ``wants`` from the mailbox, and wait for any that may still come.
 
-        The models are shared, so they need no extra memory. ``oldest``, the staleness bound, is
-        ignored, since in-process runs never set it.
+        The models are shared, so they need no extra memory. ``oldest``, the oldest acceptable
+        round, is ignored, since in-process runs never set it.
         """
         self._check_open()
         answers: dict[int, Model | Missing] = {}

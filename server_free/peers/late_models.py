@@ -57,7 +57,7 @@ from .types import RELEASED, FetchTimeouts, Kind, Missing, ModelId, RunContext, 
 
 SUFFIX = ".awaited"
 FIRST_S = 5.0
-"""The interval between scans for markers. The first wait lets running clients reconnect."""
+"""The wait before each scan for markers. After a restart, it lets working clients reconnect."""
 IDLE_S = 300.0
 """How long a run must have had no working client before the peer polls for its final model."""
 MAX_PAUSE_S = 1800.0

@@ -90,7 +90,7 @@ def has_signed(pem: str, signature: bytes, text: bytes) -> bool:
 def fingerprint_of(files: TlsFiles) -> str:
     """Return a digest of the key in a peer's certificate, or "" if that cannot be read.
 
-    Hiding the error is safe: such a client cannot call any peer, and reports that when it tries.
+    A client that cannot read the certificate cannot call any peer, and reports that when it tries.
     """
     try:
         key = x509.load_pem_x509_certificate(Path(files.certfile).read_bytes()).public_key()

@@ -23,7 +23,7 @@ MAX_IDLE = 256
 MAX_KEPT = 4
 """A client's limit on idle streams per peer; it requests several parts of a model at once."""
 WRITE_TIMEOUT_S = 60.0
-"""A reader that accepts no data for this long is cut off, since it keeps its model in memory."""
+"""A reader that accepts no data for this long is cut off, since the peer must hold its model."""
 
 
 class StreamEnded(grpc.aio.AioRpcError):  # type: ignore[misc]

@@ -48,7 +48,7 @@ _AMBIGUOUS = (
 
 
 class SiteClaim(msgspec.Struct, frozen=True):
-    """The identity of a SuperNode, as its ClientApp observes it; stored in the file ``SITE``.
+    """A description of a SuperNode, as its ClientApp observes it; stored in the file ``SITE``.
 
     Attributes
     ----------
@@ -78,7 +78,7 @@ class SiteClaim(msgspec.Struct, frozen=True):
 
 
 def this_site(node_id: int, node_config: Mapping[str, object]) -> SiteClaim:
-    """Return the identity of the SuperNode that has started this process."""
+    """Describe the SuperNode that has started this process."""
     supernode = _supernode()
     if supernode is None:
         return SiteClaim(node_id)
@@ -193,7 +193,7 @@ def _supernode() -> _Process | None:
     """Return the nearest ancestor of this process that is a SuperNode."""
     process = _process(os.getppid())
     while process is not None:
-        # The SuperNode is a script, so its name follows the interpreter and any option of that.
+        # The SuperNode is a script, so its name may follow the interpreter and one option.
         if any(Path(word).name == _PROGRAM for word in process.command[:3]):
             return process
         process = _process(process.parent) if process.parent > 0 else None

@@ -104,10 +104,10 @@ NEVER_STORED = (Kind.MASKED, Kind.INITIAL_PART)
 
 
 EXPIRING, RELEASED, CLEARED = -2, -3, -4
-"""Special values of ``RunContext.checkpoint``, after which a training counts as having none.
+"""Special values of ``RunContext.checkpoint``: the peer treats the training as not checkpointed.
 
-``RELEASED`` also deletes all models but the node's accounts and the final model, and ``CLEARED``
-all but the accounts.
+``RELEASED`` also deletes the node's models, except for its accounts and the final model.
+``CLEARED`` deletes the final model too.
 """
 
 SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)
