@@ -1,7 +1,7 @@
 """Logging filters for Flower's server loops, such as ``Strategy.start``.
 
-They hide routine lines in simulations, replace node ids with site names, and silence the rounds
-that a resumed run skips.
+They hide routine lines in simulations, name the site in a logged error reply, and silence the
+rounds that a resumed run skips.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def _is_routine(record: logging.LogRecord) -> bool:
         return True
     try:
         return bool(_ROUTINE.fullmatch(record.getMessage()))
-    except (TypeError, ValueError):  # a bad format: let the handler report it, not the caller
+    except (TypeError, ValueError):  # a bad format: the handler logs it, but a filter would raise
         return False
 
 

@@ -1,4 +1,4 @@
-"""Runs Flower's ``Strategy.start`` on a grid that enforces timeouts itself, as in a simulation.
+"""Runs Flower's ``Strategy.start`` on a simulated or ``serverless`` grid, which enforces timeouts.
 
 Up to Flower 1.42, that loop calls the grid's ``send_and_receive``. From 1.43 on, it pushes its
 messages and polls for the replies in real time, so the grid never learns the timeout. Proxies for

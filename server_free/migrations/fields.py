@@ -20,7 +20,10 @@ _UNTRAINED = re.compile(r"the untrained model of slot ([0-9]{1,9})")
 
 
 def own_state_1_to_2(state: Json) -> Json:
-    """Let each value in a strategy's state have several files. The start values stay unknown."""
+    """Let each value in a strategy's state have several files.
+
+    The ``digests`` of the values with which the app began stay unknown.
+    """
     for value in (*state["values"].values(), *state.get("before_stop", {}).values()):
         if "file" in value:
             value["files"] = {value.pop("file"): value.pop("sizes")}

@@ -94,5 +94,5 @@ def with_kind(round: int, slot: int, node: int, num_slots: int) -> tuple[int, st
 
 
 def awaited_1_to_2(awaited: Json) -> Json:
-    """Record no checkpoint. A peer that has the training keeps the checkpoint that it knows."""
+    """Add ``checkpoint=-1`` (none). A peer takes the maximum, so it keeps a known checkpoint."""
     return awaited | {"context": awaited["context"] | {"checkpoint": -1}}

@@ -2,7 +2,7 @@
 
 In gossip averaging, row s of the mixing matrix W says whose models node s averages, and with which
 weights. A topology computes one row at a time, in O(degree) for any number of nodes, and builds the
-(n, n) matrix only on request. The built-in topologies use the builders here to derive W from
+(n, n) matrix only on request. Most built-in topologies use the builders here to derive W from
 neighbour lists or from shifts on a torus.
 """
 

@@ -107,7 +107,7 @@ def _simple_graph(num_nodes: int, max_degree: int) -> tuple[int, Callable[[int, 
 
     def row(node: int, phase: int) -> Weights:
         node_block = bisect_right(starts, node) - 1
-        meeting = phase - len(block_factors[0])  # the block that meets the later ones
+        meeting = phase - len(block_factors[0])  # the block that averages with the later blocks
         block = meeting if 0 <= meeting < node_block else node_block
         start, end, size = starts[block], starts[block + 1], sizes[block]
         total, num_later = num_nodes - start, num_nodes - end

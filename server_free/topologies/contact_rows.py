@@ -165,7 +165,11 @@ def _third_is_not_id(trace: Trace) -> bool:
 
 
 def numbered(spec: str, ids: list[DeviceId], num_nodes: int | None) -> tuple[list[int], list[str]]:
-    """Return the node of each id, and the name of each node, which is "" if it has no id."""
+    """Return the node of each id, and the name of each node.
+
+    Ids within 0..n-1 or 1..n keep their positions. Other ids are sorted, and any remaining nodes
+    are named "".
+    """
     count = num_nodes or len(ids)
     if len(ids) > count:
         raise PlanError(f"{spec} has {len(ids):,} devices, but there are only {count:,} nodes.")

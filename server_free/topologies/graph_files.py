@@ -74,7 +74,7 @@ def names_in(graph: nx.Graph[Any], nodes: list[Any]) -> list[Any]:
 
 
 def in_order(names: Collection[Any], prefix: str = r"\D*") -> list[Any]:
-    """Sort the names: numerically if all are a common match of ``prefix`` followed by a number."""
+    """Sort the names: numerically if each is the same ``prefix`` (a regex) plus a number."""
     if numbers := _numbers(names, prefix):
         return sorted(names, key=lambda name: (numbers[name], name))
     try:
