@@ -41,7 +41,7 @@ class LeftLoop(NamedTuple):
 
 
 def find_left_loop(stop: BaseException, kind: type) -> LeftLoop | None:
-    """Return the outermost loop that ``stop`` interrupted with a result of type ``kind``."""
+    """Return the outermost loop that ``stop`` interrupted and whose result has type ``kind``."""
     # The first frame is that of the handler.
     for frame, _ in islice(walk_tb(stop.__traceback__), 1, None):
         variables = frame.f_locals

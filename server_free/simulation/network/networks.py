@@ -304,7 +304,7 @@ class Network:
 def chances(
     network: Network, pairs: Sequence[tuple[int, int]], number: int
 ) -> Iterator[tuple[float, bool]]:
-    """Draw the latency and whether it is lost for a transfer of each (sender, receiver).
+    """Draw (latency, is lost) for one transfer between each (sender, receiver) pair.
 
     ``number`` selects the random numbers; it is a round, possibly with an offset.
     """

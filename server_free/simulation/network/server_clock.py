@@ -1,7 +1,7 @@
 """Discrete-event simulation of server-based training, such as FedAvg.
 
 Each message to a node is a round trip: a download, a training job and an upload. The clock for
-``serverless`` runs shares the base class :class:`WaitingClock`.
+server-directed runs (:mod:`.transfer_clock`) shares the base class :class:`WaitingClock`.
 """
 
 from __future__ import annotations

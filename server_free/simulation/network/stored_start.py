@@ -22,7 +22,7 @@ from .planned_averages import SlotBytes
 
 @dataclass(slots=True)
 class StoredStart:
-    """Brings each job its average. ``missing_models`` is slot -> the models missing from it."""
+    """Brings each job its average. ``missing_models`` is slot -> what its stored average omits."""
 
     clock: Clock
     previous_jobs: RoundJobs

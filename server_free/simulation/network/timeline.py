@@ -309,7 +309,7 @@ class Timeline:
         return self._play(self._played + 1)
 
     def rounds_within(self, seconds: float) -> int:
-        """Simulate the run, and return how many rounds end, with their exchange, in ``seconds``.
+        """Simulate the run, and return how many rounds and their exchanges fit into ``seconds``.
 
         Later rounds are not simulated.
         """

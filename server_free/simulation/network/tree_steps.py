@@ -1,9 +1,10 @@
 """The steps of one member in a simulated hierarchical all-reduce: what it fetches, and from whom.
 
 The steps are those of a real client, but track only which models are missing from each sum.
-:mod:`.tree_average` times them. In each subgroup, one member *owns* a part of the model. A member
-adds up its parts level by level (:mod:`...arrays.trees`), and then fetches the averages from the
-top level down. It waits only for earlier steps of others, so there is no deadlock.
+:mod:`.tree_average` times them. In each subgroup, every part of the model has one *owner*. A member
+adds up the parts that it owns level by level (:mod:`...arrays.trees`), and then fetches the
+averages from the top level down. It waits only for earlier steps of others, so there is no
+deadlock.
 
 - If an owner does not deliver a sum, its parent fetches the inputs of that subgroup itself.
 - If it does not deliver an average, its children ask the next ancestor. If none delivers, they
@@ -176,7 +177,7 @@ class TreeSteps:
     def _agree_alone(
         self, member: int, parts: dict[int, MissingBySlot]
     ) -> Work[dict[int, MissingBySlot]]:
-        """In a single-level group, recompute averages locally so that all have the same models."""
+        """In a single-level group, recompute parts locally until all average the same models."""
         owned = [missing for part, missing in parts.items() if self.top.owners[part] == member]
         most_common = mode(owned or parts.values())
         differing = [part for part, missing in parts.items() if missing != most_common]
