@@ -55,7 +55,7 @@ class Conversion:
     has_own_apps: bool = False  # True if the script gives its apps to run_simulation
     is_secure: bool = False  # True if the project uses secure aggregation
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
-    outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
+    outdated: list[str] = field(default_factory=list)  # code that fails with the installed Flower
     code: ConfiguredCode | None = None  # before the changes, with the project's default settings
     strategies: list[str] = field(default_factory=list)  # "serverless" etc., after the changes
     differences: list[str] = field(default_factory=list)  # from the original, in a line each

@@ -4,7 +4,7 @@
   a strategy's ``eval_fn``, ``fraction_eval`` and ``min_eval_clients``.
 - An unused import of a name that Flower has removed is deleted.
 - ``FitRes``, ``EvaluateRes`` and ``ParametersRes`` without a ``status`` get one.
-- For other code that the installed Flower does not support, a note names the line.
+- For other code that the installed Flower does not support, a warning names the line.
 """
 
 from __future__ import annotations

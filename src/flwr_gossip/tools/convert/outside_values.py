@@ -1,10 +1,10 @@
 """Finds the node config keys and environment variables that a project's code reads.
 
-A simulation gives a node neither unless its command does, so ``flwr-gossip convert`` warns of them.
+A simulated run may lack these values, so ``flwr-gossip convert`` warns of them.
 
-If the clients read keys of the node config that no simulation sets, the printed command has
-``--node-config``, with the values in the project's documents or as in
-``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A note names each
+If the clients read keys of the node config that no simulation sets, the ``simulate`` command that
+it prints has ``--node-config``, with the values in the project's documents or as in
+``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A warning names each
 environment variable that the code requires, or that only the project's shell scripts and Docker
 files set.
 """
@@ -43,7 +43,7 @@ class _Lookup:
 
 
 def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
-    """Return the values of --node-config that a simulation of the app needs, and add notes.
+    """Return the values of --node-config that a simulation of the app needs, and add warnings.
 
     The list is empty, or has one value for all nodes, or one for each.
     """
@@ -77,7 +77,7 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
 
 
 def note_environment(code: Code, conversion: Conversion, provided: Collection[str] = ()) -> None:
-    """Add notes on the variables that the code reads, and that no command of the app sets."""
+    """Warn of the environment variables that the code reads, and no command of the app sets."""
     lookups = [
         lookup
         for lookup in _lookups(code, r"(os\.)?environ", r"(os\.)?getenv")

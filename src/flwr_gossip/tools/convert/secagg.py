@@ -1,8 +1,10 @@
 """Replaces Flower's secure aggregation with ``secure=True``, for ``flwr-gossip convert``.
 
-Without its workflow and its mod, a project would send its models unmasked. So they are removed only
-if the one strategy that gets ``secure=True`` is certainly the one that the workflow runs. Any other
-mention of them is an obstacle, also in code that the project's defaults switch off.
+``secure=True`` is the option of ``serverless`` for secure aggregation among the nodes. Without
+Flower's SecAgg workflow and client mod, a project would send its models unmasked. So they are
+removed only if the one strategy that gets ``secure=True`` is certainly the one that the workflow
+runs. Any other mention of them blocks the conversion, also in code that the project's defaults
+switch off.
 """
 
 from __future__ import annotations
@@ -134,9 +136,9 @@ def find_secagg(code: Code, strategy_calls: Places, is_app: bool) -> SecAgg | Do
     mods = _mentions(code, _MOD_NAME)
     if not workflows and not mods:
         return None
-    made = [*workflows, *constructions(code, SECAGG_WORKFLOW)]
+    workflow_nodes = [*workflows, *constructions(code, SECAGG_WORKFLOW)]
     if not is_app:
-        return Doubt([*workflows, *mods][0], _SCRIPTS, made, mods, places=())
+        return Doubt([*workflows, *mods][0], _SCRIPTS, workflow_nodes, mods, places=())
     try:
         if not workflows:
             raise _Uncertain(mods[0], "its ServerApp has no workflow for this mod")
@@ -146,7 +148,7 @@ def find_secagg(code: Code, strategy_calls: Places, is_app: bool) -> SecAgg | Do
         _check_strategy(code, workflow, strategy_calls)
         return SecAgg(workflow, step, assignment, _mods(code, mods))
     except _Uncertain as doubt:
-        return Doubt(doubt.node, doubt.reason, made, mods, strategy_calls)
+        return Doubt(doubt.node, doubt.reason, workflow_nodes, mods, strategy_calls)
 
 
 def _mentions(code: Code, pattern: str) -> list[ast.AST]:

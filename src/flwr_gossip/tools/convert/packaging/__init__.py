@@ -1,1 +1,1 @@
-"""The parts of a project that ``flwr run`` sends and installs: its bundle and requirements."""
+"""Prepares what ``flwr run`` sends and installs after ``convert``: the bundle and requirements."""

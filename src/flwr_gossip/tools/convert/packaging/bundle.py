@@ -174,9 +174,8 @@ def _result_patterns(files: Files) -> list[str]:
     kinds = {name: line for name, line in _RESULTS.items() if line not in theirs}
     sent = _passing([*kinds, *ours], files, app)
     lines = [line for name, line in kinds.items() if name in sent]
-    remaining = _passing(
-        sent, {_IGNORE: "\n".join(lines).encode()}
-    )  # in folders that the user chose
+    # Results in folders that the user chose need a line each.
+    remaining = _passing(sent, {_IGNORE: "\n".join(lines).encode()})
     return lines + [f"/{escaped(name)}" for name in remaining]
 
 

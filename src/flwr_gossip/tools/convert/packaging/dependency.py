@@ -1,8 +1,9 @@
 """Adds flwr-gossip to an app's pyproject.toml, in a way that works on other machines too.
 
-Flower installs an app's dependencies with ``uv sync``, at the SuperLink and at each SuperNode that
-allows it. This package is on no index, and the bare name could be a stranger's there, so the
-requirement names a URL, or a copy of the package inside the app.
+``flwr-gossip convert`` and ``new`` use this. Flower installs an app's dependencies with
+``uv sync``, at the SuperLink and at each SuperNode that allows it. This package is on no index, and
+the bare name could be a stranger's there, so the requirement names a URL, or a vendored copy of the
+package inside the app.
 
 The requirement follows from where this installation came from. A source that the project already
 names is kept, and a Poetry project also gets the source in its own table.

@@ -1,12 +1,12 @@
 """Fills in the ``[project]`` table that Flower needs from a project's other packaging files.
 
 That table overrules setup.py, setup.cfg and Poetry's table, and it is all that uv reads at a site:
-Flower sends no requirements.txt. So whatever these files state is copied, or named in a note.
+Flower sends no requirements.txt. So whatever these files state is copied, or named in a warning.
 
-If ``[project]`` lacks a name, a version or dependencies, ``convert`` copies them from Poetry's
-table, ``setup.py``, ``setup.cfg`` or the ``requirements.txt`` nearest to the scripts, in that
-order. Extras and package indexes are copied too. ``setup.py`` is read, never run. A note names what
-is not copied, such as local paths, logins and hashes.
+If ``[project]`` lacks a name, a version or dependencies, ``flwr-gossip convert`` copies them from
+Poetry's table, ``setup.py``, ``setup.cfg`` or the ``requirements.txt`` nearest to the scripts, in
+that order. Extras and package indexes are copied too. ``setup.py`` is read, never run. A warning
+names what is not copied, such as local paths, logins and hashes.
 
 Limits that exclude Flower 1.38 and later, or allow a Python before 3.11, are raised. Other pins
 stay. A byte order mark is removed, since Flower cannot read the file with one.
@@ -154,7 +154,7 @@ def _set_requirements(
     # A plugin of the build may read requirements.txt, and would refuse a fixed list.
     candidates = [*packaged] if is_dynamic else [*packaged, listed]
     source = next((d for d in candidates if d.requirements), None)
-    notes = [
+    warnings = [
         f"Not carried over from {d.file}: {some_of(d.lost, '; ')}. Add to [project] what the "
         "sites need."
         for d in candidates
@@ -165,13 +165,15 @@ def _set_requirements(
         if SpecifierSet(python):
             project.setdefault("requires-python", python)
     except InvalidSpecifier:
-        notes.append(f'Not carried over: the Python version "{python}", which is no valid range.')
+        warnings.append(
+            f'Not carried over: the Python version "{python}", which is no valid range.'
+        )
     extras = next((d.extras for d in packaged if d.extras), {})
     if extras:
         project.setdefault("optional-dependencies", extras)
     if source is None and is_dynamic:
         return [
-            *notes,
+            *warnings,
             "The dependencies are dynamic, and Flower sends no .txt files from which a site could "
             "read them. For `flwr run`, list them in [project] instead.",
         ]
@@ -179,7 +181,7 @@ def _set_requirements(
         unread = [path.relative_to(folder).as_posix() for p in _UNREAD for path in folder.glob(p)]
         hint = f" {some_of(sorted(unread))} may tell which." if unread else ""
         return [
-            *notes,
+            *warnings,
             "The project has no list of requirements that can be copied. Add the packages that "
             f"it imports to dependencies in [project], or install them at each site.{hint}",
         ]
@@ -187,7 +189,7 @@ def _set_requirements(
     _merge_flower(lines)
     project["dependencies"] = tomlkit.item(lines).multiline(True)
     _set_sources(document, source)
-    return notes + _not_listed(lines, listed)
+    return warnings + _not_listed(lines, listed)
 
 
 def _merge_flower(lines: list[str]) -> None:
@@ -219,7 +221,7 @@ def _set_sources(document: Any, declared: Declared) -> None:
 
 
 def _not_listed(lines: Sequence[str], listed: Declared) -> list[str]:
-    """Return a note on the packages that only requirements.txt has."""
+    """Return a warning about the packages that only requirements.txt has."""
     covered = {NAME, "flwr", *map(_package, lines)}
     missing = [name for name in map(_package, listed.requirements or ()) if name not in covered]
     if not missing:

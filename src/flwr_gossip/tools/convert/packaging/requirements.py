@@ -91,7 +91,7 @@ def read_requirements(paths: Iterable[Path], folder: Path) -> Declared:
 
 
 def portable(lines: Iterable[str]) -> tuple[list[str], list[str]]:
-    """Return the requirements that other machines can install, and the reasons for any losses."""
+    """Return the requirements that other machines can install, and what was dropped and why."""
     usable = []
     lost = []
     for line in lines:

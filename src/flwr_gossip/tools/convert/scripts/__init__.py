@@ -1,1 +1,4 @@
-"""Converts a project of scripts: finds them and their commands, and writes an app around them."""
+"""The part of ``flwr-gossip convert`` for scripts that call ``start_server`` or the like.
+
+It finds the scripts and their commands, and writes a Flower app around them.
+"""

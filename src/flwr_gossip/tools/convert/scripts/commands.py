@@ -71,7 +71,7 @@ class Command:
 
     @property
     def meaning(self) -> tuple[str, frozenset[str]]:
-        """A key that ignores the order of arguments, addresses and explicit default values."""
+        """A key for comparison, which ignores addresses, explicit defaults and argument order."""
         effective = [
             str(arg)
             for arg in self.arguments

@@ -347,9 +347,9 @@ def _question_that_chooses(project: _Project, server: Path) -> str:
 def _server_launches(
     project: _Project, main: Path, clients: Sequence[_UserCommand]
 ) -> list[Launch]:
-    """Return a server's launches, preferably from a program such as a shell script.
+    """Return a server's launches, preferably from programs that also start several clients.
 
-    If the program starts several clients too, its server command fits the clients' commands.
+    A program, such as a shell script, has a server command that fits its clients' commands.
     """
     programs = [run for run in project.runs if run.is_program and run.clients[1:]]
     named = {client.path for client in clients}

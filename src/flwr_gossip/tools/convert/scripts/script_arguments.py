@@ -62,7 +62,7 @@ class Purpose(Enum):
 
     ADDRESS = auto()  # for the connection, which the app does not use
     SETTING = auto()  # says how to train, not on what
-    UNLIKELY = auto()  # a seed, switch or fraction: selects data only if there is no index
+    UNLIKELY = auto()  # a seed, switch or fraction: may select data if no index does
     COUNT = auto()  # the number of clients
     INDEX = auto()  # the client's own number or name
     ROLE = auto()  # chooses the server or a client, in a script that can start either

@@ -1,6 +1,7 @@
 """Finds the processes and threads in which a script starts several clients by itself.
 
-``flwr-gossip convert`` records their target function, so that each node runs only one client.
+These are the script's children. ``flwr-gossip convert`` writes the name of their target function
+into the run config, so that each node runs only one client.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class Parent:
         return config
 
     def report(self, conversion: Conversion) -> None:
-        """Add a note on how the script is divided among the nodes, or an obstacle."""
+        """Add a warning on how the script is divided among the nodes, or an obstacle."""
         locations = [child.place for child in self.clients]
         names = [{c.name for c in group} for group in (self.clients, self.servers) if group]
         is_clear = all(len(group) == 1 and "" not in group for group in names)

@@ -81,7 +81,7 @@ class _Documented:
 def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Decision:
     """Return the command of a script that is started once, and that ``flag`` would name.
 
-    This is the only command that ``launches`` show, or else the script with its defaults.
+    If ``launches`` show exactly one complete command, it is used; else the script's defaults are.
     """
     runner = "The server" if flag == "--server" else "Each node"
     parsed = [command_of(launch, script) for launch in launches]
@@ -177,7 +177,7 @@ def _starts_several(group: _Documented, family: Sequence[Path]) -> bool:
 
 
 def _from_runs(groups: Sequence[_Documented], min_nodes: Count | None) -> Decision:
-    """Return the clients' commands if all groups agree and leave no doubt; else a question."""
+    """Return the clients' commands if all groups agree and one is certain; else a question."""
     first = groups[0]
     doubts = [_doubt(g, min_nodes) for g in groups if g.meaning == first.meaning]
     doubt = "" if "" in doubts else doubts[0]
@@ -355,9 +355,8 @@ def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
     rivals = [
         inp for inp in dict.fromkeys([*script.inputs, *extra]) if inp.purpose is Purpose.OTHER
     ]
-    if not indices or script.only_logs(
-        indices[0]
-    ):  # then a seed or a switch may choose the node's sample
+    # Unless the code really uses an index, a seed or a switch may choose the node's sample.
+    if not indices or script.only_logs(indices[0]):
         rivals += [inp for inp in script.inputs if inp.purpose is Purpose.UNLIKELY]
     if rivals or indices[1:] or script.may_read_more:
         return Decision(question=_question(script, examples, indices, rivals))

@@ -177,8 +177,8 @@ def likeliest_servers(
             sum(_nearness(path, client) for client in clients),
             bool(wanted_ports and wanted_ports & ports(path)),
             -sum(bool(_RETIRED.fullmatch(name)) for name in path.parts),
-            is_shown
-            or not script_roles >= {"server", "client"},  # else it may only launch the others
+            # A script with both roles may be a mere launcher of the other scripts.
+            is_shown or not script_roles >= {"server", "client"},
             is_shown or bool(script_roles & SIMULATIONS or own_clients(path, roles)),
             path in in_programs,
             path in launched,

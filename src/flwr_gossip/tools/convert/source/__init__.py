@@ -1,1 +1,1 @@
-"""Reads a project's Python code and its default settings, without running anything."""
+"""Reads a project's Python code and default settings for ``convert``, without running anything."""
