@@ -1,4 +1,7 @@
-"""Warns if the installed Flower is too old for a project, or for the local SuperLink's database."""
+"""Warns if the installed Flower is too old for a project, or for the local SuperLink's database.
+
+The commands ``convert``, ``simulate`` and ``run`` print these warnings.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The options of ``flwr-gossip simulate`` that describe a simulated network."""
+"""The options of ``flwr-gossip simulate`` and ``compare`` that describe a simulated network.
+
+:class:`NetworkFlags` validates them, and builds the ``Network`` on which the run is timed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Parses command-line flags that hold ``key=value`` pairs, such as ``--node-config``."""
+"""Parses command-line flags that hold ``key=value`` pairs, such as ``--node-config``.
+
+Placeholders such as ``{partition-id}`` let one flag give each node a node config of its own.
+"""
 
 from __future__ import annotations
 

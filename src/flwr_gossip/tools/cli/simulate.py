@@ -1,4 +1,8 @@
-"""``flwr-gossip simulate``: runs an unchanged Flower app on simulated nodes."""
+"""``flwr-gossip simulate``: runs an unchanged Flower app on simulated nodes.
+
+The nodes run in this process or on Ray, optionally timed on a simulated network. The command also
+warns if ``flwr run`` would not know where to install flwr-gossip from.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The flag ``--strategy`` of ``convert`` and ``new``."""
+"""The flag ``--strategy`` of ``flwr-gossip convert`` and ``new``: which strategy the app gets."""
 
 from __future__ import annotations
 

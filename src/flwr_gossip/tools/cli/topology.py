@@ -1,4 +1,8 @@
-"""``flwr-gossip topology``: recommend a topology, or describe one."""
+"""``flwr-gossip topology``: recommend a topology, or describe one.
+
+Nothing is trained: the ranking and the properties, such as the spectral gap, come from theory. Its
+parameter gamma says how long SGD remembers gradient noise.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ GAMMAS = (0.5, 0.9, 0.95, 0.99, 0.999)
 WIDTH = 100
 """Width of the output in columns if it does not go to a terminal."""
 
-MOST_CURVES = 8
+MAX_CURVES = 8
 
 _OPTIONS = {
     "num_nodes": "--nodes",
@@ -136,7 +140,7 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
     else:
         print_advice(console, advice, options.top or DEFAULT_TOP, options.explain)
     drawn = list(dict.fromkeys((c.spec, c.num_active) for c in advice.candidates))
-    curves = [(f"{spec}, {k} nodes", from_spec(spec, k)) for spec, k in drawn[:MOST_CURVES]]
+    curves = [(f"{spec}, {k} nodes", from_spec(spec, k)) for spec, k in drawn[:MAX_CURVES]]
     title = f"{advice.num_nodes} nodes: the topologies of the first candidates"
     return partial(draw_curves, curves, gamma=advice.gamma, title=title)
 

@@ -111,14 +111,14 @@ def _csv_rows(path: Path, text: str) -> _Rows:
 
 T = TypeVar("T")
 
-MOST_BLOCKS = 40
+MAX_BLOCKS = 40
 """Largest number of nodes for which W is drawn, at two characters per entry."""
 
 _ANY_WIDTH = 1000
-_MOST_LINES = 12
+_MAX_LINES = 12
 _FEW_ROWS = 6
-_MOST_SENDERS = 6
-_MOST_PHASES = 12
+_MAX_SENDERS = 6
+_MAX_PHASES = 12
 _SHADES = "░▒▓█"
 _PLAIN_SHADES = ".:*#"
 
@@ -129,8 +129,8 @@ def facts(topology: Topology, gammas: Sequence[float]) -> dict[str, Any]:
     ``rows`` has the rows of W that are printed: round -> node -> sender -> weight.
     """
     num_nodes = topology.num_nodes
-    rounds = range(1, min(topology.period or 1, _MOST_PHASES) + 1)
-    if num_nodes * len(rounds) > _MOST_LINES:  # the rows of all nodes do not fit on a screen
+    rounds = range(1, min(topology.period or 1, _MAX_PHASES) + 1)
+    if num_nodes * len(rounds) > _MAX_LINES:  # the rows of all nodes do not fit on a screen
         num_nodes = min(num_nodes, _FEW_ROWS)
     mean = _if_known(lambda: noise_variance(topology, "mean"))
     worst = _if_known(lambda: noise_variance(topology, "worst"))
@@ -175,9 +175,9 @@ def print_topology(
     """Print the first rows of W, on request a picture of W, and last the properties."""
     console.print(_row_table(topology, properties["rows"]))
     console.print()
-    if matrix and topology.num_nodes > MOST_BLOCKS:
+    if matrix and topology.num_nodes > MAX_BLOCKS:
         console.print(
-            f"W has {topology.num_nodes} rows, and is printed up to {MOST_BLOCKS}. To see it, save "
+            f"W has {topology.num_nodes} rows, and is printed up to {MAX_BLOCKS}. To see it, save "
             "a plot with --plot FILE.png.\n"
         )
     elif matrix:
@@ -245,8 +245,8 @@ def _row_table(topology: Topology, rounds: dict[str, Any]) -> Table:
     for node in nodes:
         for round, rows in rounds.items():
             row = list(rows[node].items())
-            senders = ", ".join(f"{j} ({weight:.3g})" for j, weight in row[:_MOST_SENDERS])
-            hidden = len(row) - _MOST_SENDERS
+            senders = ", ".join(f"{j} ({weight:.3g})" for j, weight in row[:_MAX_SENDERS])
+            hidden = len(row) - _MAX_SENDERS
             rich_table.add_row(
                 node if round == "1" else "",
                 "each" if topology.period == 1 else round,

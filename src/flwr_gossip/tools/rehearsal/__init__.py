@@ -1,1 +1,1 @@
-"""The option ``rehearsal``: a few measured rounds, and a forecast for the whole run."""
+"""The strategies' option ``rehearsal``: times a few rounds, and forecasts the whole run."""

@@ -1,7 +1,8 @@
 """Runs a script that starts its clients, and perhaps its server, in processes or threads.
 
-The server and each node run a copy of the script, with ``Process.start`` and ``Thread.start``
-patched. Each copy runs only its own child, in the script's thread, and skips the other children.
+These are the script's children. When it runs as a Flower app, the server and each node run a copy
+of the script, with ``multiprocessing.Process.start`` and ``Thread.start`` patched. Each copy runs
+only its own child, in the script's thread, and skips the other children.
 
 The run config names the children's functions as ``client-target`` and ``server-target``, for
 ``Process(target=...)`` or ``Thread(target=...)``. Node 0 runs the first client that the script

@@ -228,9 +228,8 @@ def _libraries(folders: Folders) -> set[str]:
 def _project_modules(folders: Folders) -> Iterator[str]:
     libraries = _libraries(folders)
     for name in set(sys.modules) - libraries:
-        namespace = getattr(
-            sys.modules.get(name), "__dict__", {}
-        )  # a lazy module would load itself
+        # Read __dict__, since a lazy module would load itself on other attributes.
+        namespace = getattr(sys.modules.get(name), "__dict__", {})
         file = str(namespace.get("__file__") or next(iter(namespace.get("__path__", ())), ""))
         if _is_of_project(file, folders) or name.partition(".")[0] in ("__main__", *_SINGLETONS):
             yield name

@@ -110,9 +110,8 @@ class GlobalGenerators:
         with client_generators.active():
             states = {name: state_of(generator) for name, generator in seeded.items()}
         for name, generator in seeded.items():
-            if (
-                digest_of(generator) == old_digests[name]
-            ):  # or a second simulation would repeat this one
+            # Continue from the clients' state, or a second simulation would repeat this one.
+            if digest_of(generator) == old_digests[name]:
                 set_state(generator, states[name])
 
     def seed(self, secret: bytes | None = None) -> None:
