@@ -1,4 +1,4 @@
-"""Per-round overrides of a plan, recorded when the user's code departs from it.
+"""Per-round overrides of a plan, mostly for rounds in which the user's code departs from it.
 
 A :class:`Decision` names a round's active nodes and, optionally, its mixing matrix W. A *row* of W
 maps slots to their weights in one slot's average. The functions here validate rows, and adapt them
@@ -51,7 +51,7 @@ class Decision(msgspec.Struct, frozen=True, array_like=True, dict=True):
                 checked_row(row, slot, occupied, where)
 
     def padded(self, num_slots: int) -> Decision:
-        """Add vacant slots for later nodes. Any new rows copy the last occupied slot's model."""
+        """Return a copy with vacant slots for later nodes. New rows read the last occupied slot."""
         num_added = num_slots - len(self.active)
         rows = self.rows and self.rows + ({occupied_slots_in(self.active)[-1]: 1.0},) * num_added
         return Decision(self.round, self.active + (VACANT,) * num_added, rows, self.is_fitted)

@@ -68,9 +68,8 @@ def read_text(path: str | os.PathLike[str], max_bytes: int = 1 << 26) -> str:
     Raises ``PlanError``, which names the file and the reason.
     """
     try:
-        return _read_bytes(path, max_bytes).decode(
-            "utf-8-sig"
-        )  # editors may write a byte order mark
+        # Editors may write a byte order mark.
+        return _read_bytes(path, max_bytes).decode("utf-8-sig")
     except UnicodeDecodeError as error:
         raise PlanError(
             f"{path} is not text: {error.reason} at byte {error.start}; save it in UTF-8."

@@ -1,7 +1,7 @@
 """Size-bounded memoization for :class:`.Plan`, which is a pure function of the round.
 
-A plan caches each round's active nodes, mixing weights and readers here. Pickles of plans name this
-module and its classes, so they must not move.
+A plan caches each round's active nodes, mixing weights and readers here. Pickles of plans refer to
+``_PlanCache`` in this module, so that class must not move.
 """
 
 from __future__ import annotations

@@ -256,7 +256,7 @@ def hard_to_reach(relayed: Mapping[tuple[int, int], int]) -> list[int]:
 def relay_advice(relayed: Mapping[tuple[int, int], int], bytes_between: float) -> str:
     """Return a line that names the sites that should open a port, or "" if little was relayed.
 
-    An open port takes the models that a site sends off the relay. ``bytes_between`` is the total
+    With an open port, the models that a site sends bypass the relay. ``bytes_between`` is the total
     traffic between clients, and may be NaN.
     """
     if sum(relayed.values()) < max(_ADVICE_BYTES, _ADVICE_SHARE * bytes_between):

@@ -1,4 +1,4 @@
-"""Schedules: client sampling, which says which node trains which slot (model) in each round.
+"""Client sampling: a schedule says which node trains which slot (model) in each round.
 
 A schedule is part of the plan. The built-in schedules are deterministic, so the ServerApp and the
 clients compute the same active nodes independently.

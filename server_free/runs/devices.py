@@ -96,7 +96,10 @@ class DeviceStates:
         return DevicesRow(seconds, len(self._nodes), shares, typical, slowest)
 
     def _chosen(self) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Return the indices of typical devices, fast to slow, and of the slowest per round."""
+        """Return the indices of typical devices, fast to slow, and of the slowest devices.
+
+        A device's pace is its mean time for training and transfers per local update.
+        """
         if len(self._nodes) <= _TYPICAL + _SLOWEST:
             return np.arange(len(self._nodes)), np.arange(0)
         trained = np.flatnonzero(self._trainings)

@@ -92,9 +92,9 @@ def evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cel
 
 
 def find_metric(metrics: Mapping[str, Any], parts: Sequence[str]) -> str:
-    """Return the first numeric metric whose name contains a part, trying ``parts`` in order.
+    """Return the name of the first numeric metric that matches, or "" if none does.
 
-    Returns "" if none matches.
+    ``parts`` are substrings to look for in the names, in order of preference.
     """
     names = [name for name, value in metrics.items() if isinstance(value, int | float)]
     return next((name for part in parts for name in names if part in name.lower()), "")

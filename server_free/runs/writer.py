@@ -69,7 +69,7 @@ class RunFolder:
 
     Parameters
     ----------
-    requested : Path
+    path : Path
         The folder, if it does not exist or is empty; otherwise ``path-2``, ``path-3`` and so on, so
         that no run overwrites another.
 

@@ -14,7 +14,7 @@ import numpy as np
 from flwr_gossip.server_free.errors import PlanError
 
 MAX_NODES = 10_000_000
-"""Limit on the nodes where each needs memory. A formula-based topology, like a ring, needs none."""
+"""Node limit for anything that needs memory per node. Formulas, such as a ring's, need none."""
 
 CONFIG_PAIR = re.compile(r"(\S+?)=(\'[^\']*\'|\"[^\"]*\"|\S+)")
 """Flower's own syntax: key=value pairs; a value that contains spaces is in quotes."""
