@@ -1,9 +1,9 @@
 """Isolates the ServerApp's ``random`` state from simulated clients that call ``random.seed``.
 
 Flower samples its nodes with Python's ``random``, which the clients of an ``InProcessGrid`` share.
-If they seed it in each call, the same few nodes would train for ever, so such clients get a
-separate state. Clients that only draw from the generator go on sharing it, so that one seed in the
-ServerApp reproduces the whole run.
+If they seed it in each call, the same few nodes would train for ever. So once that is detected, all
+clients share a second state. Clients that only draw from the generator go on sharing it with the
+ServerApp, so that one seed there reproduces the whole run.
 
 A warning is logged only if the strategy samples, which shows in its calling just some of the nodes
 between two of its draws.

@@ -177,7 +177,7 @@ class Shard:
         self._shards: Any = None
 
     def machine(self) -> str:
-        """Return the host name. The driver calls this to learn that the shard has started."""
+        """Return the host name. ``ShardedGrid`` calls this to learn that the shard has started."""
         return socket.gethostname()
 
     def play(

@@ -119,7 +119,10 @@ class Scenario:
         return bool(self.train_s or self.latency_s) or self.bytes_per_s not in (None, inf)
 
     def round_s(self, exchanges: Sequence[Sequence[_Exchange]]) -> float:
-        """Return the mean time of a round of :func:`_exchanges`; all wait for the busiest node."""
+        """Return the mean seconds of a round, in which all nodes wait for the busiest node.
+
+        ``exchanges`` has each node's traffic in each round; see :func:`_exchanges`.
+        """
         latency_s, size = self.latency_s or 0.0, self.model_bytes or 0
         rate = self.bytes_per_s or inf
         slowest = (
@@ -341,10 +344,10 @@ class _Exchange(NamedTuple):
 def _exchanges(
     topology: Topology, teleports: bool, model_bytes: int | None
 ) -> list[list[_Exchange]]:
-    """Return the exchange of each node, for each round.
+    """Return the traffic of each node, for each round.
 
-    The rounds are a period, or a few random draws. If all nodes are alike, there is only one, or
-    one group.
+    The rounds are a period, or a few random draws. If all nodes are alike, only one node or one
+    group is listed.
     """
     rounds, modes = range(1, (topology.period or _DRAWS) + 1), all_modes(topology) or ()
     are_alike = topology.period is not None and any(m.vertex_transitive for m in modes)

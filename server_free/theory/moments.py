@@ -4,7 +4,7 @@ Node i minimizes ``f_i(x) = 1/2 |x - b_i|^2``. Its gradients have noise of total
 the optima differ by ``zeta2 = (1/n) sum_i |b_i - mean b|^2``, and all nodes start at the same x0. A
 round is ``h = x - eta (x - b_i + noise)``, then ``x <- W h``. Errors are those of the mixed models.
 
-The methods differ in the effect of this heterogeneity (a *mode* is an eigenvector of W):
+The methods differ in the effect of the heterogeneity zeta2 (a *mode* is an eigenvector of W):
 
 - In gossip (Lian et al. 2017, arXiv:1705.09056) a slot always has the same node, and its difference
   from the mean adds up. This *drift* is of order ``eta^2 zeta2 / (1 - mu)^2`` in each mode mu of W.

@@ -1,8 +1,9 @@
 """Backward compatibility for the old arguments ``method``, ``seed`` and ``mode`` of ``theory``.
 
-A call that passes one of them is redirected by ``@old_arguments`` to the function of the same name
-here. The methods that only these arguments select, Monte Carlo walks and the exact covariance, are
-here too. n_W is the effective number of neighbors, and gamma the memory decay.
+``@old_arguments`` redirects a call with such an argument to the function of the same name here.
+``mode`` is old only in :mod:`~.quadratics`. The methods that only these arguments select, Monte
+Carlo walks and the exact covariance, are here too. n_W is the effective number of neighbors, and
+gamma the memory decay.
 """
 
 from __future__ import annotations

@@ -72,10 +72,9 @@ def _shrinkage(topology: Topology, squared: bool) -> float:
 
 
 def _largest(topology: Topology, singular: bool) -> float:
-    """Return the largest absolute eigenvalue, or the largest singular value, of a period.
+    """Return the largest absolute eigenvalue or singular value of ``A = W_p ... W_1 - 11^T / n``.
 
-    That is of ``A = W_p ... W_1 - 11^T / n``, which maps the disagreement before a period to that
-    after it.
+    A maps the disagreement before a period to the disagreement after it.
     """
     from scipy.sparse import linalg
 

@@ -50,7 +50,7 @@ class TracedFunction:
     after : int (default: 150)
         Calls with the same shapes before the function is traced for them. Tracing costs about as
         much time as it saves in this many calls.
-    most : int (default: 16)
+    max_shapes : int (default: 16)
         Maximum number of shapes to trace. For others the function itself is called.
     """
 

@@ -1,9 +1,9 @@
 """Mixing in the vectorized simulation: all slots at once, as the matrix product ``Z = W_t H``.
 
-The k rows of H are the slots' half-step models, and W_t is the round's mixing matrix. The product
-is computed in the dtype of the parameters, float32 or float64. :class:`Compression` simulates a
-lossy codec by replacing rows with their decoded values. ``Trainer`` calls both after the local
-updates.
+The k rows of H are the slots' half-step models, and W_t is the round's mixing matrix.
+:class:`BatchMixer` computes the product in the dtype of the parameters, float32 or float64.
+:class:`Compression` simulates a lossy codec by replacing rows with their decoded values.
+``Trainer`` uses both classes after the local updates.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class BatchMixer:
         return mixer
 
     def active(self, round: int) -> Ints:
-        """Return A_t as an array, slot -> node."""
+        """Return the round's active nodes as an array, slot -> node."""
         return _as_array(self.plan.active(round))
 
     def mix(
@@ -116,7 +116,7 @@ class BatchMixer:
         return int(np.count_nonzero(sent)), int(np.count_nonzero(is_handover))
 
     def exchange(self, round: int, missing: Collection[MissingEdge] = ()) -> MixingMatrix:
-        """Return the mixing matrix that follows a round, from the cache if possible."""
+        """Return the matrix that mixes the models of ``round``, from the cache if possible."""
         vacant = frozenset(np.flatnonzero(self.active(round) == VACANT).tolist())
         edges = frozenset((reader, slot) for reader, when, slot in missing if when == round)
         topology, own_round = self.plan.topology_in(round)

@@ -154,7 +154,7 @@ class NodeData:
         return nodes, self.inputs[twice], self.targets[twice]
 
     def examples(self) -> tuple[Tensor, Tensor]:
-        """Return inputs and targets of 30 samples from all over the nodes, and of the extremes."""
+        """Return inputs and targets of 30 evenly spaced samples, and of the :meth:`extremes`."""
         spread = np.linspace(0, len(self.indices) - 1, 30).astype(np.int64)
         indices = torch.from_numpy(self.indices[spread]).to(self.inputs.device)
         _, inputs, targets = self.extremes()

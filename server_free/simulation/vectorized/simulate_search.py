@@ -1,9 +1,10 @@
 """Searches for Teleportation's best number of active nodes, in the vectorized simulation.
 
-Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259, Algorithm 2. Each *candidate* number is
-trained, and the best validation metric wins. In a deployment the candidates of a *pass* train at
-the same time, on disjoint nodes. They never exchange models, so here they run one after another,
-with the same nodes, batches and results. If one diverges, the others are not affected.
+Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259, Algorithm 2. Each *candidate* is a training
+with one such number, and the best validation metric wins. In a deployment, a *pass* trains several
+candidates at the same time, on disjoint nodes. They never exchange models, so here they run one
+after another, with the same nodes, batches and results. If one diverges, the others are not
+affected.
 """
 
 from __future__ import annotations

@@ -304,7 +304,10 @@ class Trainer:
         return State(model, dict(zip(self.plan.algorithm.mixed, extras, strict=True)), self._own)
 
     def _keep(self, state: State, vacant: Ints) -> None:
-        """Store the states after a training that began with ``_z``; vacant slots keep theirs."""
+        """Store the trained states as ``_h``, and reuse the old ``_h`` as the buffer for mixing.
+
+        The training began with ``_z``. Vacant slots keep their states.
+        """
         z, h, unmixed = self._z, _side_by_side(state), dict(state.own)
         if len(vacant):
             h[vacant] = z[vacant]
@@ -338,7 +341,7 @@ class Trainer:
         ``counts``, (slots,), are the node's batch, and the rest is padding.
         """
         padded = (counts < drawn.shape[-1]).any()
-        real = torch.from_numpy(counts).to(z.device) if padded else None
+        real_counts = torch.from_numpy(counts).to(z.device) if padded else None
         owners = slots if self.optimizer.momentum_travels else nodes
         momenta = self._momenta.rows(owners) if self._momenta else nullcontext()
         losses = []
@@ -348,7 +351,9 @@ class Trainer:
             for positions in drawn:
                 inputs, targets = self.data.batch(nodes, positions)
                 try:
-                    gradients, values = self.model.gradients(views, inputs, targets, real)
+                    gradients, step_losses = self.model.gradients(
+                        views, inputs, targets, real_counts
+                    )
                 except Exception as error:
                     if not isinstance(error, torch.cuda.OutOfMemoryError):
                         # Retry the nodes one by one, so that the error names the failing node.
@@ -357,7 +362,7 @@ class Trainer:
                 self.optimizer.step(views, gradients, velocities, rate)
                 if rate and not self.has_learned:
                     self.has_learned = any(gradient.any() for gradient in gradients)
-                losses.append(values.detach().double())
+                losses.append(step_losses.detach().double())
         return torch.stack(losses).mean(dim=0)
 
     def _chunks(self, nodes: Ints, round: int) -> Iterator[tuple[Ints, Ints, Ints]]:
