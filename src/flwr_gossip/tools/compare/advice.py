@@ -1,8 +1,8 @@
 """Decides whether ``flwr-gossip compare`` advises the user to switch strategies.
 
-The answer is "Switch" only if a candidate has clearly beaten the project's current strategy (the
-baseline) on the network seeds that selected it, and again on each fresh seed. In every other case
-it is "Keep your strategy", with the reason.
+The answer is "Switch" only if a candidate strategy has clearly beaten the project's current one
+(the *baseline*) in simulated time to the target: on the network seeds that selected the candidate,
+and again on each fresh seed. Otherwise it is "Keep your strategy", with the reason.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Builds the result of ``flwr-gossip compare`` from the leaderboard. ``--json`` prints it as is.
 
-A *candidate* is a strategy with its settings, and a *draw* is a network seed. The two *sides* are
-the candidates with and without a server.
+The leaderboard has each candidate's simulated times to a target metric. A *candidate* is a strategy
+with its settings, and a *draw* is a network seed. The two *sides* are the candidates with and
+without a server.
 """
 
 from __future__ import annotations

@@ -5,13 +5,14 @@ them: ``serverless`` with an update codec, and Gossip with periodic averages, mo
 the latter, "auto" gets the period for the app's own rounds. If the winner's rounds would give
 another period, the printed code has the number.
 
-The theory of effective neighbours predicts the rounds of the other candidates from the app's
-updates, and the simulation their time. The first step also runs with int4 if that promises to be
-faster. If the server cannot get momentum, the second also runs without it. A candidate is left out
-if its options are refused, together or with the project's strategy.
+For the other candidates, a :class:`.Predictor` estimates the time to the target: the rounds by
+theory, from the app's updates, and their duration by simulation. The first step also runs with int4
+if that promises to be faster. If the server cannot get momentum, the second also runs without it. A
+candidate is left out if its options are refused, together or with the project's strategy.
 
-The default conversion and the rows with "all evaluations" run the app's own evaluations in every
-round. Rows with ``average_every`` run them at their averages, and the others only at the end.
+The default conversion to ``serverless`` and the candidates with ``keeps_evaluations`` run the app's
+own evaluations in every round. Candidates with ``average_every`` run them at their averages, and
+the others only at the end.
 """
 
 from __future__ import annotations
@@ -164,7 +165,7 @@ def _fastest(predictor: Predictor, candidates: Iterable[Candidate]) -> Candidate
 
 
 def _with_momentum(predictor: Predictor, candidate: Candidate) -> Candidate:
-    """Return the candidate with momentum if a server can have it too, for equally long updates.
+    """Return the candidate with momentum if a server can have it too; both get equal step sizes.
 
     After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
     times as long, so b is chosen to build up within the run. FedAvgM soon has 1 / (1 - b).

@@ -1,8 +1,9 @@
 """The results of ``flwr-gossip compare`` so far, and the rules that rank its candidates.
 
-A *candidate* is a strategy with its settings, and a *draw* is a network seed. The two *sides* are
-the candidates with and without a server. The *challenger* is the fastest advisable candidate that
-clearly beats the baseline.
+A *candidate* is a strategy with its settings, ranked by its median simulated time to the target. A
+*draw* is a network seed. The two *sides* are the candidates with and without a server. The
+*challenger* is the fastest advisable candidate that clearly beats the *baseline*, the project's
+current strategy.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Leaderboard:
         return "" if self.counts(candidate) else "its gain may come from momentum alone"
 
     def advisable(self, num_draws: int) -> list[Candidate]:
-        """Return the ranked candidates that could be advised, the fastest first."""
+        """Return the ``ranked`` candidates with ``num_draws`` draws that could be advised."""
         return [candidate for candidate in self.ranked(num_draws) if not self.objection(candidate)]
 
     def beats_baseline(self, candidate: Candidate) -> bool:

@@ -1,4 +1,7 @@
-"""The output of ``flwr-gossip compare``: the progress on stderr, and the answer on stdout."""
+"""The output of ``flwr-gossip compare``: the progress on stderr, and the answer on stdout.
+
+The progress counts *trials* (simulated runs). The answer is a table of strategies, and advice.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Predicts a candidate strategy's time to the target for ``compare``, without training it.
 
 A network simulation gives the time of a round. The number of rounds comes from the theory of
-effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), fitted to the app's own run: its
-updates give the noise ratio, and its pace gives the learning rate. The theory is exact only for
-quadratics, so the predictions merely choose what is tried. Candidates with ``average_every`` are
-always tried, so they need none.
+effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), by which averaging more models
+reduces noise. It is fitted to the app's own run: the updates give the noise ratio, and the rounds
+to the target give the learning rate. The theory is exact only for quadratics, so the predictions
+merely choose what is tried. Candidates with ``average_every`` are always tried, so they need none.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The main function of ``flwr-gossip compare``: copy the project, run the trials, and report.
 
-If no metric gives a target, the command stops after the run of the project's own strategy. With
+A *trial* is a simulated run with one strategy, timed until a metric reaches the target. If no
+metric gives a target, the command stops after the run of the project's own strategy. With
 ``--budget-seconds``, it shortens that strategy's runs if necessary, and ends a few seconds after
 that time.
 """

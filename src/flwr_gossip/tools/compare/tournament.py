@@ -1,14 +1,15 @@
 """Schedules the trials of ``flwr-gossip compare`` in stages, and drops slow candidates early.
 
 A *trial* runs a *candidate* (a strategy with its settings) on a *draw* (a network seed). The two
-*sides* are the candidates with and without a server. The *baseline* is the project's current one.
+*sides* are the candidates with and without a server. A side's *favourite* is chosen by prediction,
+and its *leader* is its fastest so far. The *baseline* is the project's current strategy.
 
 1. The project's own strategy runs its rounds on the first draw, and if its evaluation gives a
    target, on the other two. The others get twice the simulated time that it has needed.
 2. The favourite of each side, and the candidates without a server that keep all evaluations, run on
    the first draw.
 3. So do the other candidates, and then a variation of each side's leader, unless their predicted
-   times leave no hope; the steps of :mod:`.candidates` always run. They are ended once they are
+   times leave no hope; candidates with ``average_every`` always run. They are ended once they are
    well behind the fastest that could be advised. A leader with a deadline also runs without it.
 4. The leader of each side runs on the second draw, and then on the third. So do the baseline and
    the two fastest candidates that are ahead of it and could be advised.

@@ -1,8 +1,8 @@
 """The fork server of ``compare``: each trial gets a child process, as apps keep state in modules.
 
-It reads one job per line, and answers each with the exit code of its child. Forking saves the
-seconds in which Flower and torch are imported. Without a safe ``fork``, the process runs one job
-and ends.
+A trial is one simulated run of the app. This process reads one job per line from stdin, and answers
+each with the exit code of its child. Forking saves the seconds in which Flower and torch are
+imported. Without a safe ``fork``, the process runs one job and ends.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from flwr_gossip.tools.compare.worker import serve
 from flwr_gossip.tools.compare.in_app.trial import run_trial
 serve(run_trial, sys.argv[1:])
 """
-"""A worker's main program. It joins this module and ``in_app``, which never import each other."""
+"""A worker's program. It joins the command's side and ``in_app``, which never import each other."""
 
 RunTrial = Callable[..., TrialResult]
 

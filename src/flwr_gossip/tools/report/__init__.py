@@ -1,4 +1,8 @@
-"""Reports about runs: an HTML page that can be mailed, and its charts as pictures."""
+"""Reports about runs: an HTML page that can be mailed, and its charts as pictures.
+
+``read_all`` loads run folders, and ``page`` renders them, for ``flwr-gossip report`` and
+``compare``.
+"""
 
 from __future__ import annotations
 

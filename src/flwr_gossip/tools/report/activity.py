@@ -1,10 +1,11 @@
-"""The report's heat map of which nodes trained, idled, failed or were absent in each round.
+"""The HTML report's heat map of which nodes trained, idled, failed or were absent in each round.
 
 A large run is shown in at most 32 rows of nodes and 100 columns of rounds. Of a very long one, a
 random sample of the rounds is counted.
 
-A folder gets its final plan when the run ends. Until then, the plan holds only up to the first
-change of the nodes, and it lacks the choices of a project's own strategy.
+The map is derived from the plan in the run folder, which is final only when the run ends. Until
+then, the plan holds only up to the first change of the nodes, and it lacks the choices of a
+project's own strategy.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class Activity:
 
     @property
     def has_slots(self) -> bool:
-        """True if the slots change their holders, and that matters."""
+        """True if holders change and not all nodes average together, so the graph shows slots."""
         plan = self.plan
         return not isinstance(plan.schedule, AllActive) and (
             plan.has_idle_nodes or not plan.is_complete

@@ -91,7 +91,7 @@ def window(first: float, costs: Iterable[float]) -> float:
 
 
 def time_ticks(end: float, max_ticks: int) -> list[float]:
-    """Return at most ``max_ticks`` round times from 0 to ``end``, and one more for the 0."""
+    """Return at most ``max_ticks`` evenly spaced times up to ``end``, and one more for the 0."""
     steps = [factor * 10.0**power for power in range(-4, 1) for factor in (1, 2, 5)]
     steps += [unit * factor for unit in (1, 60) for factor in (10, 20, 30, 60, 120, 300)]
     steps += [43_200, *(86_400 * factor * 10**power for power in range(3) for factor in (1, 2, 5))]

@@ -1,9 +1,9 @@
 """Groups runs into competitors for the report's time-to-target race, and checks that it is fair.
 
 Runs of the same name are *draws* (network seeds) of one competitor. Two competitors can be compared
-if they have the same model, devices and network, and share a draw. A relay is no difference to a
-run with a server, which does not use it. Models differ if their bytes, parameters or shapes do, as
-far as recorded.
+if they have the same model, devices and network, and share a draw. A relay is ignored against a run
+with a server, which does not use it. Models differ if their bytes, parameters or shapes do, as far
+as recorded. A competitor is also unfair if its devices did not train together.
 """
 
 from __future__ import annotations

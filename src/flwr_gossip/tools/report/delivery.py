@@ -1,4 +1,6 @@
-"""The simulated time at which an evaluated model existed in one place, for the report's race.
+"""The simulated time at which an evaluated model existed in one place.
+
+The HTML report's *race*, which ranks runs by their time to a target metric, uses this time:
 
 - A server holds the model of each round.
 - The mean that ``evaluate_fn`` gets is held once it has reached the ServerApp.
@@ -21,7 +23,7 @@ from flwr_gossip.server_free.runs.reader import Run
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """A run's simulated times by round: when it ``ends``, and when the server has its mean."""
+    """A run's simulated times: each round's end, and when the server has that round's mean."""
 
     ends: dict[int, float]
     served: dict[int, float]

@@ -1,4 +1,8 @@
-"""Groups a run's missing models into failures for the report, and blames a node or a link."""
+"""Groups a run's missing models into failures for the HTML report, and blames a node or a link.
+
+A model is *missing* if a reader did not get it. If its holder kept working, the link is blamed.
+Otherwise the holder counts as failed or as unreachable.
+"""
 
 from __future__ import annotations
 

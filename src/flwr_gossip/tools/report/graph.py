@@ -1,4 +1,4 @@
-"""The report's pictures of a run's topology: one for each distinct set of edges in its rounds.
+"""The HTML report's pictures of a run's topology: up to eight, one per distinct set of edges.
 
 An edge joins two nodes of which one has mixed the other's model: those of the plan, without the
 missing ones. If nodes take turns, the graph is over the slots. A folder has the bytes of single

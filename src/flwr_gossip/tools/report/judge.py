@@ -99,7 +99,7 @@ def finalists(competitors: Collection[Competitor[F]]) -> list[Competitor[F]]:
 
 
 def _fastest(competitors: Sequence[Competitor[F]]) -> Competitor[F]:
-    """Return the fastest in shared draws; else one tried only in an easy draw would win."""
+    """Return the fastest competitor, comparing only shared draws, since some draws are easier."""
     ordered = sorted(competitors, key=lambda c: -len(c.draws))
     best = ordered[0]
     for current in ordered:
@@ -135,14 +135,14 @@ def judge(
             if faster(first.times, rival.times) and not faster(first.times, other.times):
                 rival = other
     facts = facts_of(first, rival, goal)
-    others = rival.draws.values()
-    if faster(first.times, [finish.not_before for finish in others]):
+    finishes = rival.draws.values()
+    if faster(first.times, [finish.not_before for finish in finishes]):
         headline = "Faster with a server" if first.has_server else "Faster without a server"
         return Judgement(headline, facts, is_clear=True)
     seems_faster = faster(first.times, rival.times)
-    if len(others) > 1 and not seems_faster:
+    if len(finishes) > 1 and not seems_faster:
         return Judgement("No clear difference", facts)
-    pairs = zip(first.times, others, strict=True)
+    pairs = zip(first.times, finishes, strict=True)
     if any(math.isinf(f.seconds) and f.not_before <= MARGIN * s for s, f in pairs):
         return Judgement("Not clear yet", facts, f"Let {rival.name} train for longer.")
     if not seems_faster and rival.seconds <= MARGIN * first.typical.not_before:

@@ -1,4 +1,8 @@
-"""Writes a report about runs: an HTML page from the Jinja template ``page.html``, and PNG files."""
+"""Writes a report about runs: an HTML page from the Jinja template ``page.html``, and PNG files.
+
+It picks the runs and metrics to chart, and hands this package's analyses to the template. Runs on a
+simulated network also enter a *race*, which ranks them by their time to a target.
+"""
 
 from __future__ import annotations
 
@@ -231,7 +235,7 @@ def _nodes(run_data: RunData, metric: str) -> tuple[list[int], int]:
 
 
 def _shares(run_data: RunData) -> list[tuple[int, float, float]]:
-    """Return nodes with their real and intended shares; of many, only the largest deviations."""
+    """Return (node, real, intended share of the final model); of many, the largest deviations."""
     verdict = run_data.verdict
     pairs = enumerate(zip(verdict.shares, verdict.intended_shares, strict=False))
     rows = [(node, real, intended) for node, (real, intended) in pairs]

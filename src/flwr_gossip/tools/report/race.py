@@ -1,4 +1,4 @@
-"""The report's *race*: ranks simulated runs by the time that they need to reach a target.
+"""The HTML report's *race*: ranks simulated runs by the time that they need to reach a target.
 
 A *competitor* is a strategy with its settings, and its *draws* are runs with different network
 seeds. The answer compares the two *sides*: the fastest competitor with a server and the fastest
@@ -128,7 +128,7 @@ def race_of(all_runs: Sequence[RunData], target_spec: str | None = None) -> Race
 
 
 def _metrics(runs: Sequence[RunData]) -> list[str]:
-    """Return the metrics; any that both sides have first, so further runs keep the choice."""
+    """Return the metrics, with both sides' shared ones first, so a new run keeps the choice."""
     with_server = [run for run in runs if run.has_server]
     without = [run for run in runs if not run.has_server]
     of_both = [

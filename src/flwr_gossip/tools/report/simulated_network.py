@@ -1,9 +1,10 @@
-"""The report's section on a simulated network: its assumptions, and an SVG timeline of devices.
+"""The HTML report's section on a simulated network: its assumptions, and a timeline of devices.
 
-Up to 16 devices have a row: of more, 12 typical ones and the 4 that spent longest on training and
-transfers in a round. A device that trains while it sends counts as training, and one that is not
-chosen as waiting. The states are sampled at 512 to 1,024 moments, for up to 10,000 devices, so
-single rounds blur in long runs. Simulated absences and lost models are not listed as failures.
+The timeline shows in SVG when devices train, transfer, wait or are absent. Up to 16 devices have a
+row: of more, 12 typical ones and the 4 that spent longest on training and transfers in a round. A
+device that trains while it sends counts as training, and one that is not chosen as waiting. The
+states are sampled at 512 to 1,024 moments, for up to 10,000 devices, so single rounds blur in long
+runs. Simulated absences and lost models are not listed as failures.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""For the report, tests whether each site gains from the common model over training alone.
+"""For the HTML report, tests whether each site gains from the common model over training alone.
+
+A strategy's option ``compare`` adds a second run, the *baseline*, in which each site trains alone.
 
 The intervals are Wilson's 95 % intervals of an accuracy; for other metrics up to 1, such as an AUC,
 they are rough. A site gained if Newcombe's interval of the difference lies above 0. In the mean of

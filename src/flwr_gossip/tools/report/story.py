@@ -1,7 +1,8 @@
-"""The report's timeline of a run: what happened to its coordinator and its sites, and when.
+"""The HTML report's timeline of a run: what happened to its coordinator and its sites, and when.
 
-The timeline shows outages and resumes, and when each site paused, was away, joined or was removed.
-The report of a resumed run also covers the rounds before the resume.
+The timeline shows *episodes* in one *lane* (row) per machine: outages and resumes, and when each
+site paused, was away, joined or was removed. The report of a resumed run also covers the rounds
+before the resume.
 
 Times are those of the ServerApp's machine. Of more than 24 nodes, those with the most episodes get
 a lane. A folder of an earlier release has no events; its plan shows absences and joins, but a

@@ -1,4 +1,4 @@
-"""Writes the report's conclusions about runs: the best run, nodes with problems, and failures.
+"""Writes the HTML report's conclusions: the best run, nodes with problems, and failures.
 
 There is no clear winner if the best accuracies differ only by chance. The page also says if a
 cheaper run was better at the same cost. That is judged by the rival's first evaluation at or above
@@ -201,9 +201,9 @@ def _beats(first: Evaluation, second: Evaluation, metric: str) -> bool:
 
 
 def _mean_site(runs: Sequence[RunData], run_data: RunData, metric: str) -> SiteComparison | None:
-    """Return the mean over the sites of a run and its baseline, if it matches both runs' results.
+    """Return the sites' mean of a run and its baseline; None unless it equals the runs' results.
 
-    It differs if a site evaluated only one model, or if the app aggregates the metrics itself.
+    They differ if a site evaluated only one model, or if the app aggregates the metrics itself.
     """
     alone = baseline(runs, run_data)
     if not alone or not (

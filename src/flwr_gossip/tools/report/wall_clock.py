@@ -1,4 +1,8 @@
-"""Reconstructs when a run's rounds and events happened, also for run folders without events."""
+"""Reconstructs when a run's rounds and events happened, for the HTML report's timeline and charts.
+
+*Events* are the outages, resumes, absences and the like in a run folder. For a folder without them,
+they are derived from the plan.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Builds the strategy for a trial of ``flwr-gossip compare`` from the project's own strategy.
 
-It runs in the trial's process, once the app's call that starts the training has been intercepted.
+A trial is a simulated run with one *candidate*: other sampling, momentum, or a wrapper such as
+Gossip. This module runs in the trial's process, once the app's call that starts the training has
+been intercepted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Runs one trial of ``flwr-gossip compare``: simulates the app with a candidate strategy.
 
-It evaluates the mean models, and stops at the goal. The process must not be reused afterwards.
+It intercepts the app's start, swaps in the candidate, evaluates the mean models between rounds, and
+stops at the *goal*, a target value of a metric. The process must not be reused afterwards.
 """
 
 from __future__ import annotations
