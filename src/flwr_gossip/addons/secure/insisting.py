@@ -1,4 +1,7 @@
-"""The conditions of a site that *insists* on secure aggregation by setting ``gossip-min-group``."""
+"""The conditions of a site that *insists* on secure aggregation by setting ``gossip-min-group``.
+
+Such a site refuses runs whose options could reveal its update or its metrics.
+"""
 
 from __future__ import annotations
 

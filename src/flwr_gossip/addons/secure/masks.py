@@ -1,7 +1,7 @@
 """The integer vectors of secure aggregation, and the pseudorandom masks that hide them.
 
-A vector's *head* holds weights and metrics, and its *body* the quantized model update. All
-primitives come from ``cryptography``.
+A vector's *head* holds wide integers, such as weights and metrics, and its *body* the quantized
+model update. All primitives come from ``cryptography``.
 """
 
 from __future__ import annotations

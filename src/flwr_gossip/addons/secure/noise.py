@@ -1,6 +1,8 @@
 """Central differential privacy without a trusted server: each member adds a share of the noise.
 
-With the clipping norm C, the noise multiplier m, and g members that have trained from z::
+The *members* are the nodes of one secure sum (secure aggregation), and a *body* is the integer
+vector that a member adds. With the clipping norm C, the noise multiplier m, and g members that have
+trained models h from z::
 
     share = m C / sqrt(g - 1)
     step  = g (C + 9.5 share) / (2^31 - 1 - g)

@@ -5,7 +5,7 @@ Privacy-Preserving Machine Learning", CCS 2017. Their Shamir shares are replaced
 retries, which is our own and has had no outside review. An attempt has these steps:
 
 1. **Hello.** Send a public key. The *roster* is all who were heard, less those whom any of them
-   excludes. The *context* is a hash of the terms, the attempt and the roster's hellos.
+   excludes. The *context* is a hash of the sum's label, the attempt and the roster's hellos.
 2. **Parts.** Add an own mask, and one for each other member, which that member subtracts. Send
    each member its part.
 3. **Sums.** Add up the own part. The masks of the pairs cancel, and the own masks remain.
@@ -127,7 +127,7 @@ class SumParams:
         return ""
 
     def refusal(self) -> Skipped:
-        """Return the result at a node that refuses because the members differ from ``bound_to``."""
+        """Return the result at a node that refuses a sum which differs from ``bound_to``."""
         bound_to = self.bound_to or frozenset()
         members = node_list(bound_to)
         if STRANGER in bound_to:
@@ -153,7 +153,7 @@ class Group(NamedTuple):
 
 
 class StepMessages(NamedTuple):
-    """The messages to send in one step, and the ``senders`` that :meth:`Member.receive` then needs.
+    """The messages to send in one step, and the ``senders`` whose messages are then awaited.
 
     A step that a member skips has a :class:`.Pass`, as has one without a message.
     """

@@ -1,7 +1,7 @@
 """Supervises the programs of ``flwr-gossip coordinator``: Flower's SuperLink, nginx and the relay.
 
-nginx is a reverse proxy in front of the SuperLink. The relay forwards models between sites that
-cannot connect directly.
+From Flower 1.40 on, nginx is a reverse proxy that keeps outsiders from submitting runs to the
+SuperLink. The relay forwards models between sites that cannot connect directly.
 """
 
 from __future__ import annotations

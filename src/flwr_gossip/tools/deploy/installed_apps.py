@@ -1,4 +1,4 @@
-"""Cleans up the apps that Flower has installed at a site: old ones, and half-installed ones.
+"""Removes apps that Flower has installed for earlier runs, or has installed only in part.
 
 Flower takes an app for installed as soon as its folder exists, so it never repairs one after a full
 disk or a crash. Nor does it ever delete one, and each ``flwr-gossip run`` brings a new one.

@@ -1,6 +1,6 @@
-"""Checks connectivity, TLS, versions, the clock and revocation before ``flwr-gossip join`` starts.
+"""Checks a site's connectivity, TLS, versions, clock and revocation for ``flwr-gossip join``.
 
-Each failure is one line with its remedy.
+The checks precede each start of the SuperNode. Each failure is one line with its remedy.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Starts the programs of a deployment, and ends them together with all that they have started.
+"""Runs a deployment's programs, such as the SuperLink, and ends them with their descendants.
 
 A program that exits is restarted after a pause, which doubles from 3 s to 2 min and is reset after
 ten minutes without a fault.

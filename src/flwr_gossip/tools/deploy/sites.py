@@ -1,6 +1,7 @@
-"""The coordinator's folder and its sites: inviting, revoking and listing them.
+"""Invites, revokes and lists the sites of a coordinator, the machine that runs the SuperLink.
 
-Only the public key of a site stays here, in the SuperLink's database. The record has its name.
+Only the public key of a site stays here, in the SuperLink's database. The *record*, a file in the
+coordinator's folder, has the site's name.
 
 In the list, a site's version, route, local update and last error come from the latest runs. The
 last contact of an offline site may have been up to a minute earlier than shown.

@@ -1,1 +1,1 @@
-"""Stores a node's update, and reuses it in the rounds in which that node is late."""
+"""The client's side of ``wait_for``: stores a node's update, and reuses it if that node is late."""

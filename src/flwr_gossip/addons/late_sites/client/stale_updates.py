@@ -204,7 +204,7 @@ class StaleUpdatePeerClient:
     ) -> Model | Missing:
         """Return the ``fetched`` shard if it matches; else slice it from the joined shards."""
         if isinstance(fetched, Missing):
-            if fetched.kind != "dropped":  # else the update may only have fewer pieces
+            if fetched.kind != "dropped":  # else the update may only have fewer shards
                 return fetched
         elif is_of_round(fetched, self._updates[node].round) and has_shard_spec(
             fetched, shard_spec

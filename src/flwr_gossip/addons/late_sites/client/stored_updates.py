@@ -1,9 +1,10 @@
 """Stores a node's newest update at its peer, for reuse when ``wait_for`` leaves the node behind.
 
-The update is u = h - z for the weights that the training has changed, and h is stored with it. Both
-are split into *shards* like the node's model, so that the node that reduces a part fetches only
-that shard. Each shard records its slices: after the members have changed, a reader joins all shards
-and splits them anew.
+The update is u = h - z, the trained minus the starting model, for the weights that the training has
+changed, and h is stored with it. Both are split into *shards* like the node's model, so that the
+node that reduces a part fetches only that shard. Each shard records its slices: after the members
+have changed, a reader joins all shards and splits them anew. Updates alternate between two
+*buffers*, so that the previous update stays readable.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Closes orders early, and keeps track of the nodes that are late."""
+"""The ServerApp's side of ``wait_for``: closes orders early, and tracks the stragglers."""

@@ -1,5 +1,7 @@
 """Tracks at the ServerApp the orders that ``wait_for`` has closed before their nodes replied.
 
+That option ends the wait for an order once a share of its nodes is ready.
+
 A late training is collected by the order of a later round, or given up. A late evaluation is given
 up at once, but its node gets the next order only when it is free: that order's model might be gone
 by then. The reply to an order that was given up is read only for a failure and a size.

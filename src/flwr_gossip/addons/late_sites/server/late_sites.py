@@ -69,7 +69,7 @@ class Attendance:
 
     @property
     def stand_ins(self) -> dict[int, Update | None]:
-        """Slot -> its stale update, if the slot has neither failed nor a model of this round."""
+        """Slot -> its stale update or None, for slots without a current model or a failure."""
         stale = {slot: update for slot, update in self.replied.items() if update.round < self.round}
         return dict(sorted({**self.late, **stale}.items()))
 
@@ -134,7 +134,7 @@ class LateSites:
 
     @property
     def share(self) -> float:
-        """The share of the nodes that an order waits for; 1 in a runtime without transfers."""
+        """The share of the nodes that an order waits for; 1 if the runtime has no slow nodes."""
         runtime = self.run.runtime
         return self.run.spec.settings.wait_for if runtime.has_transfers else 1.0
 

@@ -1,7 +1,8 @@
-"""A simulated node's part in a secure sum, if clients run one after another.
+"""A node's part in simulated secure aggregation, if the clients run one after another.
 
-It cannot wait for the others. So it publishes its own model, from which :class:`.UnmaskedMean`
-computes the mean, and reports its own metrics, which the ServerApp replaces by the group's.
+The node cannot wait for the others. So it publishes its own model, from which
+:class:`.UnmaskedMean` computes the mean, and reports its own metrics, which the ServerApp replaces
+by the group's.
 """
 
 from __future__ import annotations

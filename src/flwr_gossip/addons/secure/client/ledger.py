@@ -103,7 +103,7 @@ class Ledger:
         return frozenset(nodes.get(name, STRANGER) for name in group)
 
     def bound_to(self, key: bytes, conditions: bytes) -> frozenset[int] | None:
-        """Return ``SumParams.bound_to``; ``conditions`` is the sum's digest of them, or empty."""
+        """Return ``SumParams.bound_to`` for a sum; ``conditions`` is a digest, or empty."""
         members = self.members(key)
         stored_conditions = self._conditions.get(key[:_DIGEST_BYTES], b"")
         if members and conditions and not conditions.startswith(stored_conditions):

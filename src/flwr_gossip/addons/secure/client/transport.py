@@ -1,4 +1,4 @@
-"""Passes the messages of a secure sum through the peers, which see only masked numbers.
+"""Runs one member's side of secure aggregation over the peers, which see only masked numbers.
 
 Peers serve what a node has published, and readers wait for what it has yet to publish. So a member
 publishes a *pass* (an empty message) for each step that it skips, and nobody waits for it in vain.

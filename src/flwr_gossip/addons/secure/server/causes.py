@@ -54,7 +54,8 @@ class Causes:
     def unread(self, plan: Plan, sums: Mapping[int, SecureSum]) -> Iterator[MissingModel]:
         """Yield entries for the failed trainings in the rounds whose ``sums`` were skipped.
 
-        In a server-directed run, nobody fetches the models of such a round, so nobody reports them.
+        In a server-directed run, nobody fetches the models of such a round, so nobody reports them
+        as missing.
         """
         for round in (round for round, summed in sums.items() if summed.skipped):
             for slot, node in enumerate(plan.active(round)):

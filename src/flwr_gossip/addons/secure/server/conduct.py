@@ -1,6 +1,7 @@
-"""Recognizes messages of a project's strategy that rule out a secure sum.
+"""Recognizes messages of a project's strategy that rule out secure aggregation.
 
-The sites would skip such a round. The ServerApp can name the cause, and does so before they train.
+All nodes of a sum need the same model and config, and the sites would skip a round without that.
+The ServerApp can name the cause, and does so before they train.
 """
 
 from __future__ import annotations

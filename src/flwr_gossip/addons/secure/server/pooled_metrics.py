@@ -1,10 +1,10 @@
 """Warns if the project uses a secure sum's metrics for anything but their weighted mean.
 
-All replies have the group's mean, so a total, a minimum or a filter is not what it would be with
-each site's own values. The replies therefore note which lines of code read a metric. Each such line
-must lead to one mean among the returned metrics, and no other fraction may be returned. A line of
-``aggregate_train`` or ``aggregate_fit`` itself always gets a warning, since it may choose models;
-also for the number of examples.
+Under secure aggregation, all replies that the ServerApp gets have the group's mean, so a total, a
+minimum or a filter is not what it would be with each site's own values. The replies therefore
+record which lines of code read a metric. Each such line must lead to one mean among the returned
+metrics, and no other fraction may be returned. A line of ``aggregate_train`` or ``aggregate_fit``
+itself always gets a warning, since it may choose models; also for the number of examples.
 
 To tell that mean from others, the replies differ slightly: two counts by a thousandth or by one,
 and all floats by under a millionth. The total of the counts and the weighted means stay the same.

@@ -1,4 +1,4 @@
-"""Replaces Flower's random node samples by fixed batches of nodes, and refuses other selections.
+"""Replaces Flower's random node samples by fixed batches of nodes, and refuses other subsets.
 
 The ServerApp does so for a project's strategy under secure aggregation, because sums over changing
 sets of nodes can reveal single nodes.

@@ -1,4 +1,8 @@
-"""The add-on through which the ServerApp's loop monitors a run with secure aggregation."""
+"""The add-on through which the ServerApp's loop monitors a run with secure aggregation.
+
+The nodes compute the sums. The add-on records the results, checks outgoing messages, and warns if
+the user's code treats the group's mean metrics as those of a single site.
+"""
 
 from __future__ import annotations
 
