@@ -61,21 +61,22 @@ def journal_4_to_5(records: list[Json]) -> list[Json]:
 
 
 def journal_6_to_7(records: list[Json]) -> list[Json]:
-    """State that the stored models have the initial dtypes, and states only for guessed weights.
+    """Record that the stored models keep the initial dtypes, and follow the guessed roles.
 
-    If they are in parts, there is one for each slot.
+    So a server optimizer has state only for the arrays that were taken for weights. If the models
+    are in parts, there is one part for each slot.
     """
     header, *entries = records
     return [header | {"as_server": False, "one_part_each": True}, *entries]
 
 
 def journal_7_to_8(records: list[Json]) -> list[Json]:
-    """State that a training from before format 7 keeps the arrays that are not returned.
+    """Record that a training from before format 7 keeps the arrays that are not returned.
 
     Only the step before sets ``one_part_each``. If version 0.9 has resumed such a training and has
     dropped arrays since, its nodes may have trained layers of their own in their place.
 
-    Also state that the sites have got the nodes of a user's graph by position.
+    Also record that the sites have got the nodes of a user's graph by position.
     """
     header, *entries = records
     keeps = header["one_part_each"] and not any(entry.get("names") for entry in entries)

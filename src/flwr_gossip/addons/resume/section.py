@@ -27,7 +27,10 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     can_replay: bool = True
     """False if it lacks the outcomes of some rounds of that order."""
     needs_all: bool = False
-    """True if its codec's state is only in memory, so it can go on only where all nodes ended."""
+    """True if its codec's state is only in memory.
+
+    An order of several rounds can then be reused only if all nodes have ended it.
+    """
     is_at_end: bool = False
     """True if that order has ended with round ``last``, perhaps early."""
     has_failed: bool = False

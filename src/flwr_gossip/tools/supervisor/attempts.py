@@ -1,6 +1,7 @@
 """Determines how a Flower run has ended, so that ``flwr-gossip run`` knows whether to resubmit it.
 
-It uses Flower's status and, if the ServerApp is on this machine, that app's status file and lock.
+It uses Flower's status and, if the ServerApp is on this machine, the status file that the ServerApp
+writes and the lock that it holds while it is alive.
 """
 
 from __future__ import annotations

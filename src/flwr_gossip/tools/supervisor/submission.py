@@ -1,4 +1,8 @@
-"""Records an unfinished training, so that repeating ``flwr-gossip run`` continues it."""
+"""Records an unfinished training, so that repeating ``flwr-gossip run`` continues it.
+
+A *training* comprises the Flower runs that the command submits for the same app and options, until
+the app finishes. The record is a file on the command's machine.
+"""
 
 from __future__ import annotations
 

@@ -300,7 +300,7 @@ class PrivacyBudget(Budget):
                 [ModelId.account(self.peer_client.context.node)], self.timeouts
             )[0]
             if isinstance(account, Missing):
-                if account.kind != "dropped":  # it answers, but has no count
+                if account.kind != "dropped":  # "dropped" means that the peer has no count
                     raise PeerError(f"the privacy budget cannot be read: {account.reason}")
                 record = self.state.get(self.key)
                 account = from_record(record) if isinstance(record, ArrayRecord) else {}

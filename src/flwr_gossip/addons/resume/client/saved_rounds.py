@@ -109,7 +109,7 @@ class SavedRounds(RoundSaver):
             self._keeper.save_round(outcome.round, (), self._log)
 
     def close(self, has_failed: bool) -> CheckpointRef | None:
-        """Finish saving, and return the checkpoint reference; a failed session is disconnected."""
+        """Finish saving, and return the checkpoint reference; after a failure, skip the peer."""
         keeper, request = self._keeper, self._request
         last = self._session.peer_client.context.last or request.last
         if self._trains and not (request.train.order or has_failed):

@@ -1,7 +1,7 @@
 """Restores ``Context.state`` from the node's peer before a message, and checkpoints it afterwards.
 
-``gossip_mod`` uses this module in runs with a checkpoint. An evaluation or a message that the
-project's code sends connects to the peer only in a new process, or if it has changed the state.
+``gossip_mod`` uses this module in runs with a checkpoint. For an evaluation, or a message from the
+project's code, the client connects to the peer only in a new process, or if the state has changed.
 """
 
 from __future__ import annotations

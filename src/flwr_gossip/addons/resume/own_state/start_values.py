@@ -127,7 +127,8 @@ class Merge:
     def restore(self, reader: ValueReader, kind: str, label: str, tree: Tree) -> Any:
         """Return a labelled object, or the app's value for ``["given", path, replaced tree]``."""
         if kind == "given":
-            for subtree in labelled_in(tree):  # such as the old sites in a list that has gained one
+            # Still restore the objects in the replaced tree, as when the user extends a list.
+            for subtree in labelled_in(tree):
                 if self.shared.matches.get(subtree[1]):
                     reader.value(subtree)
             return self.start.value(label)

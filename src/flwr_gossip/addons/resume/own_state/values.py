@@ -307,7 +307,7 @@ def is_mutable(value: object) -> bool:
 
 
 def has_state_dict(value: object) -> bool:
-    """Return whether a value has a ``state_dict``, like PyTorch's modules and optimizers."""
+    """Return whether a value has ``state_dict`` and ``load_state_dict``, as in PyTorch."""
     return all(hasattr(type(value), name) for name in ("state_dict", "load_state_dict"))
 
 

@@ -1,1 +1,1 @@
-"""Writes and reads the checkpoint, and adopts the rounds that the sites have finished."""
+"""Checkpoints at the ServerApp: writes and reads them, and reuses the sites' later rounds."""

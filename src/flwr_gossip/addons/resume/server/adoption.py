@@ -133,7 +133,7 @@ class Adoption:
         return {node: progress for node, progress in by_node.items() if progress}
 
     def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
-        """Notify the privacy ledger of nodes whose work on the last order may be uncounted."""
+        """Notify the privacy ledger of possibly uncounted work on the unfinished order."""
         order, ledger = saved.unfinished, self.run.addon(PrivacyLedger)
         if order is None or not order.id:
             return

@@ -5,9 +5,9 @@ A checkpoint folder holds the initial model, the newest mean model, and a journa
 
 The training itself continues from the nodes' own models. In a deployment their peers keep these.
 
-A resume writes nothing until its settings and nodes are accepted. It then records its number. The
-checkpoint's round and its models stay until the first new segment is saved. The rounds that the
-sites have finished since are adopted; see :mod:`.adoption`.
+A resume writes nothing until its settings and nodes are accepted. It then records its run number.
+The checkpoint's round and its models stay until the first new segment is saved. The rounds that the
+sites have finished since are *adopted* (reused); see :mod:`.adoption`.
 
 - They are trained again if the new run orders another config, model or set of nodes, if most of
   those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
@@ -97,7 +97,7 @@ _WAIT_S = 10.0
 
 
 class Checkpoint:
-    """The checkpoint folder of a single run; see :func:`open_checkpoint`.
+    """A checkpoint folder, opened for writing by the current run; see :func:`open_checkpoint`.
 
     Attributes
     ----------

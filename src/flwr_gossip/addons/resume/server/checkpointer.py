@@ -39,7 +39,7 @@ class RunCheckpointer(Checkpointer):
         self._own_state = own_state
         self._adoption: Adoption | None = None
         self._warned: set[str] = set()
-        # One log line notifies flwr-gossip run when this attempt has got beyond that round.
+        # One log line notifies flwr-gossip run when the checkpoint gets beyond this round.
         self._to_exceed = checkpoint.round if checkpoint and checkpoint.is_unattended else inf
 
     @property

@@ -1,4 +1,7 @@
-"""Decides whether enough sites are left to resume a training, by their weights in the average."""
+"""Decides whether enough sites are left to resume a training, by their weights in the average.
+
+The ServerApp refuses to resume if the missing sites have more than half of the weight.
+"""
 
 from __future__ import annotations
 

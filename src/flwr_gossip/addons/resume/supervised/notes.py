@@ -69,7 +69,7 @@ class Note(msgspec.Struct, frozen=True):
     None if a version before 0.10 has begun the training, since those kept no such record.
     """
     restarted: frozenset[int] = frozenset()
-    """The numbers of the calls that have begun again, so that their checkpoints lack trainings."""
+    """The numbers of the calls that have begun again, so their checkpoints lack earlier work."""
     format: int = SUPERVISION.number
 
 

@@ -1,6 +1,7 @@
 """Wraps the project's ServerApp for ``flwr-gossip run``, which resubmits an app if it dies.
 
-The wrapper locks the folder for checkpoints, and records there how each attempt has ended.
+Each submission is an *attempt* at the same *training*. The wrapper locks the training's folder,
+which has the checkpoints, and records there how the attempt has ended.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finishes a run of ``flwr-gossip run`` whose ServerApp has died after its last round."""
+"""Finishes a run of ``flwr-gossip run`` whose ServerApp has died after its last round.
+
+The resubmitted ServerApp finds a complete checkpoint and trains nothing, but it still has to write
+the final model, and let the sites clean up.
+"""
 
 from __future__ import annotations
 
