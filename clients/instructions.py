@@ -17,8 +17,8 @@ class Instructions(Struct, frozen=True):
     request: SegmentRequest
     config: ConfigRecord
     evaluate_config: ConfigRecord
-    added: RecordDict  # further inputs of the train function, from ``configure_train``
-    given: ArrayRecord | None  # the user's initial arrays, on a restart with new shapes
+    user_records: RecordDict  # further inputs of the train function, from ``configure_train``
+    original_arrays: ArrayRecord | None  # the user's initial arrays, on a restart with new shapes
     version: object  # the ServerApp's version of this package
 
     @staticmethod
@@ -28,15 +28,15 @@ class Instructions(Struct, frozen=True):
             request=request,
             config=user_config(request, content),
             evaluate_config=record_of(content, EVALUATION_RECORD, ConfigRecord) or ConfigRecord(),
-            added=users_records(content, request.run.config_key),
-            given=record_of(content, GIVEN_RECORD, ArrayRecord),
+            user_records=users_records(content, request.run.config_key),
+            original_arrays=record_of(content, GIVEN_RECORD, ArrayRecord),
             version=content[RECORD].get("version"),
         )
 
     @property
     def records(self) -> RecordDict:
         """All records that the train function gets besides the model."""
-        return RecordDict({self.request.run.config_key: self.config, **self.added})
+        return RecordDict({self.request.run.config_key: self.config, **self.user_records})
 
 
 def user_config(request: Request, content: RecordDict) -> ConfigRecord:

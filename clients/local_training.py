@@ -101,7 +101,7 @@ class LocalTrainer(Struct, frozen=True):
         if instructions.request.train.sits_out or self.budget.is_used_up():
             return None, TrainingOutcome()
         if start.is_placeholder and (
-            instructions.given is None or start.round > instructions.request.first
+            instructions.original_arrays is None or start.round > instructions.request.first
         ):
             return None, TrainingOutcome(fault=Fault(NO_START))
         cached = self.previous_calls.pop(start.round, None)
@@ -135,15 +135,15 @@ class LocalTrainer(Struct, frozen=True):
         config, noise = instructions.config, self._shared_noise
         if noise and noise.tells_norm:
             config = ConfigRecord({**config, "clipping_norm": noise.clipping_norm})
-        if start.is_placeholder and instructions.given is not None:
-            original = from_record(instructions.given)
+        if start.is_placeholder and instructions.original_arrays is not None:
+            original = from_record(instructions.original_arrays)
             content = self.code.content(kind, round, config, original, ArrayLayout(), {})
         else:
             content = self.code.content(
                 kind, round, config, start.model, start.layout, start.extra_records
             )
             start.share_memory(content)
-        content.update(instructions.added)
+        content.update(instructions.user_records)
         return content
 
     def _read(self, reply: TrainReply, start: Start) -> tuple[TrainedModel | None, TrainingOutcome]:

@@ -365,7 +365,7 @@ class Journal:
     def __init__(self, path: Path) -> None:
         self._path = path
         os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
-        self.records, self._end = _read(path)
+        self.records, self._end = _read_records(path)
 
     def append(self, record: Record) -> None:
         """Append a record, which survives a power failure once this returns.
@@ -375,7 +375,7 @@ class Journal:
         OSError
             If it cannot be written. The next record then overwrites what was written of it.
         """
-        line = _line(record)
+        line = _encode_record(record)
         with self._path.open("r+b") as file:
             file.truncate(self._end)  # a failed write may have left part of a record
             file.seek(self._end)
@@ -386,18 +386,18 @@ class Journal:
 
     def replace(self, records: Iterable[Record]) -> None:
         """Replace all records atomically; raises ``OSError`` as :func:`write_atomic` does."""
-        lines = [_line(record) for record in records]
+        lines = [_encode_record(record) for record in records]
         write_atomic(self._path, lines, durable=True)
         self._end = sum(map(len, lines))
 
 
-def _line(record: Record) -> bytes:
+def _encode_record(record: Record) -> bytes:
     # Avoid msgspec, which writes NaN as null: a NaN metric must be read back as NaN.
     text = json.dumps(record, separators=(",", ":")).encode()
     return b"%08x %s\n" % (zlib.crc32(text), text)
 
 
-def _read(path: Path) -> tuple[tuple[Record, ...], int]:
+def _read_records(path: Path) -> tuple[tuple[Record, ...], int]:
     """Return the records and the offset at which the last one ends."""
     records, end, content = [], 0, path.read_bytes()
     for number, line in enumerate(content.splitlines(keepends=True), start=1):

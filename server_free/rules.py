@@ -139,7 +139,7 @@ class Mixer:
         return f"{type(self).__name__}()"
 
 
-def imported(role: str, name: str) -> Any:
+def import_class(role: str, name: str) -> Any:
     """Import a user's class by a ``name`` such as "my_app.rules:Mine"; raises ``PlanError``.
 
     ``role``, such as "mixer", is for errors. A site that runs only approved apps refuses other
@@ -198,7 +198,7 @@ class MixerSpec(msgspec.Struct, frozen=True):
 
     def make(self) -> Mixer:
         """Return a new object of the user's class; raises ``PlanError`` if that is impossible."""
-        mixer_cls = imported("mixer", self.name)
+        mixer_cls = import_class("mixer", self.name)
         if not (isinstance(mixer_cls, type) and issubclass(mixer_cls, Mixer)):
             raise PlanError(f"{self.name!r} is not a subclass of flwr_gossip.Mixer.")
         try:

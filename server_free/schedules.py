@@ -113,7 +113,7 @@ class Teleport:
     def __post_init__(self) -> None:
         nodes = check_int("num_nodes", self.num_nodes)
         advice = f" (there are {nodes} nodes)"
-        active = check_int("num_active", self.num_active, most=nodes, advice=advice)
+        active = check_int("num_active", self.num_active, maximum=nodes, advice=advice)
         object.__setattr__(self, "num_nodes", nodes)
         object.__setattr__(self, "num_active", active)
         object.__setattr__(self, "seed", check_seed(self.seed))

@@ -12,7 +12,7 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from flwr_gossip.server_free.flower_internals import from_record, is_simulation
-from flwr_gossip.server_free.runs.frames import own_cells
+from flwr_gossip.server_free.runs.frames import strategy_cells
 from flwr_gossip.server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
 from flwr_gossip.server_free.runs.rows import EvaluationRow, RoundRow, Row, ServerEvaluationRow
 from flwr_gossip.server_free.runs.server_config import RUN_FOLDER, server_run_config
@@ -87,7 +87,7 @@ def save_result(
         started="",
     )
 
-    cells = own_cells(result.train_metrics_clientapp, result.evaluate_metrics_clientapp)
+    cells = strategy_cells(result.train_metrics_clientapp, result.evaluate_metrics_clientapp)
     # FedAvg's ``aggregate_train`` returns no metrics only if no node has trained.
     if getattr(type(strategy), "aggregate_train", None) is FedAvg.aggregate_train:
         for round in range(1, last_round + 1) - result.train_metrics_clientapp.keys():

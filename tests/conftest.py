@@ -136,7 +136,7 @@ def patient_fetches() -> Iterator[None]:
     """Apply a short ``peer_timeout`` only to connections that fail; a slow peer gets a minute."""
     from support.patience import patient_with
 
-    with patient_with(lambda fetch: not fetch._problem):
+    with patient_with(lambda fetch: not fetch._last_error):
         yield
 
 

@@ -64,13 +64,13 @@ class Accumulator(Struct):
 
     mixture: AnyMixture
     missing: NotArrived = []
-    _notes: dict[ModelId, ModelMetadata] = {}
+    _metadata: dict[ModelId, ModelMetadata] = {}
     _expected: dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]] = {}
 
     @property
     def received_metadata(self) -> ReceivedMetadata:
         """The metadata of all answers so far."""
-        return ReceivedMetadata(self._notes)
+        return ReceivedMetadata(self._metadata)
 
     def add(self, source: Source, answer: ValidModel | Missing) -> bool:
         """Add a source's answer, and return whether its model was accepted.
@@ -80,7 +80,7 @@ class Accumulator(Struct):
         which is usually the local slot's.
         """
         if isinstance(answer, ValidModel | Unusable):
-            self._notes[answer.id] = answer.metadata
+            self._metadata[answer.id] = answer.metadata
         if isinstance(answer, Missing):
             self.missing.append((source, answer))
             return False

@@ -28,7 +28,7 @@ from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.support.logs import sanitize
 
 from .fetcher import without_waiting
-from .model_parts import ModelParts, in_models
+from .model_parts import ModelParts, count_as_models
 from .omissions import sent_bytes
 
 _NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
@@ -67,13 +67,13 @@ class Bases:
     bytes_fetched: int = 0
     _transfers: Counter[int] = field(default_factory=Counter)  # by holder
     _start: Model | None = None
-    _own: dict[ModelId, _Stored | None] = field(default_factory=dict)  # None if the peer lacks it
+    _local: dict[ModelId, _Stored | None] = field(default_factory=dict)  # None if the peer lacks it
     _fetched: dict[int, _Stored] = field(default_factory=dict)  # the latest base for each part
 
     def begin(self, start: Model | None) -> None:
         """Free the previous round's bases, and keep ``start``, the next training's base, if any."""
         self._start = None if start is None else dict(start)
-        self._own.clear()
+        self._local.clear()
         self._fetched.clear()
 
     def publish(self, slot: int, round: int, h: Model) -> dict[int, Base]:
@@ -104,7 +104,7 @@ class Bases:
             remote_readers = set(readers[part_slot]) - {context.node}
             publications.append(Publication(id, arrays, remote_readers))
             stored = _Stored(id, arrays, quick_digest(arrays))
-            self._own[id] = stored
+            self._local[id] = stored
             bases[part_slot] = stored.base
         self.peer_client.publish_all(publications, keep=round == context.last)
         return bases
@@ -120,7 +120,7 @@ class Bases:
 
     def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return ``traffic`` without counting the bases as further models."""
-        return in_models(traffic, self._transfers)
+        return count_as_models(traffic, self._transfers)
 
     def _find(self, id: ModelId, digest: str) -> _Stored:
         """Return the base with this digest, and fetch it only if this node does not have it."""
@@ -128,9 +128,9 @@ class Bases:
         local_id = self._counterpart(id, reader)
         part = id.slot if self.parts.group(id.slot, id.round) else 0
         # After the end of a segment, only the peer still has the local base.
-        if local_id and local_id not in self._own:
-            self._own[local_id] = self._fetch(local_id, waits=False)
-        for cached in (local_id and self._own[local_id], self._fetched.get(part)):
+        if local_id and local_id not in self._local:
+            self._local[local_id] = self._fetch(local_id, waits=False)
+        for cached in (local_id and self._local[local_id], self._fetched.get(part)):
             if cached and cached.digest == digest:
                 return replace(cached, id=id)
         # The sender may have gone down since it delivered the update.

@@ -69,14 +69,14 @@ class CustomMixer(Averaging):
         received = NOTHING_RECEIVED
         for source, answer in zip(sources, answers, strict=True):
             received |= received_metadata_in(answer)
-            usable = self._usable(answer)
+            usable = self._require_metrics(answer)
             if isinstance(usable, Missing):
                 missing.append((source, usable))
             else:
                 arrived[source] = usable
         report_dead_nodes(whole_models.peer_client, missing)
         is_average = bool(arrived)
-        arrived = arrived or self._unmixed(missing, round)
+        arrived = arrived or self._fetch_unmixed(missing, round)
         if not arrived:
             return whole_models.fallback.replacement(slot, round, slot, missing, received)
 
@@ -84,7 +84,7 @@ class CustomMixer(Averaging):
         error = None
         try:
             call = partial(
-                self._call, self._mixer(), arrived, slot, scope == MixingScope.NEXT_HOLDERS
+                self._call, self._new_mixer(), arrived, slot, scope == MixingScope.NEXT_HOLDERS
             )
             model, metrics = self.code.as_client(self.code.ctxt, call)
         except Exception as raised:
@@ -94,7 +94,7 @@ class CustomMixer(Averaging):
             Replacement(OTHER_MODELS) if is_average else Replacement.untrained(nearest.id.slot)
         )
         return Mixed(
-            whole_models.completed(model, slot, round, local_model),
+            whole_models.add_slot_state(model, slot, round, local_model),
             next_round=round + 1,
             missing=missing_models(
                 missing, whole_models.peer_client.context.node, slot, substitute
@@ -106,17 +106,17 @@ class CustomMixer(Averaging):
             error=error,
         )
 
-    def _unmixed(self, missing: NotArrived, round: int) -> dict[Source, ValidModel]:
+    def _fetch_unmixed(self, missing: NotArrived, round: int) -> dict[Source, ValidModel]:
         """Return the models that the sources have kept because their mixers failed."""
         unmixed = {}
         for source, answer in missing:
             if answer.kind == FAILED and MIXER_FAILED in answer.reason:
                 untrained = self.whole_models.fetcher.untrained(source.slot, round)
-                if untrained and self._usable(untrained) is untrained:
+                if untrained and self._require_metrics(untrained) is untrained:
                     unmixed[source] = untrained
         return unmixed
 
-    def _mixer(self) -> rules.Mixer:
+    def _new_mixer(self) -> rules.Mixer:
         """Instantiate the user's mixer class, imported as the node's client would import it."""
         try:
             mixer: rules.Mixer = self.code.as_client(self.code.ctxt, self.spec.make)
@@ -125,7 +125,7 @@ class CustomMixer(Averaging):
             _warn_of_servers_class(self.spec.name)
         return mixer
 
-    def _usable(self, answer: ValidModel | Missing) -> ValidModel | Missing:
+    def _require_metrics(self, answer: ValidModel | Missing) -> ValidModel | Missing:
         """Refuse a model without the shared metrics, so that the mixer can rely on them."""
         if isinstance(answer, Missing):
             return answer

@@ -117,7 +117,7 @@ class Fallback(Struct, frozen=True):
                 missing = [(s, a) for s, a in missing if s.slot != failed_slot] or missing
                 break
         else:
-            model, substitute, metadata = self._other_model(
+            model, substitute, metadata = self._find_other_model(
                 reader_slot if self.arrived else slot, round
             )
         return Mixed(
@@ -128,7 +128,9 @@ class Fallback(Struct, frozen=True):
             received_metadata=received | metadata,
         )
 
-    def _other_model(self, slot: int, round: int) -> tuple[Model, Replacement, ReceivedMetadata]:
+    def _find_other_model(
+        self, slot: int, round: int
+    ) -> tuple[Model, Replacement, ReceivedMetadata]:
         """Return a model from outside the row, its description, and the metadata read meanwhile."""
         received, node = NOTHING_RECEIVED, self.peer_client.context.node
         # Neighbours that return together have only old models, while the run has gone on. They
@@ -166,7 +168,7 @@ class Fallback(Struct, frozen=True):
                 return answer.model, Replacement.trained(old_round, slot, holder), received
         last_model: ValidModel | Missing | None = self.fetcher.latest
         if last_model is None:
-            last_model = self._own_last_model(round)
+            last_model = self._fetch_last_model(round)
             received |= received_metadata_in(last_model) if last_model else NOTHING_RECEIVED
         if isinstance(last_model, ValidModel):
             description = f"this node's model of round {last_model.id.round}"
@@ -180,7 +182,7 @@ class Fallback(Struct, frozen=True):
         initial = initial_arrays(self.peer_client, without_waiting(self.timeouts))
         return initial, Replacement(FROM_SCRATCH), received
 
-    def _own_last_model(self, round: int) -> ValidModel | Missing | None:
+    def _fetch_last_model(self, round: int) -> ValidModel | Missing | None:
         """Ask the local peer for this node's last model; if it is gone, so are all older models."""
         node = self.peer_client.context.node
         reach = round if is_given_sequence(self.plan.topology) else _OWN_REACH

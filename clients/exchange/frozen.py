@@ -44,7 +44,7 @@ def frozen_in(received: ValidModel) -> Model:
     return {name: received.model[name] for name in received.metadata.frozen}
 
 
-def only_rounded(frozen: Model, mean: Model) -> dict[str, np.ndarray]:
+def equal_up_to_rounding(frozen: Model, mean: Model) -> dict[str, np.ndarray]:
     """Return copies of the ``frozen`` arrays from which ``mean`` differs only by rounding."""
     return {name: a.copy() for name, a in frozen.items() if _is_rounded(a, mean[name])}
 

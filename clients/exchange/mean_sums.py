@@ -28,7 +28,7 @@ from flwr_gossip.server_free.plans import VACANT, Source
 
 from . import ties
 from .accumulator import Accumulator, mean_examples, new_mixture
-from .frozen import only_rounded
+from .frozen import equal_up_to_rounding
 from .metadata import ModelMetadata
 from .offers import Offers
 from .validator import ValidModel
@@ -50,7 +50,7 @@ class _PartialSum(NamedTuple):
 
     slots: frozenset[int]
     model: Model
-    notes: ModelMetadata
+    metadata: ModelMetadata
     stored_as: ModelId | None = None
 
 
@@ -65,31 +65,31 @@ class MeanSums:
 
     def add_up(self) -> None:
         """Compute and store the partial sums that this node owns, from the lowest level upwards."""
-        for subgroup, index in self._owned():
-            reduced = self._computed(subgroup, index)
+        for subgroup, index in self._owned_parts():
+            reduced = self._reduce(subgroup, index)
             missing = tuple(sorted(set(self._slots(subgroup)) - reduced.slots))
-            metadata = replace(reduced.notes, missing_slots=missing)
+            metadata = replace(reduced.metadata, missing_slots=missing)
             self.offers.store(index, ValidModel(self._id(subgroup, index), reduced.model, metadata))
 
     def decline(self) -> None:
         """Notify the readers of this node's partial sums that they must compute them instead."""
-        self.offers.decline([self._id(subgroup, i) for subgroup, i in self._owned()])
+        self.offers.decline([self._id(subgroup, i) for subgroup, i in self._owned_parts()])
 
     def mean(self) -> Mean:
         """Return the mean of the models that arrive; call :meth:`add_up` first."""
         by_part: dict[int, _PartialSum] = {}
         pending = list(self.offers.part_indices)
         while pending:
-            sums = self._sums([(self._top, index) for index in pending])
+            sums = self._get_sums([(self._top, index) for index in pending])
             for index in pending:
-                by_part[index] = self._completed(next(sums), index)
+                by_part[index] = self._add_missing(next(sums), index)
             # Redo the parts that include a model which has since been lost.
             pending = [i for i, part in by_part.items() if part.slots & self._lost]
         slots = sorted(by_part[0].slots)
         if not slots:
             return Mean({}, [])
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
-        parts = [ValidModel(id, part.model, part.notes) for part in by_part.values()]
+        parts = [ValidModel(id, part.model, part.metadata) for part in by_part.values()]
         stored = tuple(
             (sum_id.node, sum_id.slot) for p in by_part.values() if (sum_id := p.stored_as)
         )
@@ -116,7 +116,7 @@ class MeanSums:
     def _slots(self, subgroup: Subgroup) -> list[int]:
         return self.mean_group.slots[subgroup.members.start : subgroup.members.stop]
 
-    def _owned(self) -> Iterator[tuple[Subgroup, int]]:
+    def _owned_parts(self) -> Iterator[tuple[Subgroup, int]]:
         if self._node not in self._nodes:
             return
         member = self._nodes.index(self._node)
@@ -131,21 +131,21 @@ class MeanSums:
         number = 1 + (order * _LEVELS + subgroup.level) * MAX_SUBGROUP_SIZE + index
         return ModelId(self.offers.round, number, self._nodes[subgroup.owners[index]], Kind.MEAN)
 
-    def _sums(self, requests: Sequence[tuple[Subgroup, int]]) -> Iterator[_PartialSum]:
+    def _get_sums(self, requests: Sequence[tuple[Subgroup, int]]) -> Iterator[_PartialSum]:
         """Yield the sum for each (subgroup, part index), from its owner or else computed here."""
         with_owner = [(group, i) for group, i in requests if self._has_owner(group, i)]
         answers = self.offers.fetch([(self._id(group, i), i) for group, i in with_owner])
         for subgroup, index in requests:
             fetched = (
-                self._valid(subgroup, next(answers)) if (subgroup, index) in with_owner else None
+                self._validate(subgroup, next(answers)) if (subgroup, index) in with_owner else None
             )
-            yield self._computed(subgroup, index) if fetched is None else fetched
+            yield self._reduce(subgroup, index) if fetched is None else fetched
 
     def _has_owner(self, subgroup: Subgroup, index: int) -> bool:
         owner = subgroup.owners[index]
         return owner != NOBODY and self.mean_group.slots[owner] not in self._lost
 
-    def _valid(self, subgroup: Subgroup, answer: ValidModel | Missing) -> _PartialSum | None:
+    def _validate(self, subgroup: Subgroup, answer: ValidModel | Missing) -> _PartialSum | None:
         """Return an owner's answer if it is a sum over the subgroup that includes no lost model."""
         if isinstance(answer, Missing) or answer.metadata.missing_slots is None:
             return None
@@ -156,20 +156,20 @@ class MeanSums:
             return None
         return _PartialSum(slots, answer.model, answer.metadata, answer.id)
 
-    def _computed(self, subgroup: Subgroup, index: int) -> _PartialSum:
-        accumulator = self._new_terms()
+    def _reduce(self, subgroup: Subgroup, index: int) -> _PartialSum:
+        accumulator = self._new_accumulator()
         if not subgroup.children:
             self._add_models(accumulator, self._slots(subgroup), index, waits=True)
-        for child_sum in self._sums([(child, index) for child in subgroup.children]):
+        for child_sum in self._get_sums([(child, index) for child in subgroup.children]):
             accumulator.add(child_sum)
         return accumulator.finish()
 
-    def _completed(self, top_sum: _PartialSum, index: int) -> _PartialSum:
+    def _add_missing(self, top_sum: _PartialSum, index: int) -> _PartialSum:
         """Add to the top subgroup's sum the missing models that this node can fetch itself."""
         missing = sorted(set(self.mean_group.slots) - top_sum.slots - self._lost)
         if not missing:
             return top_sum
-        accumulator = self._new_terms()
+        accumulator = self._new_accumulator()
         accumulator.add(top_sum)
         # Do not wait for these models: their owners have waited already.
         self._add_models(accumulator, missing, index, waits=False)
@@ -191,7 +191,7 @@ class MeanSums:
                 self._lost.add(slot)
             del answer  # before the next model is received
 
-    def _new_terms(self) -> _SumAccumulator:
+    def _new_accumulator(self) -> _SumAccumulator:
         in_parts = bool(self.offers.num_parts)
         is_periodic = self.offers.plan._averages(self.offers.round)
         mixture = new_mixture(
@@ -222,11 +222,11 @@ class _SumAccumulator:
         if not term.slots:
             return False
         source = Source(min(term.slots), self.id.node, len(term.slots) / self.size)
-        if not self.sum.add(source, ValidModel(self.id, term.model, term.notes)):
+        if not self.sum.add(source, ValidModel(self.id, term.model, term.metadata)):
             return False
         self._added.append(term._replace(model={}))
         if not self._frozen:
-            self._frozen = {n: term.model[n] for n in term.notes.frozen if n in term.model}
+            self._frozen = {n: term.model[n] for n in term.metadata.frozen if n in term.model}
         return True
 
     def finish(self) -> _PartialSum:
@@ -234,10 +234,10 @@ class _SumAccumulator:
         if not self._added:
             return _PartialSum(frozenset(), {}, ModelMetadata())
         mean = self.sum.finish()
-        mean |= only_rounded(self._frozen, mean)
+        mean |= equal_up_to_rounding(self._frozen, mean)
         metadata = ModelMetadata(
-            examples=mean_examples((term.notes, len(term.slots)) for term in self._added),
+            examples=mean_examples((term.metadata, len(term.slots)) for term in self._added),
             frozen=frozenset(self._frozen),
-            tied=ties.common([term.notes.tied for term in self._added], self.signature),
+            tied=ties.common([term.metadata.tied for term in self._added], self.signature),
         )
         return _PartialSum(frozenset[int]().union(*(t.slots for t in self._added)), mean, metadata)

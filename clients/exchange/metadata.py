@@ -43,7 +43,7 @@ TIED = "tied"
 UNTRAINED = "untrained"
 WITNESSES = "witnesses"
 
-MAX_NOTE = 1 << 20
+MAX_VALUE_LENGTH = 1 << 20
 """The maximum length of one metadata value, in characters."""
 
 
@@ -116,7 +116,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
             raw[MEAN_ROUND] = str(self.mean_round)
         if self.missing:
             table = MissingModel.dump(list(self.missing))
-            if len(table) <= MAX_NOTE:  # readers would refuse a model with a longer table
+            if len(table) <= MAX_VALUE_LENGTH:  # readers would refuse a model with a longer table
                 raw[MISSING] = table
         if self.tied:
             indices = {spec.name: i for i, spec in enumerate(signature)}
@@ -155,20 +155,20 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
             is_trained=UNTRAINED not in raw,
             failure=sanitize(raw[FAILED], MAX_REASON) if FAILED in raw else None,
             round=(_parse_int(raw[ROUND]) or 0) if ROUND in raw else None,
-            names=_names(raw[NAMES], signature) if NAMES in raw else (),
+            names=_parse_names(raw[NAMES], signature) if NAMES in raw else (),
             frozen=frozenset(spec.name for spec, mark in marks if mark == "1"),
             start=raw[START][:64] if START in raw else None,
             mean_round=_parse_int(raw.get(MEAN_ROUND, "")) or 0,
-            missing=_missing(raw[MISSING], holder) if MISSING in raw else (),
-            tied=_ties(raw[TIED], signature) if TIED in raw else {},
+            missing=_parse_missing(raw[MISSING], holder) if MISSING in raw else (),
+            tied=_parse_ties(raw[TIED], signature) if TIED in raw else {},
             needs_whole=INTEGERS in raw,
             has_records=RECORDS in raw,
-            missing_slots=_slots(raw[ABSENT]) if ABSENT in raw else None,
-            failed_slots=_slots(raw.get(FAILURES, "")) or (),
-            witnesses=_slots(raw.get(WITNESSES, "")) or (),
+            missing_slots=_parse_slots(raw[ABSENT]) if ABSENT in raw else None,
+            failed_slots=_parse_slots(raw.get(FAILURES, "")) or (),
+            witnesses=_parse_slots(raw.get(WITNESSES, "")) or (),
             is_minority=MINORITY in raw,
             noise_key=_parse_key(raw.get(NOISE, "")),
-            metrics=_metrics(raw[METRICS]) if METRICS in raw else {},
+            metrics=_parse_metrics(raw[METRICS]) if METRICS in raw else {},
         )
 
 
@@ -249,15 +249,15 @@ def _parse_key(text: str) -> bytes:
     return bytes.fromhex(text) if re.fullmatch("[0-9a-f]{64}", text) else b""
 
 
-def _slots(text: str) -> tuple[int, ...] | None:
-    if len(text) > MAX_NOTE:
+def _parse_slots(text: str) -> tuple[int, ...] | None:
+    if len(text) > MAX_VALUE_LENGTH:
         return None
     numbers = [_parse_int(digits) for digits in text.split(",")] if text else []
     slots = tuple(number for number in numbers if number is not None)
     return slots if len(slots) == len(numbers) else None
 
 
-def _names(text: str, signature: Signature) -> Names:
+def _parse_names(text: str, signature: Signature) -> Names:
     _check_length(text, "names")
     try:
         names: Names = msgspec.json.decode(text, type=Names)
@@ -267,7 +267,7 @@ def _names(text: str, signature: Signature) -> Names:
     return names
 
 
-def _metrics(text: str) -> dict[str, float]:
+def _parse_metrics(text: str) -> dict[str, float]:
     _check_length(text, "metrics")
     try:
         return msgspec.json.decode(text, type=dict[str, float])  # JSON has only finite numbers
@@ -275,7 +275,7 @@ def _metrics(text: str) -> dict[str, float]:
         raise WireError(f"its note of metrics is invalid: {sanitize(str(error), 200)}") from None
 
 
-def _missing(text: str, holder: int) -> tuple[MissingModel, ...]:
+def _parse_missing(text: str, holder: int) -> tuple[MissingModel, ...]:
     _check_length(text, "missing models")
     try:
         missing = MissingModel.load(text)
@@ -286,7 +286,7 @@ def _missing(text: str, holder: int) -> tuple[MissingModel, ...]:
     return tuple(missing)
 
 
-def _ties(text: str, signature: Signature) -> Ties:
+def _parse_ties(text: str, signature: Signature) -> Ties:
     """Parse ``index=index`` pairs of tied arrays, and skip pairs whose arrays cannot be equal."""
     specs = {str(index): spec for index, spec in enumerate(signature)}
     ties = {}
@@ -300,7 +300,8 @@ def _ties(text: str, signature: Signature) -> Ties:
 
 
 def _check_length(text: str, subject: str) -> None:
-    if len(text) > MAX_NOTE:
+    if len(text) > MAX_VALUE_LENGTH:
         raise WireError(
-            f"its note of {subject} has {len(text)} characters, above the limit of {MAX_NOTE}"
+            f"its note of {subject} has {len(text)} characters, "
+            f"above the limit of {MAX_VALUE_LENGTH}"
         )

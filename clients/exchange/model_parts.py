@@ -114,7 +114,7 @@ class ModelParts(Struct, frozen=True):
         count = parts.count_in_group(len(group), self.model_bytes, cutting, one_each=one_each)
         return group[:count]
 
-    def with_rest(self, slot: int, round: int) -> int:
+    def counters_part(self, slot: int, round: int) -> int:
         """Return the slot that names the part which carries a model's bool and integer tensors."""
         part_slots = self.part_slots(slot, round)
         return part_slots[bisect_left(self.group(slot, round), slot) % len(part_slots)]
@@ -122,7 +122,7 @@ class ModelParts(Struct, frozen=True):
     def part(self, round: int, part_slot: int, of_slot: int | None = None) -> Part:
         """Return the part that ``part_slot`` names, in ``of_slot``'s model or else an average."""
         part_slots = self.part_slots(part_slot, round)
-        has_rest = of_slot is not None and part_slot == self.with_rest(of_slot, round)
+        has_rest = of_slot is not None and part_slot == self.counters_part(of_slot, round)
         index = part_slots.index(part_slot)
         omitted = cutting_in(self.cuttings, round).omitted
         one_each = self.sharing.one_part_each
@@ -148,7 +148,7 @@ class ModelParts(Struct, frozen=True):
         member = group.member(slot)
         subgroup = group.top.path(member)[0]
         readers = {group.slots[i]: {group.owner(subgroup, i)} for i in range(len(subgroup.owners))}
-        readers[self.with_rest(slot, round)].add(group.nodes[member])
+        readers[self.counters_part(slot, round)].add(group.nodes[member])
         return {part_slot: nodes - {VACANT} for part_slot, nodes in readers.items()}
 
     def awaited(self, node: int, round: int) -> Collection[int]:
@@ -179,7 +179,7 @@ class ModelParts(Struct, frozen=True):
         return [replace(id, slot=part_slot, kind=Kind.PART) for part_slot in part_slots] or [id]
 
 
-def in_models(traffic: Traffic, extra_transfers: Counter[int]) -> Traffic:
+def count_as_models(traffic: Traffic, extra_transfers: Counter[int]) -> Traffic:
     """Return ``traffic`` with counts of models instead of transfers, as in a forecast.
 
     ``extra_transfers`` says how many more transfers than models came from each holder.

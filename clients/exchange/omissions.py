@@ -113,7 +113,7 @@ class OmittingPeerClient:
         self._numbers = {name: number for number, name in enumerate(self._names)}
         self._factors = [1.0, 0.0, *algorithm.initial_factors]  # of an unchanged array's state
         self._loaded: Model = {}
-        self._held: dict[str, Array] = {}  # the initial arrays that are in use
+        self._in_use: dict[str, Array] = {}  # the initial arrays that are in use
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
@@ -126,7 +126,7 @@ class OmittingPeerClient:
         for name, array in model.items():
             if array.nbytes < MIN_SHARED_BYTES:
                 continue
-            if name in self._held or self._roles.is_unchanged(name, array):
+            if name in self._in_use or self._roles.is_unchanged(name, array):
                 try:
                     initial = self._initial(name)
                 except PeerError:  # the local peer has lost the initial arrays, so omit no more
@@ -138,13 +138,13 @@ class OmittingPeerClient:
     def hold_only(self, h: Model) -> Model:
         """Apply :meth:`shared` to a half-step model, and free the unused initial arrays."""
         h = self.shared(h)
-        self._held = {name: array for name, array in self._held.items() if h.get(name) is array}
+        self._in_use = {name: array for name, array in self._in_use.items() if h.get(name) is array}
         # The initial arrays are views of one buffer. If under half is in use, copy that part out,
         # so that the buffer can be freed.
-        if 2 * num_bytes(self._held) < num_bytes(self._loaded):
-            self._held = {name: read_only(array.copy()) for name, array in self._held.items()}
+        if 2 * num_bytes(self._in_use) < num_bytes(self._loaded):
+            self._in_use = {name: read_only(array.copy()) for name, array in self._in_use.items()}
             self._loaded = {}
-        return {**h, **self._held} if self._held else h
+        return {**h, **self._in_use} if self._in_use else h
 
     def omitted(self, model: Model) -> list[str]:
         """Return the names of the arrays that a message with this whole model leaves out."""
@@ -161,11 +161,11 @@ class OmittingPeerClient:
         keep: bool = False,
     ) -> None:
         """Publish a message without the arrays that its readers have."""
-        self._link.publish(id, self._message(id, model), readers, replaces, keep=keep)
+        self._link.publish(id, self._to_message(id, model), readers, replaces, keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
         """Publish several messages together, each as in :meth:`publish`."""
-        shortened = [p._replace(message=self._message(p.id, p.message)) for p in publications]
+        shortened = [p._replace(message=self._to_message(p.id, p.message)) for p in publications]
         self._link.publish_all(shortened, keep=keep)
 
     def publish_parts(
@@ -183,7 +183,7 @@ class OmittingPeerClient:
 
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the messages with all their arrays."""
-        return list(map(self._restored, self._link.fetch(wants, timeouts), wants))
+        return list(map(self._restore, self._link.fetch(wants, timeouts), wants))
 
     def fetch_each(
         self,
@@ -193,17 +193,17 @@ class OmittingPeerClient:
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Yield the restored messages. A message with invalid omissions counts as missing."""
-        return map(self._restored, self._link.fetch_each(wants, timeouts, oldest, into), wants)
+        return map(self._restore, self._link.fetch_each(wants, timeouts, oldest, into), wants)
 
-    def _message(self, id: ModelId, model: Model) -> Model:
+    def _to_message(self, id: ModelId, model: Model) -> Model:
         # The peer of a node that was away gets the final model, and may have no initial arrays.
         return model if id.kind == Kind.FINAL else self._shortened(model, self._slices(id))
 
     def _initial(self, name: str) -> Array:
-        if name not in self._held:
+        if name not in self._in_use:
             self._loaded = self._loaded or self._load()
-            self._held[name] = self._loaded[name]
-        return self._held[name]
+            self._in_use[name] = self._loaded[name]
+        return self._in_use[name]
 
     def _shortened(self, model: Model, slices: Mapping[str, slice]) -> Model:
         """Drop the arrays that readers can restore, and list them in the message's metadata."""
@@ -240,7 +240,7 @@ class OmittingPeerClient:
 
     def _factor(self, array: Array, name: str, part: slice | None) -> float | None:
         """Return the factor that turns the initial array into ``array``, or None."""
-        if (initial := self._held.get(bare_name(name))) is None:
+        if (initial := self._in_use.get(bare_name(name))) is None:
             return None
         initial = initial if part is None else initial.reshape(-1)[part]
         for factor in self._factors_of(name, initial):
@@ -251,11 +251,11 @@ class OmittingPeerClient:
     def _factors_of(self, name: str, initial: Array) -> list[float]:
         return self._factors if SEPARATOR in name and initial.dtype.kind == "f" else [1.0]
 
-    def _restored(self, answer: Model | Missing, id: ModelId) -> Model | Missing:
+    def _restore(self, answer: Model | Missing, id: ModelId) -> Model | Missing:
         if not isinstance(answer, ReadOnlyModel) or OMITTED not in answer.metadata:
             return answer
         try:
-            restored = answer.restored or self._completed(answer)
+            restored = answer.restored or self._insert_omitted(answer)
         except (WireError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             label = f"the model of node {id.node} from round {id.round}"
             reason = f"{label} has an invalid note of omitted arrays: {sanitize(str(error), 200)}"
@@ -264,7 +264,7 @@ class OmittingPeerClient:
             answer.restored = restored
         return restored
 
-    def _completed(self, message: ReadOnlyModel) -> ReadOnlyModel:
+    def _insert_omitted(self, message: ReadOnlyModel) -> ReadOnlyModel:
         omitted_json, limit = message.metadata[OMITTED], _ENTRY_LENGTH * len(self._names)
         if len(omitted_json) > limit:
             raise WireError(f"it has {len(omitted_json)} characters, above the limit of {limit}")
@@ -276,7 +276,7 @@ class OmittingPeerClient:
                 raise WireError(f"there is no array {entry.number} at place {entry.place}")
             if (name := self._names[entry.number]) in names:
                 raise WireError(f"the model would have {name!r} twice")
-            arrays.insert(entry.place, (name, self._array(name, entry, arrays)))
+            arrays.insert(entry.place, (name, self._rebuild_array(name, entry, arrays)))
             names.add(name)
             earliest = entry.place + 1
         restored = ReadOnlyModel(arrays)
@@ -284,7 +284,9 @@ class OmittingPeerClient:
         restored.sent_bytes = sent_bytes(message)
         return restored
 
-    def _array(self, name: str, entry: _Omitted, arrays: Sequence[tuple[str, Array]]) -> Array:
+    def _rebuild_array(
+        self, name: str, entry: _Omitted, arrays: Sequence[tuple[str, Array]]
+    ) -> Array:
         if entry.tied is not None:
             if not (0 <= entry.tied < entry.place and self._may_omit(name, arrays[entry.tied][1])):
                 raise WireError(f"{name!r} cannot equal the array at place {entry.tied}")

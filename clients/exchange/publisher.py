@@ -80,7 +80,7 @@ class Publisher(Struct, frozen=True):
             annotated = outgoing.metadata.attached_to(message, self.parts.signature)
             publications.append(Publication(id, annotated, readers))
             if id.kind == Kind.PART and (
-                not readers or id.slot == self.parts.with_rest(slot, round)
+                not readers or id.slot == self.parts.counters_part(slot, round)
             ):
                 local_parts[id] = annotated
         peer_client.publish_all(publications, keep=is_last)
@@ -91,7 +91,7 @@ class Publisher(Struct, frozen=True):
             private = {**private, **outgoing.residual}
         elif private and outgoing.decoded is not h and not self.plan.algorithm.steps_after_mixing:
             private = self._after_rounding(private, h, outgoing.decoded)
-        self._hand_on(slot, round, private, is_last)
+        self._publish_private(slot, round, private, is_last)
         private_bytes = peer_client.traffic.bytes_published - after_model
 
         sizes = self._sizes(
@@ -135,7 +135,7 @@ class Publisher(Struct, frozen=True):
         for id in self.parts.ids(model_id):
             peer_client.publish(id, notice, readers, keep=is_last)
 
-    def _hand_on(self, slot: int, round: int, private: Model, is_last: bool) -> None:
+    def _publish_private(self, slot: int, round: int, private: Model, is_last: bool) -> None:
         """Publish the private arrays, unless this node is sure to be their only reader."""
         algorithm, node = self.plan.algorithm, self.peer_client.context.node
         # If the algorithm has private state, publish it even if it is empty, as for a model without

@@ -58,7 +58,7 @@ class _Mean(Struct, frozen=True):
     sizes: dict[int, int]
     """The bytes that each node sends to a reader."""
     total_size: int
-    heard: ReceivedMetadata
+    metadata: ReceivedMetadata
     """Without the models that the holders have missed, which only the first reader reports."""
     all_failed: bool
     by_slot: Mapping[int, Model] = {}
@@ -85,8 +85,8 @@ class SharedMean:
     fallback: Fallback
     whole_models: WholeModels
     arrived: Arrived | None = None
-    _spared_bytes: int = 0
-    _spared_fetches: int = 0
+    _skipped_bytes: int = 0
+    _skipped_fetches: int = 0
 
     def publish(
         self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
@@ -98,7 +98,7 @@ class SharedMean:
         """Return the same result as :meth:`.WholeModels.average`, except for rounding."""
         summed = self.whole_models.summed_slot(slot, round)
         size = len(self.plan.row(summed, round)) if self.plan._is_global(round) else 0
-        if size < MIN_SLOTS or self._has_own_terms():
+        if size < MIN_SLOTS or self._must_read_all():
             return self.whole_models.sum_of(summed, round, reader_slot=slot)
         context, active = self.peer_client.context, self.plan.active(round)
         arrived = self.arrived
@@ -116,14 +116,14 @@ class SharedMean:
         if mean is None:
             mean, missing, received = self._compute(summed, round)
         else:
-            missing, received = [], mean.heard
+            missing, received = [], mean.metadata
         _cache(key, mean, _KEPT_MEANS if withheld else 1)
         id = ModelId(round, summed, active[summed])
         model = mean.by_slot.get(summed, mean.model)
         reports_alone = mean.missing and as_deployed
         if reports_alone or not (model or (mean.all_failed and id.node != VACANT)):
             return self.whole_models.sum_of(summed, round, reader_slot=slot)
-        local_model = self._own(id, mean)
+        local_model = self._fetch_local(id, mean)
         if mean.all_failed:
             # Each reader reports only its own slot, even if it mixes for another slot.
             slots = [s for s in dict.fromkeys([summed, slot]) if s in mean.missing]
@@ -138,7 +138,7 @@ class SharedMean:
         mixture.add(VACANT, model, 1.0 - local_weight)
         replacement = Replacement.for_all_nodes(is_exact)
         return Mixed(
-            self.whole_models.completed(mixture.finish(), summed, round, local_model),
+            self.whole_models.add_slot_state(mixture.finish(), summed, round, local_model),
             next_round=round + 1,
             missing=missing_models(missing, context.node, slot, replacement),
             received_metadata=received,
@@ -146,15 +146,15 @@ class SharedMean:
 
     def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a node that fetches all models itself."""
-        if not (self._spared_bytes or self._spared_fetches):
+        if not (self._skipped_bytes or self._skipped_fetches):
             return traffic
         return replace(
             traffic,
-            bytes_fetched=traffic.bytes_fetched + self._spared_bytes,
-            fetches=traffic.fetches + self._spared_fetches,
+            bytes_fetched=traffic.bytes_fetched + self._skipped_bytes,
+            fetches=traffic.fetches + self._skipped_fetches,
         )
 
-    def _has_own_terms(self) -> bool:
+    def _must_read_all(self) -> bool:
         """Return whether this node must read all models itself, even on a complete graph."""
         context = self.peer_client.context
         # Within a segment, a codec with error feedback sends deltas that each reader must decode.
@@ -170,15 +170,15 @@ class SharedMean:
             return False
         return size * signature_bytes(self.whole_models.signature) <= _MAX_BYTES
 
-    def _own(self, id: ModelId, mean: _Mean) -> ValidModel | None:
+    def _fetch_local(self, id: ModelId, mean: _Mean) -> ValidModel | None:
         """Fetch the local slot's model, and add the skipped fetches to the reported traffic."""
         answer: ValidModel | Missing | None = mean.missing.get(id.slot)
         if id.node != VACANT and (not isinstance(answer, Missing) or answer.kind == FAILED):
             # Always ask the peer, which then knows that this node is done with older rounds.
             answer = self.fetcher.accept(id, self.peer_client.fetch([id], self.timeouts)[0])
         not_skipped = {self.peer_client.context.node, id.node} & mean.sizes.keys()
-        self._spared_bytes += mean.total_size - sum(mean.sizes[n] for n in not_skipped)
-        self._spared_fetches += len(mean.sizes) - len(not_skipped)
+        self._skipped_bytes += mean.total_size - sum(mean.sizes[n] for n in not_skipped)
+        self._skipped_fetches += len(mean.sizes) - len(not_skipped)
         return answer if isinstance(answer, ValidModel) else None
 
     def _compute(
@@ -208,8 +208,8 @@ class SharedMean:
                 if per_slot:
                     models[source.slot] = accepted.model
         # Subtract these fetches, since `_fetch_local` counts them for this node too.
-        self._spared_bytes -= self.peer_client.traffic.bytes_fetched - old_traffic.bytes_fetched
-        self._spared_fetches -= self.peer_client.traffic.fetches - old_traffic.fetches
+        self._skipped_bytes -= self.peer_client.traffic.bytes_fetched - old_traffic.bytes_fetched
+        self._skipped_fetches -= self.peer_client.traffic.fetches - old_traffic.fetches
         report_dead_nodes(self.peer_client, accumulator.missing)
         received = accumulator.received_metadata
         missing = {source.slot: answer for source, answer in accumulator.missing}
@@ -220,16 +220,16 @@ class SharedMean:
         model = accumulator.finish() if is_common and "refused" not in kinds else {}
         mean = _Mean(
             model={} if per_slot else model,
-            by_slot=self._own_sums(models, model) if per_slot else {},
+            by_slot=self._means_by_slot(models, model) if per_slot else {},
             missing=missing,
             sizes=sizes,
             total_size=sum(sizes.values()),
-            heard=received.without_missing(),
+            metadata=received.without_missing(),
             all_failed=kinds.count(FAILED) == len(sources),
         )
         return mean, accumulator.missing, received
 
-    def _own_sums(self, models: Mapping[int, Model], mean: Model) -> dict[int, Model]:
+    def _means_by_slot(self, models: Mapping[int, Model], mean: Model) -> dict[int, Model]:
         """Return the ``mean`` of the models as each of their slots would compute it."""
         sums: dict[int, Any] = {slot: dict(mean) for slot in models}
         for name, array in mean.items():

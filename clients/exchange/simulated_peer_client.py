@@ -29,11 +29,11 @@ class SimulatedPeerClient:
     """Wraps a :class:`.PeerClient`, and returns only the models that have ``arrived``."""
 
     def __init__(self, peer_client: PeerClient, arrived: Arrived) -> None:
-        self._link = peer_client
+        self._peer_client = peer_client
         self._arrived = arrived
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._link, name)
+        return getattr(self._peer_client, name)
 
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the answers in the order of ``wants``."""
@@ -55,11 +55,11 @@ class SimulatedPeerClient:
         if is_decided and id.slot in arrived.missing:
             return Missing(id, "known", WITHHELD)
         if is_decided and id.slot in arrived.older:
-            return self._older(replace(id, round=arrived.older[id.slot]), timeouts)
-        return self._link.fetch([id], timeouts)[0]
+            return self._fetch_stale(replace(id, round=arrived.older[id.slot]), timeouts)
+        return self._peer_client.fetch([id], timeouts)[0]
 
-    def _older(self, id: ModelId, timeouts: FetchTimeouts) -> Model | Missing:
-        (answer,) = self._link.fetch([id], timeouts)
+    def _fetch_stale(self, id: ModelId, timeouts: FetchTimeouts) -> Model | Missing:
+        (answer,) = self._peer_client.fetch([id], timeouts)
         if isinstance(answer, Missing) or FAILED not in raw_metadata_of(answer):
             return answer
         # Return the failure under its own round. Given the notice, the reader would report it for

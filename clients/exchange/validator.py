@@ -119,10 +119,10 @@ class ModelValidator(Struct, frozen=True):
             return _unusable(id, FAILED, not_trained(id.node, meta.failure), meta)
         try:
             if part is None:
-                model, _ = self._decoded(id, answer, self.signature, label)
+                model, _ = self._decode(id, answer, self.signature, label)
                 return ValidModel(id, model, meta)
             sent = tuple(s for s in part if s.name in answer or s.name not in meta.tied)
-            model, base = self._decoded(id, answer, sent, label)
+            model, base = self._decode(id, answer, sent, label)
             rounded = frozenset(rounded_names(answer))
             return ValidModel(id, ties.with_zeros(model, part), meta, base, rounded)
         except ModelError as error:
@@ -148,13 +148,15 @@ class ModelValidator(Struct, frozen=True):
         if isinstance(model, models.ReadOnlyModel):
             model.valid_signature = signature
 
-    def _decoded(
+    def _decode(
         self, id: ModelId, message: Model, signature: Signature, label: str
     ) -> tuple[Model, Base | None]:
         """Decode and validate a message. Return the model, and its base if it is a delta."""
         # Check before decoding, so that a mismatched model costs neither time nor memory.
         is_coded = self.signature and is_compressed(message)
-        if is_coded and self._fixed(claimed_signature(message)) != self._fixed(signature):
+        if is_coded and self._fixed_specs(claimed_signature(message)) != self._fixed_specs(
+            signature
+        ):
             raise ModelError(
                 f"{label} is compressed and has other names, shapes or dtypes than the "
                 "initial arrays."
@@ -167,7 +169,7 @@ class ModelValidator(Struct, frozen=True):
         self.check(model, label, signature)
         return model, base
 
-    def _fixed(self, specs: Signature) -> list[TensorSpec]:
+    def _fixed_specs(self, specs: Signature) -> list[TensorSpec]:
         """Return the specs that are the same in all models of the run."""
         return [s for s in specs if travels_alone(s.name) and s.name not in self.roles.growing]
 

@@ -79,7 +79,7 @@ class _PauseReporter:
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
         self._sent: PauseState | None = None
-        self._began_at: float | None = None
+        self._started_at: float | None = None
         self._logged_at = -math.inf
         self._abandoned_at = math.inf
         self._dismissed_at = math.inf
@@ -97,11 +97,11 @@ class _PauseReporter:
 
     def _log(self, pause: PauseState | None) -> None:
         now = time.monotonic()
-        if self._began_at is None:
-            self._began_at = now
+        if self._started_at is None:
+            self._started_at = now
         if pause is None:
-            log(INFO, "gossip: going on after a pause of %s.", time_text(now - self._began_at))
-            self._began_at = None
+            log(INFO, "gossip: going on after a pause of %s.", time_text(now - self._started_at))
+            self._started_at = None
             self._logged_at = -math.inf
         elif now >= self._logged_at + REMINDER_S:
             self._logged_at = now

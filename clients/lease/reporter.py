@@ -50,8 +50,8 @@ class InterimReporter:
         self._last = request.last if has_lease(metadata) else 0
         self._metadata = metadata
         self._session = session
-        self._saved = saver
-        self._began_at = self._asked_at = time.monotonic()
+        self._saver = saver
+        self._started_at = self._asked_at = time.monotonic()
         self._changed = threading.Condition()  # guards the fields below
         self._unsent: list[RoundOutcome] = []
         self._usage = Usage(failed_writes=(session.peer_client.info.failed_writes,) * 2)
@@ -70,7 +70,7 @@ class InterimReporter:
         if time.monotonic() >= self._asked_at + DISK_S:
             usage = self._session.usage(has_failed=False)
             self._asked_at = time.monotonic()
-        usage = self._saved.added_to(usage, outcome.round)
+        usage = self._saver.added_to(usage, outcome.round)
         with self._changed:
             self._unsent.append(outcome)
             self._usage = usage
@@ -108,7 +108,7 @@ class InterimReporter:
         if not self._unsent:
             return
         now = time.monotonic()
-        self._due_at = now + max(INTERVAL_S, min(LONGEST_INTERVAL_S, (now - self._began_at) / 10))
+        self._due_at = now + max(INTERVAL_S, min(LONGEST_INTERVAL_S, (now - self._started_at) / 10))
         usage = replace(self._usage, missing=self._usage.missing[self._num_missing :])
         content = interim_report(self._unsent, usage, self._owes_names)
         # On failure, keep the rounds: after a gap, the ServerApp would average without this node.

@@ -29,7 +29,7 @@ from flwr_gossip.server_free.support.logs import log
 if TYPE_CHECKING:
     from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 """Seconds between checks of how long the ServerApp has been silent."""
 
 _in_work: dict[str, tuple[OrderInbox, int]] = {}
@@ -146,7 +146,7 @@ class _Lease:
         inbox = self.inbox
         ending: Ending
         try:
-            while self._answer_next() or self._waits():
+            while self._answer_next() or self._handle_silence():
                 if inbox.is_delivered:
                     self._reply = b""
             ending = "silent"
@@ -168,7 +168,7 @@ class _Lease:
             reply=b"" if is_delivered else self._reply,
         )
 
-    def _waits(self) -> bool:
+    def _handle_silence(self) -> bool:
         """Run the silence callback if it is due, and return whether to keep waiting."""
         silent_s, patience_s = self.inbox.silent_s, self._patience_s()
         if time.monotonic() < self._paused_at + self.request.hung_up_s:
@@ -187,7 +187,7 @@ class _Lease:
 
     def _answer_next(self) -> bool:
         """Answer a message if one comes soon, and return whether one did."""
-        order = self.inbox.next(_LOOK_S)
+        order = self.inbox.next(_POLL_S)
         if order is None:
             return False
         self._reply = b""  # the ServerApp sends a message only after the previous reply

@@ -48,7 +48,7 @@ from flwr_gossip.server_free.arrays.models import (
 from flwr_gossip.server_free.errors import ModelError, ModError
 from flwr_gossip.server_free.messages import Findings
 
-Places = dict[str, str]
+Matches = dict[str, str]
 """A returned array's name (``outer``) -> the name of the initial array that it replaces."""
 
 _NEEDS_SHAPES = (
@@ -118,7 +118,7 @@ def fits_in_order(arrays: list[NDArray[Any]], start: Model, growing: Collection[
     return in_place or not is_permuted
 
 
-def _by_name(returned: Model, start: Model) -> Places:
+def _by_name(returned: Model, start: Model) -> Matches:
     """Match arrays by name, allowing for an added or removed prefix."""
     if _is_list(returned):  # the indices of a partial list differ from the full list's
         return {}
@@ -148,10 +148,12 @@ def _endings(name: str) -> Iterator[str]:
         yield name
 
 
-def _by_shape(returned: Model, free: Model, growing: Collection[str]) -> tuple[Places | None, bool]:
+def _by_shape(
+    returned: Model, free: Model, growing: Collection[str]
+) -> tuple[Matches | None, bool]:
     """Match arrays by shape; return the matches or None, and whether they are unambiguous."""
 
-    def in_order(outers: Iterable[str], names: Iterable[str]) -> Places | None:
+    def in_order(outers: Iterable[str], names: Iterable[str]) -> Matches | None:
         remaining = iter(names)
         matches = {}
         for outer in outers:
@@ -176,12 +178,12 @@ def _by_shape(returned: Model, free: Model, growing: Collection[str]) -> tuple[P
     return matches, is_certain
 
 
-def _in_order_of_names(matches: Places, start: Model) -> Places:
+def _in_order_of_names(matches: Matches, start: Model) -> Matches:
     """Rematch arrays of equal shape and dtype by sorted name, ignoring the reply's order."""
     alike: dict[object, list[str]] = {}
     for outer, name in matches.items():
         alike.setdefault((start[name].shape, start[name].dtype), []).append(outer)
-    ordered: Places = {}
+    ordered: Matches = {}
     for outers in alike.values():
         ordered.update(zip(sorted(outers), sorted(matches[outer] for outer in outers), strict=True))
     return ordered

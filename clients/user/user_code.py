@@ -104,12 +104,12 @@ class UserCode:
             msg.content.update(user_records)
             started_at = time.monotonic()
             try:
-                return self._evaluated(msg, round, started_at)
+                return self._call_evaluate(msg, round, started_at)
             except Exception as error:
                 fault = fault_of(error, kind, msg.content, self.run)
                 return EvaluationOutcome(round, time.monotonic() - started_at, fault=fault)
 
-    def _evaluated(self, msg: Message, round: int, started_at: float) -> EvaluationOutcome:
+    def _call_evaluate(self, msg: Message, round: int, started_at: float) -> EvaluationOutcome:
         reply = checked_reply(self.evaluate(msg, self.ctxt), "evaluate")
         seconds = time.monotonic() - started_at
         if reply.has_error():

@@ -30,7 +30,7 @@ from .algorithm import Algorithm, State, Vector
 LOWEST_EIGENVALUE = -1 / 3
 """With a smaller eigenvalue of W the corrections grow without bound (Tang et al., Assumption 1)."""
 ROUNDING = 1e-9
-MOST_DENSE = 2_000
+MAX_DENSE = 2_000
 """The maximum number of nodes for which the eigenvalue is computed from a dense matrix."""
 
 
@@ -95,7 +95,7 @@ def _smallest_eigenvalue(topology: Topology) -> float:
     """Return the smallest eigenvalue of a constant symmetric W."""
     if (modes := topology.modes(1)) is not None:
         return float(modes.eigenvalues.real.min())
-    if topology.num_nodes <= MOST_DENSE:
+    if topology.num_nodes <= MAX_DENSE:
         return float(np.linalg.eigvalsh(topology.matrix(1))[0])
     from scipy.sparse.linalg import eigsh
 

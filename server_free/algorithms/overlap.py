@@ -69,9 +69,9 @@ _STEP = 1.2
 
 # The stability test's maximum eigenmodes and nodes, the phases that it takes from a topology
 # without a period, and its rounds of power iteration.
-_MOST_MODES = 4096
-_MOST_NODES = 1024
-_MOST_PHASES = 32
+_MAX_MODES = 4096
+_MAX_NODES = 1024
+_MAX_PHASES = 32
 _ROUNDS = 400
 
 
@@ -123,13 +123,13 @@ class Overlap(Momentum):
 
     def after_training(self, trained: Vector, kept: Any) -> State:
         """Publish the mixed model plus the momentum and the update; pruned weights stay zero."""
-        state = self._moved(trained, kept)
+        state = self._apply_linear_rule(trained, kept)
         inputs = trained, kept.own[START], kept.model
         start = elementwise(_next_start, state.own[START], *inputs)
         published = elementwise(_zero_pruned, state.model, *inputs)
         return State(published, own={**state.own, START: start})
 
-    def _moved(self, trained: Vector, saved_state: State) -> State:
+    def _apply_linear_rule(self, trained: Vector, saved_state: State) -> State:
         """Return the state after a training by the module's formulas, without pruning."""
         base, unmixed = saved_state.model, {}
         if self.beta:
@@ -195,15 +195,15 @@ def is_stable(topology: Topology, beta: float = 0.0) -> bool:
     """
     if topology.period and topology.modes_of:
         return _radius_by_modes(topology, topology.period, Overlap(beta)) < 1 - 1e-6
-    if topology.num_nodes > _MOST_NODES:  # graphs of one kind have much the same spectrum
-        topology = resized(topology, _MOST_NODES) or topology
+    if topology.num_nodes > _MAX_NODES:  # graphs of one kind have much the same spectrum
+        topology = resized(topology, _MAX_NODES) or topology
     return _growth(topology, Overlap(beta)) < 0
 
 
 def _simulate_round(rule: Overlap, w: Any, state: Any) -> Any:
     """Return ``state``, whose rows are z and ``rule.own``, after a round with the sparse ``w``."""
     old_state = State(state[0], own=dict(zip(rule.own, state[1:], strict=True)))
-    new_state = rule._moved((1 - _STEP) * old_state.own[START], old_state)
+    new_state = rule._apply_linear_rule((1 - _STEP) * old_state.own[START], old_state)
     return np.array([w @ new_state.model, *new_state.own.values()])
 
 
@@ -215,7 +215,7 @@ def _radius_by_modes(topology: Topology, period: int, rule: Overlap) -> float:
     spectra = np.array([modes.eigenvalues for modes in phase_modes if modes])
     # Subsample a large spectrum: take its two ends, and evenly spaced modes between them.
     order = np.argsort(spectra.real.sum(axis=0))
-    sample = order[np.linspace(0, len(order) - 1, min(len(order), _MOST_MODES), dtype=int)]
+    sample = order[np.linspace(0, len(order) - 1, min(len(order), _MAX_MODES), dtype=int)]
     state = np.eye(1 + len(rule.own))[:, None].repeat(len(sample), axis=1)
     for eigenvalues in spectra[:, sample]:
         state = _simulate_round(rule, diags(eigenvalues), state)
@@ -224,7 +224,7 @@ def _radius_by_modes(topology: Topology, period: int, rule: Overlap) -> float:
 
 def _growth(topology: Topology, rule: Overlap) -> float:
     """Return a number with the sign of the spectral radius's logarithm, by power iteration."""
-    phases = [topology.sparse(t + 1) for t in range(topology.period or _MOST_PHASES)]
+    phases = [topology.sparse(t + 1) for t in range(topology.period or _MAX_PHASES)]
     state = np.random.default_rng(0).normal(size=(1 + len(rule.own), topology.num_nodes))
     growths = []
     for _ in range(2 * ceil(_ROUNDS / 2 / len(phases))):

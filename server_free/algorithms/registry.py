@@ -14,7 +14,7 @@ import msgspec
 import numpy as np
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.rules import imported
+from flwr_gossip.server_free.rules import import_class
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import with_location
 
@@ -48,7 +48,7 @@ def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Alg
                 f"algorithm must be one of {', '.join(ALGORITHMS)} or an instance of your own "
                 f"subclass of flwr_gossip.server_free.algorithms.Algorithm, got {name!r}."
             )
-        algorithm_type = imported("algorithm", str(name))
+        algorithm_type = import_class("algorithm", str(name))
     if not (isinstance(algorithm_type, type) and issubclass(algorithm_type, Algorithm)):
         raise PlanError(
             f"{name!r} is not a subclass of flwr_gossip.server_free.algorithms.Algorithm."

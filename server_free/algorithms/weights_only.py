@@ -66,7 +66,7 @@ class ClientAlgorithm:
 
     def init(self, model: Model) -> State:
         """Return the first state of a slot."""
-        return self.inner.init(self._tensors(model))
+        return self.inner.init(self._wrap_model(model))
 
     def before_training(self, state: State) -> Begun:
         """Return the model to train."""
@@ -74,26 +74,26 @@ class ClientAlgorithm:
 
     def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish."""
-        return Finished(self.inner.after_training(self._tensors(trained), saved_state))
+        return Finished(self.inner.after_training(self._wrap_model(trained), saved_state))
 
     def after_rounding(self, own: Mapping[str, Model], error: State) -> Mapping[str, Model]:
         """Return the slot's unmixed arrays, ``State.own``, corrected for the error of a codec."""
-        state = self._state(replace(error, own=own))
+        state = self._wrap_state(replace(error, own=own))
         return self.inner.after_rounding(state.own, replace(state, own={}))
 
     def model(self, state: State) -> Represented:
         """Return the model that a mixed state stands for."""
         return Represented(self.inner.model(state))
 
-    def _state(self, state: State) -> State:
+    def _wrap_state(self, state: State) -> State:
         """Return the state with its models as :class:`.Tensors`, which support arithmetic."""
         mixed, unmixed, local = (
-            {key: self._tensors(model) for key, model in models.items()}
+            {key: self._wrap_model(model) for key, model in models.items()}
             for models in (state.mixed, state.own, state.local)
         )
-        return State(self._tensors(state.model), mixed, unmixed, state.mass, local, state.gap)
+        return State(self._wrap_model(state.model), mixed, unmixed, state.mass, local, state.gap)
 
-    def _tensors(self, model: Model) -> Tensors:
+    def _wrap_model(self, model: Model) -> Tensors:
         tensors = Tensors(model)
         tensors._roles = self.roles
         return tensors
@@ -110,14 +110,14 @@ class WeightsOnly(ClientAlgorithm):
     def before_training(self, state: State) -> Begun:
         """Return the model to train, and save the names of the arrays that are still unchanged."""
         unchanged = self._unchanged(state.model, state.model)
-        proposed, inner_state = self.inner.before_training(self._state(state))
-        start, findings = self._restored(proposed, state.model, unchanged)
+        proposed, inner_state = self.inner.before_training(self._wrap_state(state))
+        start, findings = self._merge_weights(proposed, state.model, unchanged)
         return Begun(start, (inner_state, unchanged), findings)
 
     def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish, whose extra arrays cover only the weights."""
         inner_state, unchanged = saved_state
-        state = self.inner.after_training(self._tensors(trained), inner_state)
+        state = self.inner.after_training(self._wrap_model(trained), inner_state)
         non_weights = {
             name for name, array in trained.items() if not self.roles.is_trained(name, array)
         }
@@ -128,23 +128,25 @@ class WeightsOnly(ClientAlgorithm):
             }
             for models in (state.mixed, state.own, state.local)
         )
-        model, findings = self._restored(state.model, trained, self._unchanged(trained, unchanged))
+        model, findings = self._merge_weights(
+            state.model, trained, self._unchanged(trained, unchanged)
+        )
         return Finished(State(model, mixed, unmixed, local=local), findings)
 
     def model(self, state: State) -> Represented:
         """Return the model that a mixed state stands for."""
-        proposed = self.inner.model(self._state(state))
+        proposed = self.inner.model(self._wrap_state(state))
         unchanged = self._unchanged(state.model, state.model)
-        return Represented(*self._restored(proposed, state.model, unchanged))
+        return Represented(*self._merge_weights(proposed, state.model, unchanged))
 
     def _unchanged(self, model: Model, names: Collection[str]) -> set[str]:
         return {name for name in names if self.roles.is_unchanged(name, model[name])}
 
-    def _restored(
+    def _merge_weights(
         self, proposed: Model, original: Model, unchanged: Collection[str]
     ) -> tuple[Tensors, Findings]:
         """Return ``original`` with the ``proposed`` weights, except for ``unchanged`` arrays."""
-        merged = self._tensors(original)
+        merged = self._wrap_model(original)
         findings: set[tuple[Finding, str]] = set()
         for name, array in original.items():
             is_weight = self.roles.is_trained(name, array) and name not in unchanged
@@ -171,7 +173,7 @@ class _Overlapping(WeightsOnly):
     def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish."""
         roles, z, start = self.roles, saved_state.model, saved_state.own[START]
-        state = self.inner.after_training(self._tensors(trained), self._state(saved_state))
+        state = self.inner.after_training(self._wrap_model(trained), self._wrap_state(saved_state))
         non_weights = {name for name, array in trained.items() if not roles.is_trained(name, array)}
         weights = trained.keys() - non_weights
         pruned: Findings = frozenset(
@@ -192,7 +194,7 @@ class _Overlapping(WeightsOnly):
             key: {n: a for n, a in arrays.items() if n not in non_weights}
             for key, arrays in state.own.items()
         }
-        unmixed[START], start_findings = self._restored(state.own[START], trained, ())
+        unmixed[START], start_findings = self._merge_weights(state.own[START], trained, ())
         ahead = {
             name: _further_ahead(start[name], trained[name], z[name])
             for name in averaged
@@ -200,7 +202,7 @@ class _Overlapping(WeightsOnly):
             if start[name].shape == trained[name].shape == z[name].shape  # observers may grow
         }
         unmixed[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | ahead | frozen
-        model, model_findings = self._restored(state.model, trained, ())
+        model, model_findings = self._merge_weights(state.model, trained, ())
         return Finished(
             State(model | frozen, own=unmixed), pruned | start_findings | model_findings
         )

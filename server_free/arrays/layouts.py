@@ -109,7 +109,7 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         """Convert a model with the initial names to the form that the user's code expects."""
         if not self.names and not self.integers:
             return model
-        return {alias: self._narrowed(name, model[name]) for alias, name in self.pairs(model)}
+        return {alias: self._restore_dtype(name, model[name]) for alias, name in self.pairs(model)}
 
     def by_initial_names(self, arranged: Model, signature: Signature) -> Model:
         """Undo the renaming of :meth:`arranged`: return the arrays under their initial names."""
@@ -117,7 +117,7 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
             return {name: arranged[alias] for alias, name in self.names}
         return {spec.name: arranged[spec.name] for spec in signature}  # a digest ignores the order
 
-    def _narrowed(self, name: str, array: Array) -> Array:
+    def _restore_dtype(self, name: str, array: Array) -> Array:
         if name not in self.integers or array.dtype.kind != "f":
             return array
         dtype, initial_checksum = self.integers[name]

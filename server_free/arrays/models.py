@@ -28,7 +28,7 @@ SEPARATOR = "\x1f"
 MIN_SHARED_BYTES = 64
 """Smaller arrays are sent and copied even if unchanged: marking them would save nothing."""
 
-_FIRST = 16
+_PREFIX_SIZE = 16
 """Most arrays that differ already do so in this many leading numbers."""
 
 _BLOCK = 1 << 16
@@ -151,7 +151,7 @@ def same_bits(a: NDArray[Any], b: NDArray[Any]) -> bool:
         return True
     if (a.shape, a.dtype) != (b.shape, b.dtype):
         return False
-    if a.flat[:_FIRST].tobytes() != b.flat[:_FIRST].tobytes():
+    if a.flat[:_PREFIX_SIZE].tobytes() != b.flat[:_PREFIX_SIZE].tobytes():
         return False
     if a.nbytes > _BLOCK and (a.ctypes.data, a.strides) == (b.ctypes.data, b.strides):
         return True  # such as the same slice of a frozen array, in the parts of two models

@@ -85,7 +85,7 @@ _MASKED = -1e9
 """Attention masks have numbers this low, or the minimum of their dtype. Weights do not."""
 
 _MIN_VARIANCE_SIZE = 8
-_SAMPLE = 64
+_SAMPLE_SIZE = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -489,7 +489,7 @@ def _real(array: Array) -> Array:
 
 
 def _sample_crc(array: Array) -> int:
-    return crc32(array.flat[:: array.size // _SAMPLE | 1].tobytes())
+    return crc32(array.flat[:: array.size // _SAMPLE_SIZE | 1].tobytes())
 
 
 def checksum(array: Array) -> int:

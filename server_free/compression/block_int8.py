@@ -42,7 +42,7 @@ class BlockInt8:
     description: ClassVar[str] = (
         f"each number moves by up to 0.8 % of the largest of the {BLOCK} in its block"
     )
-    _top: ClassVar[np.float32] = np.float32(127)
+    _max_level: ClassVar[np.float32] = np.float32(127)
     _per_byte: ClassVar[int] = 1
 
     def size(self, count: int) -> int:
@@ -62,10 +62,10 @@ class BlockInt8:
         coded = np.empty(self.size(len(values)), np.uint8)
         scales, codes = _split(coded, len(values))
         for piece in pieces(len(values)):
-            piece_scales, levels = scaled(in_blocks(values[piece]), self._top)
+            piece_scales, levels = scaled(in_blocks(values[piece]), self._max_level)
             scales[piece.start // BLOCK : piece.stop // BLOCK] = piece_scales
             target = codes[piece]
-            target[:] = self._packed(levels, bits)[: len(target)]
+            target[:] = self._pack(levels, bits)[: len(target)]
         return coded
 
     def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
@@ -74,22 +74,22 @@ class BlockInt8:
         decoded = np.empty(count, dtype)
         for piece in pieces(count):
             packed = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
-            levels = in_blocks(self._unpacked(packed))
+            levels = in_blocks(self._unpack(packed))
             levels *= scales[piece.start // BLOCK : piece.stop // BLOCK, None]
             decoded[piece] = levels.reshape(-1)[: count - piece.start]
         return decoded
 
-    def _packed(self, levels: NDArray[np.float32], bits: Words | None) -> NDArray[np.int8]:
+    def _pack(self, levels: NDArray[np.float32], bits: Words | None) -> NDArray[np.int8]:
         """Round the (b, BLOCK) levels in place, stochastically if given ``bits``; return bytes."""
         if bits is None:
             np.rint(levels, out=levels)
         else:
             levels += sixteen_bits(bits, levels.size).reshape(levels.shape) * np.float32(2.0**-16)
             np.floor(levels, out=levels)
-        np.clip(levels, -self._top, self._top, out=levels)
+        np.clip(levels, -self._max_level, self._max_level, out=levels)
         return levels.astype(np.int8).reshape(-1)
 
-    def _unpacked(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
+    def _unpack(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
         return codes
 
 
@@ -109,7 +109,7 @@ class BlockInt4(BlockInt8):
         """Return the 8-bit format, since the 4-bit format is only decoded."""
         return BlockInt8()
 
-    def _unpacked(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
+    def _unpack(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
         pairs = codes.view(np.uint8).astype(np.uint16)
         spread = (pairs << 4 | pairs << 8).astype("<u2", copy=False)
         return spread.view(np.int8) >> 4  # the shift to the right keeps the sign

@@ -51,8 +51,8 @@ class Choco(Compressor):
 
     feeds_back: ClassVar[bool] = True
 
-    _start: Model | None = field(default=None, init=False)
-    _held: dict[int, tuple[int, Model]] = field(default_factory=dict, init=False)
+    _initial_copy: Model | None = field(default=None, init=False)
+    _copies: dict[int, tuple[int, Model]] = field(default_factory=dict, init=False)
     """Slot -> the round of its latest copy, and that copy."""
 
     def encode(
@@ -69,13 +69,13 @@ class Choco(Compressor):
 
         The residual is ``h`` itself, from which :meth:`corrected` subtracts the copy.
         """
-        old = self._before(slot, round)
+        old = self._previous_copy(slot, round)
         if old is None or self.quantizer is None:  # start again with the exact model
-            self._held[slot] = (round, h)
+            self._copies[slot] = (round, h)
             return Encoded(h, h, residual=h)
         difference = compress(h, self.quantizer, base=old, handling=handling)
         copy = decompress(difference, old)
-        self._held[slot] = (round, copy)
+        self._copies[slot] = (round, copy)
         message = copy if whole or round % WHOLE_EVERY == 0 else difference
         return Encoded(message, copy, residual=h)
 
@@ -85,15 +85,15 @@ class Choco(Compressor):
         Raises ``NoBase`` for a difference if the copy of the previous round is missing.
         """
         if is_compressed(message):
-            old = self._before(slot, round)
+            old = self._previous_copy(slot, round)
             if old is None:
                 raise NoBase(
                     f"received a difference for slot {slot} in round {round}, but its model of "
                     f"round {round - 1} is missing; waiting for the next whole one"
                 )
             message = decompress(message, old)
-        if round >= self._held.get(slot, (0, message))[0]:
-            self._held[slot] = (round, message)
+        if round >= self._copies.get(slot, (0, message))[0]:
+            self._copies[slot] = (round, message)
         return message
 
     def corrected(
@@ -102,12 +102,14 @@ class Choco(Compressor):
         """Add the slot's rounding error, H - X, to its mixed model."""
         return with_residual(mixed, residual, decoded, roles)
 
-    def _before(self, slot: int, round: int) -> Model | None:
+    def _previous_copy(self, slot: int, round: int) -> Model | None:
         """Return the public copy of the previous round, or None if it is missing."""
         if round == 1:
-            self._start = self.initial() if self._start is None else self._start
-            return self._start
-        latest = self._held.get(slot)
+            self._initial_copy = (
+                self.initial() if self._initial_copy is None else self._initial_copy
+            )
+            return self._initial_copy
+        latest = self._copies.get(slot)
         return latest[1] if latest is not None and latest[0] == round - 1 else None
 
 

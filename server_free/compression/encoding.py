@@ -83,7 +83,7 @@ class _Entry:
     def count(self) -> int:
         return math.prod(self.shape)
 
-    def stated(self) -> tuple[object, ...]:
+    def to_wire(self) -> tuple[object, ...]:
         """Return the fields of :class:`_Stated`."""
         label = f"+{self.quantizer.name}" if self.is_difference else self.quantizer.name
         fields = (label, self.dtype.name, self.shape)
@@ -159,7 +159,7 @@ def compress(
             if not (same_bits if name in handling.unchanged else _is_close)(decoded, array):
                 continue
         tensors[name], entries[name] = compressed
-    wire_entries = [entry and entry.stated() for entry in entries.values()]
+    wire_entries = [entry and entry.to_wire() for entry in entries.values()]
     return with_metadata(tensors, **{COMPRESSION: to_json(wire_entries).decode()})
 
 

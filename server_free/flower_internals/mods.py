@@ -44,7 +44,7 @@ class _Wrapper:
 
 
 @cache
-def _wrapper() -> _Wrapper:
+def _probe_wrapper() -> _Wrapper:
     """Find out how this Flower release stores and wraps mods, by building a probe app."""
 
     def mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
@@ -55,7 +55,7 @@ def _wrapper() -> _Wrapper:
 
     if getattr(ClientApp(mods=[mod]), "_mods", None) != [mod]:
         raise missing("ClientApp._mods", _FEATURE)
-    wrapped = _wrapped(train, [mod])
+    wrapped = _wrap(train, [mod])
     try:
         names = {id(value): name for name, value in getclosurevars(wrapped).nonlocals.items()}
         return _Wrapper(wrapped.__code__, names[id(mod)], names[id(train)])
@@ -63,7 +63,7 @@ def _wrapper() -> _Wrapper:
         raise missing("the closures of make_ffn", _FEATURE) from None
 
 
-def _wrapped(function: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
+def _wrap(function: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
     """Wrap ``function`` in ``mods``, as a ClientApp does."""
     app = ClientApp(mods=mods)
     app.train()(function)
@@ -117,7 +117,7 @@ def find_placement() -> Placement:
     A mod that is called outside an app, for instance in a test, is treated as the first mod of an
     app without ``client_fn``.
     """
-    wrapper_code = _wrapper().code
+    wrapper_code = _probe_wrapper().code
     num_wrappers = 0
     for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
         if frame.f_code == wrapper_code:
@@ -152,12 +152,12 @@ def mods_in(call_next: ClientAppCallable) -> list[Mod]:
 
     Unlike :attr:`Placement.mods`, the list includes mods registered for a single function.
     """
-    return _unwrapped(call_next)[1]
+    return _unwrap(call_next)[1]
 
 
 def with_mods(call_next: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
     """Return ``call_next`` with its mods (see :func:`mods_in`) replaced by ``mods``."""
-    return _wrapped(_unwrapped(call_next)[0], mods)
+    return _wrap(_unwrap(call_next)[0], mods)
 
 
 def with_first_mods(app: ClientApp, mods: list[Mod], without: Mod | None = None) -> ClientApp:
@@ -176,9 +176,9 @@ def with_first_mods(app: ClientApp, mods: list[Mod], without: Mod | None = None)
     return copied
 
 
-def _unwrapped(function: ClientAppCallable) -> tuple[ClientAppCallable, list[Mod]]:
+def _unwrap(function: ClientAppCallable) -> tuple[ClientAppCallable, list[Mod]]:
     """Return the function inside Flower's wrappers, and its mods, the outermost first."""
-    wrapper = _wrapper()
+    wrapper = _probe_wrapper()
     mods = []
     while getattr(function, "__code__", None) == wrapper.code:
         closure = getclosurevars(function).nonlocals

@@ -80,7 +80,7 @@ class WorkflowCaller:
         self._workflow = workflow
         self._round = 0
 
-    def own_steps(self) -> dict[str, Any]:
+    def custom_steps(self) -> dict[str, Any]:
         """Return the workflow's custom steps, by argument name."""
         default = old.DefaultWorkflow()
         steps = {name: getattr(self._workflow, name) for name in _STEPS}

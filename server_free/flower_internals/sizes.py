@@ -28,17 +28,17 @@ def _record_bytes(record: ArrayRecord | ConfigRecord | MetricRecord) -> int:
     if isinstance(record, ArrayRecord):
         # Flower's own deflate() would hash all arrays, only to list their ids.
         body = len(json.dumps(dict.fromkeys(record, _ID)))
-        header = _head_bytes(ArrayRecord) + len(",".join([_ID] * len(record))) + len(str(body))
+        header = _header_bytes(ArrayRecord) + len(",".join([_ID] * len(record))) + len(str(body))
         return header + body + sum(len(array.data) for array in record.values())
     body = sum(
         _delimited(_key_bytes(key) + _delimited(_value_bytes(value)))
         for key, value in record.items()
     )
-    return _head_bytes(type(record)) + len(str(body)) + body
+    return _header_bytes(type(record)) + len(str(body)) + body
 
 
 @lru_cache(maxsize=8)
-def _head_bytes(kind: type[ArrayRecord | ConfigRecord | MetricRecord]) -> int:
+def _header_bytes(kind: type[ArrayRecord | ConfigRecord | MetricRecord]) -> int:
     """Return the size of an empty record's header, without the digits of the body's length."""
     try:
         return len(kind().deflate()) - len("2{}" if kind is ArrayRecord else "0")

@@ -101,13 +101,13 @@ class Rule:
 
     def message(self, option: str, options: ChosenOptions, scopes: tuple[OptionScope, ...]) -> str:
         """Return the text for the user, or "" if the rule does not concern this run."""
-        value, other = _shown(options[option]), self.where
+        value, other = _format_value(options[option]), self.where
         if self.unless in scopes:
             return ""
         if isinstance(other, Option):
             if not other.is_in(options):
                 return ""
-            other_value = _shown(options.get(other.name, False))
+            other_value = _format_value(options.get(other.name, False))
             text = f"{option} is {value} and {other.name} {other_value}; {self.why}"
         elif scope := next((s.value for s in other if s in scopes), ""):
             text = self.in_place.format(option=option, value=value, place=scope, why=self.why)
@@ -736,7 +736,7 @@ def _matches(
                 yield option, rule, message
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Return a value as the user has written it."""
     if isinstance(value, Topology):
         return repr(value.spec)

@@ -51,7 +51,7 @@ class Advice(NamedTuple):
     text: str
 
 
-def switched(plan: Plan, options: ChosenOptions, *scopes: OptionScope) -> Plan | None:
+def switched_plan(plan: Plan, options: ChosenOptions, *scopes: OptionScope) -> Plan | None:
     """Return the plan with the other value of ``overlap``; None if that cannot be advised."""
     beta = options.get("momentum", 0.0)
     if plan.algorithm.overlaps:

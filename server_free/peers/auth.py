@@ -83,7 +83,7 @@ class Challenge:
     """
 
     def __init__(self, remembered: int = REMEMBERED_NONCES) -> None:
-        self._remembered = remembered
+        self._max_nonces = remembered
         self._renew()
 
     def _renew(self) -> None:
@@ -96,6 +96,6 @@ class Challenge:
         if len(nonce) != NONCE_BYTES or scoped_nonce in self._seen:
             return False
         self._seen.add(scoped_nonce)
-        if len(self._seen) >= self._remembered:
+        if len(self._seen) >= self._max_nonces:
             self._renew()
         return True

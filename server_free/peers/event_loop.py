@@ -36,7 +36,7 @@ class LoopThread:
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self._users = 0
+        self._refcount = 0
         self._pid = os.getpid()
         self._thread = threading.Thread(target=self._serve, name="flwr-gossip", daemon=True)
         self._thread.start()
@@ -48,14 +48,14 @@ class LoopThread:
             shared = cls._shared
             if shared is None or shared._pid != os.getpid():  # threads do not survive a fork
                 shared = cls._shared = cls()
-            shared._users += 1
+            shared._refcount += 1
             return shared
 
     def release(self) -> None:
         """Release the loop; the last call stops it."""
         with self._lock:
-            self._users -= 1
-            if self._users > 0:
+            self._refcount -= 1
+            if self._refcount > 0:
                 return
             if LoopThread._shared is self:
                 LoopThread._shared = None
@@ -122,7 +122,7 @@ class ForkSafeLoop:
         self._lock = threading.Lock()
         self.is_closed = False
         self._thread: LoopThread | None = LoopThread.acquire()  # None while suspended
-        self._calls = 0
+        self._num_calls = 0
 
     @contextmanager
     def in_use(self) -> Iterator[LoopThread]:
@@ -130,7 +130,7 @@ class ForkSafeLoop:
         if self.is_closed:
             raise PeerError("this peer client is closed; open another one with connect()")
         with self._lock:
-            self._calls += 1
+            self._num_calls += 1
             if self._thread is None:
                 self._thread = LoopThread.acquire()
             thread = self._thread
@@ -138,12 +138,12 @@ class ForkSafeLoop:
             yield thread
         finally:
             with self._lock:
-                self._calls -= 1
+                self._num_calls -= 1
 
     @property
     def is_idle(self) -> bool:
         """True if no thread is in the middle of a call."""
-        return self._calls == 0
+        return self._num_calls == 0
 
     def run(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run ``call`` in the loop and return its result."""
@@ -161,7 +161,7 @@ class ForkSafeLoop:
     def suspend(self) -> None:
         """Disconnect before a fork, unless another thread is in the middle of a call."""
         with self._lock:
-            if not self.is_closed and self._calls == 0:
+            if not self.is_closed and self._num_calls == 0:
                 self._release(self._disconnect)
 
     def resume(self) -> None:

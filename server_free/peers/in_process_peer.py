@@ -120,7 +120,7 @@ class InProcessPeer(BaseHost):
         with self.mailbox.trainings.lock:
             self.mailbox.trainings.state(training).pin(ids)
 
-    def _stored(self, model: Model) -> SharedModel:
+    def _to_buffer(self, model: Model) -> SharedModel:
         return SharedModel.of(model)
 
 
@@ -149,8 +149,8 @@ class InProcessPeerClient(PeerClient):
         self._host = find_host(local)
         self.info, self._mailbox = self._host.info, self._host.mailbox
         self._run = fingerprint(context.key)
-        self._not_awaited = {**context.known, **context.cut}
-        self._bytes_fetched = self._bytes_published = self._fetches = 0
+        self._skipped_nodes = {**context.known, **context.cut}
+        self._bytes_fetched = self._bytes_published = self._num_fetches = 0
         self._closed = False
         self._mailbox.open(
             context.training,
@@ -228,7 +228,7 @@ class InProcessPeerClient(PeerClient):
         """Return the decoded model, and count it as traffic if it comes from another node."""
         if not self.context.is_own(id):
             self._bytes_fetched += answer.model.nbytes
-            self._fetches += 1
+            self._num_fetches += 1
         return answer.model.decoded()
 
     def _wait(self, pending: dict[int, FetchDeadline]) -> dict[int, Model | Missing]:
@@ -256,7 +256,7 @@ class InProcessPeerClient(PeerClient):
                     for index, deadline in list(pending.items()):
                         if deadline.id.node not in nodes:
                             continue
-                        answer = self._look(deadline)
+                        answer = self._poll(deadline)
                         if isinstance(answer, float):
                             give_up_at[index] = answer
                         else:
@@ -267,7 +267,7 @@ class InProcessPeerClient(PeerClient):
         finally:
             self._set_waiting(False)
 
-    def _look(self, deadline: FetchDeadline) -> Model | Missing | float:
+    def _poll(self, deadline: FetchDeadline) -> Model | Missing | float:
         """Return the model, why it is missing, or the monotonic time until which to wait."""
         id, answer = deadline.id, self._read(deadline.id)
         if isinstance(answer, Ready):
@@ -305,12 +305,12 @@ class InProcessPeerClient(PeerClient):
     def known_missing(self) -> Mapping[int, str]:
         """Node -> reason: the nodes that the mailbox or the ServerApp considers missing."""
         reported = self._mailbox.known_missing(self.context.training, self.context.segment)
-        return {**self._not_awaited, **reported}
+        return {**self._skipped_nodes, **reported}
 
     @property
     def traffic(self) -> Traffic:
         """Transfer counters up to now."""
-        return _traffic(self._bytes_fetched, self._bytes_published, self._fetches)
+        return _traffic(self._bytes_fetched, self._bytes_published, self._num_fetches)
 
     def close(self, failure: str | None = None) -> None:
         """Detach from the mailbox; further calls do nothing."""

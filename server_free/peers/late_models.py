@@ -163,7 +163,7 @@ class LateModels:
 
     def __init__(self, folder: Path, local: str, last_used: Callable[[str], float]) -> None:
         self._folder, self._local, self._last_used = folder, local, last_used
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._attempts: dict[Path, tuple[float, float]] = {}  # path -> next attempt, backoff
         self._stopped = Event()
         self._thread = Thread(target=self._run, name="late-models", daemon=True)
@@ -178,13 +178,13 @@ class LateModels:
         while not self._stopped.wait(FIRST_S):
             for path in self._folder.glob(f"*{SUFFIX}"):
                 try:
-                    self._look_after(path)
+                    self._poll(path)
                 except FileNotFoundError:  # the client has just saved the model
                     continue
                 except Exception as error:  # a full disk, for instance; it is retried later
                     log(WARNING, "gossip peer: no final model for %s: %s", path, one_line(error))
 
-    def _look_after(self, path: Path) -> None:
+    def _poll(self, path: Path) -> None:
         """Try to fetch a marker's model if an attempt is due, or delete an expired marker."""
         now = time.monotonic()
         next_attempt, backoff_s = self._attempts.get(path, (now, IDLE_S))
@@ -203,19 +203,19 @@ class LateModels:
         last_used = max(self._last_used(awaited.context.training), now - age_s)
         # Skip a recently used run. Use before this peer started does not count, so that a restarted
         # peer polls at once.
-        if last_used > max(self._began, now - IDLE_S):
+        if last_used > max(self._started_at, now - IDLE_S):
             return
         jitter = 0.5 + SystemRandom().random()
         self._attempts[path] = now + jitter * backoff_s, min(2 * backoff_s, MAX_PAUSE_S)
         label = f"of run {awaited.run} for node {awaited.context.node}"
-        if self._get(awaited, path, label):
+        if self._fetch_and_save(awaited, path, label):
             path.unlink(missing_ok=True)
         elif backoff_s == IDLE_S:  # the first attempt
             until = time.strftime("%Y-%m-%d", time.localtime(time.time() + MAX_AGE_S - age_s))
             template = "gossip peer: no final model %s yet; asking other peers for it until %s"
             log(INFO, template, label, until)
 
-    def _get(self, awaited: AwaitedModel, path: Path, label: str) -> bool:
+    def _fetch_and_save(self, awaited: AwaitedModel, path: Path, label: str) -> bool:
         """Fetch the final model from a random sample of nodes; return whether it is saved now."""
         context = awaited.context
         other_nodes = [node for node in range(len(context.addresses)) if node != context.node]

@@ -88,7 +88,7 @@ class BoundedWaits:
     """Limits how many handlers wait for their callers at once, by timing out the oldest wait."""
 
     def __init__(self, max_waits: int) -> None:
-        self._most = max_waits
+        self._max_waits = max_waits
         self._timers: dict[asyncio.Timeout, None] = {}  # an ordered set
 
     @asynccontextmanager
@@ -96,7 +96,7 @@ class BoundedWaits:
         """Raise ``TimeoutError`` in the block after ``seconds``, or when newer waits evict it."""
         async with asyncio.timeout(seconds) as timer:
             self._timers[timer] = None
-            if len(self._timers) > self._most:
+            if len(self._timers) > self._max_waits:
                 oldest = next(iter(self._timers))
                 del self._timers[oldest]
                 expire(oldest)

@@ -97,9 +97,9 @@ class Plan(BasePlan):
                 f"algorithm {name_of(self.algorithm)!r} needs slots that move to random nodes, or "
                 "slow nodes would hardly be read: use it with Teleportation."
             )
-        rounds = check_int("num_rounds", self.num_rounds, least=0)
+        rounds = check_int("num_rounds", self.num_rounds, minimum=0)
         object.__setattr__(self, "num_rounds", rounds)
-        object.__setattr__(self, "robust", check_int("robust", self.robust, least=0))
+        object.__setattr__(self, "robust", check_int("robust", self.robust, minimum=0))
         if self.average_every is not None:
             check_int("average_every", self.average_every)
         if self.joined and self.decided and len(self.decided[0].active) < self.num_slots:

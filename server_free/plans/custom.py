@@ -29,9 +29,9 @@ from . import Plan
 from .contact_runs import check_contacts
 
 _PACKAGE = __name__.partition(".")[0] + "."
-_MOST_ROWS = MAX_WEIGHTS // 100
+_MAX_ROWS = MAX_WEIGHTS // 100
 """The maximum number of rows to tabulate: nodes times phases."""
-_MOST_ROUNDS = 1000
+_MAX_ROUNDS = 1000
 """The maximum number of rounds over which the nodes' shares of the mean are computed."""
 
 
@@ -61,7 +61,7 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
         return plan
     phases = topology.period or max(1, plan.num_rounds)
     label = f"{topology.spec}: nodes times phases"
-    check_size(label, phases * topology.num_nodes, _MOST_ROWS, "; use configure_round")
+    check_size(label, phases * topology.num_nodes, _MAX_ROWS, "; use configure_round")
     return replace(plan, topology=_tabulate(topology, phases))
 
 
@@ -102,7 +102,7 @@ def check_graph(plan: Plan, options: ChosenOptions) -> None:
     """
     topology, is_push_sum = plan.topology, isinstance(plan.algorithm, PushSum)
     if _has_users_rows(topology) and not is_push_sum:  # the vectorized simulation does not tabulate
-        phases = min(topology.period or plan.num_rounds, _MOST_ROWS // topology.num_nodes)
+        phases = min(topology.period or plan.num_rounds, _MAX_ROWS // topology.num_nodes)
         topology = _tabulate(topology, max(1, phases))
     if not topology.payload:
         return
@@ -123,7 +123,7 @@ def check_graph(plan: Plan, options: ChosenOptions) -> None:
             "never agree. Each node keeps its own model, and result.arrays is the mean of these."
         )
     if topology._sums == "rows" and not is_push_sum:
-        shares = 100 * _shares(topology, min(max(1, plan.num_rounds), _MOST_ROUNDS))
+        shares = 100 * _shares(topology, min(max(1, plan.num_rounds), _MAX_ROUNDS))
         effects.append(
             f"Its columns do not sum to 1, so the {noun}s do not have equal weight: {noun} "
             f"{shares.argmin()} has {shares.min():.3g} % of the training, and {noun} "

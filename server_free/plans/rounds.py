@@ -43,7 +43,7 @@ from flwr_gossip.server_free.schedules import (
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.live import extended
 
-_MOST_BY_SPEED = 1024
+_MAX_BY_SPEED = 1024
 """The maximum number of cached per-round topologies from ``Algorithm.by_speed``."""
 
 
@@ -280,7 +280,7 @@ class BasePlan:
         """Return the algorithm's topology for the upload speeds of this round's holders, cached."""
         cache = self._cache.by_speed
         if round not in cache:
-            if len(cache) == _MOST_BY_SPEED:
+            if len(cache) == _MAX_BY_SPEED:
                 cache.clear()
             speeds = [_speed_in(self.speeds.get(node, ()), round) for node in self.active(round)]
             by_speed = self.algorithm.by_speed

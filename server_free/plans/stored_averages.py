@@ -23,7 +23,7 @@ from flwr_gossip.server_free.support.logs import node_list, warn_once
 
 from . import VACANT, Plan, holders
 
-_MOST_SOURCES = 3
+_MAX_SOURCES = 3
 """The maximum number of holders that a node asks for the average before it mixes by itself."""
 
 _SEVERAL = (
@@ -147,7 +147,7 @@ class StoredAverages:
         stored.sort(
             key=lambda s: (active[s] != preferred_node, s != slot, active[s] not in waiting)
         )
-        return stored[:_MOST_SOURCES]
+        return stored[:_MAX_SOURCES]
 
     def _usable(self, missing: MissingBySlot) -> dict[int, frozenset[int]]:
         """Return the entries of the averages that contain more than half of the models."""

@@ -90,12 +90,12 @@ class DeviceStates:
             for index, state in enumerate(STATES)
         }
         typical, slowest = (
-            {int(self._nodes[i]): _stretches(states[i]) for i in indices}
-            for indices in self._chosen()
+            {int(self._nodes[i]): _run_lengths(states[i]) for i in indices}
+            for indices in self._pick_devices()
         )
         return DevicesRow(seconds, len(self._nodes), shares, typical, slowest)
 
-    def _chosen(self) -> tuple[NDArray[Any], NDArray[Any]]:
+    def _pick_devices(self) -> tuple[NDArray[Any], NDArray[Any]]:
         """Return the indices of typical devices, fast to slow, and of the slowest devices.
 
         A device's pace is its mean time for training and transfers per local update.
@@ -128,5 +128,5 @@ class DeviceStates:
         return [float(position) * self._span / _MOMENTS for position in positions]
 
 
-def _stretches(states: NDArray[np.uint8]) -> list[tuple[State, int]]:
+def _run_lengths(states: NDArray[np.uint8]) -> list[tuple[State, int]]:
     return [(STATES[index], len(list(same))) for index, same in groupby(states.tolist())]

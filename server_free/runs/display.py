@@ -80,16 +80,16 @@ class RunProgress:
     simulated_seconds: float | None = None
     live: int = 0
     active: int = 0
-    away: set[int] = field(default_factory=set)
+    absent: set[int] = field(default_factory=set)
     """The nodes that are absent or removed, by the events so far."""
     train: Mapping[str, Any] = field(default_factory=dict)
     evaluated: Metrics = field(default_factory=dict)
     evaluated_after: int = 0
-    served: Mapping[str, Any] = field(default_factory=dict)
-    served_after: int = 0
+    global_metrics: Mapping[str, Any] = field(default_factory=dict)
+    global_after: int = 0
     distance: float | None = None
-    between: int = 0
-    through: int | None = None
+    bytes_between: int = 0
+    bytes_through: int | None = None
     missing: dict[int, str] = field(default_factory=dict)
     missing_models: int = 0
     epsilon: Mapping[str, Mapping[int, float]] = field(default_factory=dict)
@@ -109,17 +109,17 @@ class RunProgress:
                 # The evaluation of an earlier round may come after the rows of later ones.
                 self.simulated_seconds = max(simulated, self.simulated_seconds or 0.0)
             if isinstance(row, RoundRow):
-                self._round(row)
+                self._apply_round(row)
             elif isinstance(row, SegmentRow):
-                self._segment(row)
+                self._apply_segment(row)
             elif isinstance(row, EvaluationRow):
                 self.evaluated, self.evaluated_after = self._as_logged(row.metrics), row.round
             elif isinstance(row, ServerEvaluationRow):
-                self.served, self.served_after = row.metrics, row.round
+                self.global_metrics, self.global_after = row.metrics, row.round
             elif isinstance(row, SimulatedRow):
-                self._simulated(row.record)
+                self._apply_simulated(row.record)
             elif isinstance(row, EventRow):
-                self._event(row.event)
+                self._apply_event(row.event)
             elif isinstance(row, EndRow):
                 self.seconds, self.end = row.seconds, row
 
@@ -127,7 +127,7 @@ class RunProgress:
         """Return the means as the log shows them: weighted if the run has a server (no plan)."""
         return metrics if self.config.plan_json else weighted(metrics)
 
-    def _round(self, row: RoundRow) -> None:
+    def _apply_round(self, row: RoundRow) -> None:
         self.round, self.seconds = row.round, row.seconds
         self.train = self._as_logged(row.train)
         if row.active is not None:  # nodes may have joined or returned since the last segment
@@ -135,18 +135,18 @@ class RunProgress:
             self.live = max(self.live, row.active)
             self._grow_to(self.live)
 
-    def _event(self, event: Event) -> None:
+    def _apply_event(self, event: Event) -> None:
         """Update the node counts at once, since the next segment's row may be minutes away."""
         if event.kind in ("absence", "removal"):
-            self.away.update(event.nodes)
+            self.absent.update(event.nodes)
         elif event.kind in ("return", "join"):
             self._names |= dict(event.names)
-            self.away.difference_update(event.nodes)
+            self.absent.difference_update(event.nodes)
             self.missing = {n: why for n, why in self.missing.items() if n not in event.nodes}
             self._grow_to(max(event.nodes, default=0) + 1)
         else:
             return
-        self.live = self.config.num_nodes - len(self.away)
+        self.live = self.config.num_nodes - len(self.absent)
         self.active = min(self.active, self.live)
 
     def _grow_to(self, num_nodes: int) -> None:
@@ -154,22 +154,22 @@ class RunProgress:
             slots = num_nodes if config.num_slots == config.num_nodes else config.num_slots
             self.config = replace(config, num_nodes=num_nodes, num_slots=slots)
 
-    def _segment(self, row: SegmentRow) -> None:
+    def _apply_segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
         self.live = row.live
         self.slow = row._slow or ()
         self._grow_to(row.live)
         self.active = min(row.live, self.config.num_slots) if row.active is None else row.active
         self.missing, self.epsilon = row.missing, row.epsilon
-        self.between, self.through = row.bytes_between_clients, row.bytes_through_server
+        self.bytes_between, self.bytes_through = row.bytes_between_clients, row.bytes_through_server
         for distance in row.consensus_distances.values():
             self.distance = distance
 
-    def _simulated(self, record: Mapping[str, float]) -> None:
+    def _apply_simulated(self, record: Mapping[str, float]) -> None:
         self.round, self.active = int(record["round"]), int(record.get("active", self.active))
         self.live = self.config.num_nodes - int(record.get("offline", 0))
         self.train = {"loss": record.get("train_loss", math.nan)}
-        self.between += int(record.get("bytes", 0))
+        self.bytes_between += int(record.get("bytes", 0))
         self.missing_models += int(record.get("missing", 0))
         self.simulated_seconds = record.get("seconds")
         self.distance = record.get("consensus_distance", self.distance)
@@ -203,16 +203,18 @@ class RunProgress:
         if name := find_metric(self.evaluated, MAIN):
             spread = _spread(self.evaluated, name)
             fields.append((name, f"{spread}, after round {self.evaluated_after}"))
-        if name := find_metric(self.served, MAIN):
-            value = f"{name} {metric_text(name, self.served[name])}"
-            fields.append(("global model", f"{value}, after round {self.served_after}"))
+        if name := find_metric(self.global_metrics, MAIN):
+            value = f"{name} {metric_text(name, self.global_metrics[name])}"
+            fields.append(("global model", f"{value}, after round {self.global_after}"))
         if self.distance is not None:
             fields.append(("consensus distance", f"{self.distance:.3g}"))
-        if self.between or self.through:
+        if self.bytes_between or self.bytes_through:
             through = (
-                "" if self.through is None else f", {size_text(self.through)} through the server"
+                ""
+                if self.bytes_through is None
+                else f", {size_text(self.bytes_through)} through the server"
             )
-            fields.append(("bytes", f"{size_text(self.between)} between clients{through}"))
+            fields.append(("bytes", f"{size_text(self.bytes_between)} between clients{through}"))
         if self.epsilon:
             fields.append(("largest epsilon", epsilon_text(self.epsilon)))
         if self.missing or self.missing_models:

@@ -80,7 +80,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return msgspec.structs.replace(self, ended=max(self.began, time.time() - since_s))
 
 
-def settled(events: Iterable[Event]) -> list[Event]:
+def latest_versions(events: Iterable[Event]) -> list[Event]:
     """Return the latest version of each event, in the order of their first versions."""
     latest = {}
     for event in events:

@@ -35,7 +35,7 @@ class EventFiles:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._began = time.time()
+        self._started_at = time.time()
         self._writer = check_installed().SummaryWriter(str(folder / EVENTS), flush_secs=_FLUSH_S)
 
     def take(self, rows: Iterable[Row]) -> None:
@@ -60,7 +60,7 @@ class EventFiles:
     def _add(self, group: str, metrics: Mapping[str, Any], round: int, seconds: float) -> None:
         for name, value in metrics.items():
             if isinstance(value, int | float):
-                walltime = self._began + seconds
+                walltime = self._started_at + seconds
                 self._writer.add_scalar(f"{group}{name}", value, round, walltime=walltime)
 
     def close(self) -> None:

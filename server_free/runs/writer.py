@@ -163,7 +163,7 @@ class RunWriter:
         self.folder, self.config = folder, config
         self._failed = False
         self._file: TextIO | None = None
-        with self._reported():
+        with self._catch_errors():
             write_atomic(folder / CONFIG, [config.to_json()])
             opened = os.open(folder / METRICS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             self._file = open(opened, "w", encoding="utf-8", buffering=1 << 18)  # noqa: SIM115
@@ -172,7 +172,7 @@ class RunWriter:
         """Append rows in a single write, and flush them."""
         text = "".join(map(to_line, rows))
         if self._file is not None and text and not self._failed:
-            with self._reported():
+            with self._catch_errors():
                 self._file.write(text)
                 self._file.flush()
 
@@ -211,7 +211,7 @@ class RunWriter:
     def configure(self, **changes: Any) -> None:
         """Change fields of the configuration, and write it again."""
         self.config = replace(self.config, **changes)
-        with self._reported():  # also after a failure, as the status matters most
+        with self._catch_errors():  # also after a failure, as the status matters most
             write_atomic(self.folder / CONFIG, [self.config.to_json()])
 
     def end(self, row: EndRow, plan_json: str = "") -> None:
@@ -230,11 +230,11 @@ class RunWriter:
     def close(self) -> None:
         """Close the file of the rows."""
         if self._file is not None:
-            with self._reported():  # on NFS, this may be the first sign of a full disk
+            with self._catch_errors():  # on NFS, this may be the first sign of a full disk
                 self._file.close()
 
     @contextmanager
-    def _reported(self) -> Iterator[None]:
+    def _catch_errors(self) -> Iterator[None]:
         """Suppress any exception in the block, and log only the writer's first failure."""
         try:
             yield

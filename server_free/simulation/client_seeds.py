@@ -37,8 +37,8 @@ class ClientSeeds:
 
     num_nodes: int
     _origins: dict[int, int] = field(default_factory=dict)  # hashes: after a call -> before it
-    _own: tuple[Any, ...] | None = None
-    _left: tuple[Any, ...] = ()  # the ServerApp's state after the latest call
+    _client_state: tuple[Any, ...] | None = None
+    _server_state: tuple[Any, ...] = ()  # the ServerApp's state after the latest call
     _called: set[int] = field(default_factory=set)  # since the ServerApp's latest draw
     _has_warned: bool = False
 
@@ -46,22 +46,22 @@ class ClientSeeds:
     def call(self, node_id: int) -> Iterator[None]:
         """Run one client, while no other code uses the generator."""
         old_state = random.getstate()
-        if old_state != self._left:
-            if self._own and len(self._called) < self.num_nodes and not self._has_warned:
+        if old_state != self._server_state:
+            if self._client_state and len(self._called) < self.num_nodes and not self._has_warned:
                 log(WARNING, _SEPARATED)
                 self._has_warned = True
             self._called.clear()
         self._called.add(node_id)
-        if self._own:
-            random.setstate(self._own)
+        if self._client_state:
+            random.setstate(self._client_state)
         yield
         new_state = random.getstate()
-        if self._own or (
+        if self._client_state or (
             new_state != old_state and self._is_seeded(hash(old_state), hash(new_state))
         ):
-            self._own = new_state
+            self._client_state = new_state
             random.setstate(old_state)
-        self._left = old_state if self._own else new_state
+        self._server_state = old_state if self._client_state else new_state
 
     def _is_seeded(self, old_hash: int, new_hash: int) -> bool:
         if len(self._origins) >= _MAX_STATES:

@@ -80,7 +80,7 @@ class Collector:
     def __init__(self) -> None:
         self._credit_s = -0.01  # a few short calls need no collection, whose cost is unknown yet
         self._cost_s = 0.0  # of the latest collection
-        self._in_vain = 0
+        self._num_fruitless = 0
         self._counted_until = 0.0
 
     @contextmanager
@@ -96,7 +96,7 @@ class Collector:
         share, is_long = _SHARE, ended_at - started_at >= _LONG_CALL_S
         if is_long:
             gc.collect(1)  # this is cheap, and young garbage is no reason for full collections
-            if self._in_vain < _EAGER_TRIES:
+            if self._num_fruitless < _EAGER_TRIES:
                 share = _EAGER_SHARE
         # A collection stops all threads, so calls that overlap count once.
         self._credit_s += share * (ended_at - max(started_at, self._counted_until))
@@ -105,7 +105,7 @@ class Collector:
         # that followed its training.
         if self._credit_s > (0 if is_long else self._cost_s):
             cpu_s = thread_time()
-            self._in_vain = 0 if gc.collect() else self._in_vain + 1
+            self._num_fruitless = 0 if gc.collect() else self._num_fruitless + 1
             self._cost_s = thread_time() - cpu_s
             # Drop leftover credit, or short calls would spend what a long call has earned.
             self._credit_s = min(0.0, self._credit_s - self._cost_s)

@@ -70,11 +70,11 @@ def sanitize(text: str, max_chars: int = 64) -> str:
     return short if short.isprintable() and short else ascii(short)
 
 
-def format_list(names: Sequence[str], most: int = 5) -> str:
+def format_list(names: Sequence[str], max_names: int = 5) -> str:
     """Return "a, b and c", or "a, b and 7 others"."""
     parts = list(names)
-    if len(names) > most + 1:
-        parts[most:] = [f"{len(names) - most:,} others"]
+    if len(names) > max_names + 1:
+        parts[max_names:] = [f"{len(names) - max_names:,} others"]
     return " and ".join([", ".join(parts[:-1]), parts[-1]] if len(parts) > 1 else parts)
 
 
@@ -154,12 +154,12 @@ class WaitLog:
 
     def restart(self) -> None:
         """Start again from now, after progress was made."""
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._next_s = self._expected_s + WAIT_S
 
     def update(self, message: str) -> None:
         """Log ``message``, such as "still waiting for node 3", with the duration, if it is due."""
-        waited = time.monotonic() - self._began
+        waited = time.monotonic() - self._started_at
         if waited >= self._next_s:
             self._next_s = 2 * waited
             log(logging.INFO, "%s after %s", message, time_text(waited))
@@ -176,22 +176,22 @@ class RateLimitedLog:
 
     def __init__(self, level: int = logging.WARNING) -> None:
         self._level = level
-        self._began = time.monotonic()
+        self._window_start = time.monotonic()
         self._written = 0
-        self._left_out = 0
+        self._num_dropped = 0
         self._lock = threading.Lock()
 
     def warning(self, text: str) -> None:
         """Log ``text`` unless the limit is reached; the next line counts the dropped ones."""
         with self._lock:
             now = time.monotonic()
-            if now - self._began >= PER_S:
-                self._began, self._written = now, 0
+            if now - self._window_start >= PER_S:
+                self._window_start, self._written = now, 0
             if self._written >= LINES:
-                self._left_out += 1
+                self._num_dropped += 1
                 return
             self._written += 1
-            if self._left_out:
-                text = f"{text} ({self._left_out} lines like this were dropped before)"
-                self._left_out = 0
+            if self._num_dropped:
+                text = f"{text} ({self._num_dropped} lines like this were dropped before)"
+                self._num_dropped = 0
         log(self._level, "%s", text)

@@ -19,11 +19,11 @@ from traceback import format_exception_only, walk_tb
 
 from .logs import LOGGER, is_from_packages
 
-SHOWN = 3
+MAX_REPEATS = 3
 """A line is logged this often, and then only for the 10th, 100th, 1,000th ... time."""
 QUIET_S = 600.0
 """A line's count restarts if the line has not occurred for this long."""
-_MOST_KINDS = 1000
+_MAX_KINDS = 1000
 
 _ERROR = re.compile(r"\berror\b")  # Flower logs the error in a reply as INFO
 # Rounds, times and sizes differ between repeats. Nodes and lines of code tell errors apart.
@@ -49,10 +49,10 @@ class RepeatFilter(logging.Filter):
         except (TypeError, ValueError):  # let the handler report it, not our caller
             return True
         count = self._count(_fingerprint(text, record))
-        if count < SHOWN:
+        if count < MAX_REPEATS:
             return True
         # Beyond the first few, log only if the count is a power of ten.
-        if count > SHOWN and str(count).rstrip("0") != "1":
+        if count > MAX_REPEATS and str(count).rstrip("0") != "1":
             return False
         note = f"at least {count:,} times so far; further ones are rarely logged"
         record.msg, record.args = f"{text} ({note})", ()
@@ -81,7 +81,7 @@ class RepeatFilter(logging.Filter):
             count = 1 if now - last > QUIET_S else count + 1
             self._seen[kind] = count, now
             # Evict the least recent kind, since other machines control parts of these lines.
-            if len(self._seen) > _MOST_KINDS:
+            if len(self._seen) > _MAX_KINDS:
                 del self._seen[next(iter(self._seen))]
             return count
 

@@ -84,7 +84,7 @@ class Row:
 
     def text(self, column: str) -> str:
         """Return a cell without the spaces and quotes around it."""
-        return self.cells[self.table.places[column]]
+        return self.cells[self.table.indices[column]]
 
     def number(self, column: str, *, whole: bool = False) -> float:
         """Return a cell's number, or NaN; raise ``PlanError`` if it is ambiguous, like 1,250."""
@@ -149,7 +149,7 @@ class Table:
         self._text = text
         self.header: list[str] = []
         self.separator = ""
-        self.places = {column: index for index, column in enumerate(columns)}
+        self.indices = {column: index for index, column in enumerate(columns)}
         self._header_line = 0
         self._find_header(columns, synonyms)
 
@@ -172,13 +172,13 @@ class Table:
         if not self.header:
             # The line that has most of the names was probably meant as the header.
             number, line = max(
-                (numbered for numbered in self._top() if numbered[1].strip()),
+                (numbered for numbered in self._header_candidates() if numbered[1].strip()),
                 key=lambda numbered: sum(
-                    column_key(column) in column_key(numbered[1]) for column in self.places
+                    column_key(column) in column_key(numbered[1]) for column in self.indices
                 ),
                 default=(1, "(none)"),
             )
-            needed = f"expected a header with {','.join(self.places)}"
+            needed = f"expected a header with {','.join(self.indices)}"
             raise self.error(number, f"the columns are {sanitize(line, 200)}; {needed}")
         if next(iter(self), None) is None:
             raise PlanError(f"{self.path} has no lines below its header.")
@@ -196,9 +196,9 @@ class Table:
     @cached_property
     def _marks(self) -> dict[str, set[str]]:
         """The decimal marks that each column's unambiguous numbers use."""
-        marks: dict[str, set[str]] = {column: set() for column in self.places}
+        marks: dict[str, set[str]] = {column: set() for column in self.indices}
         for row in self:
-            for column, index in self.places.items():
+            for column, index in self.indices.items():
                 if index < len(row.cells) and not AMBIGUOUS.fullmatch(row.cells[index]):
                     marks[column].update(parse_number(row.cells[index])[1])
         return marks
@@ -211,13 +211,13 @@ class Table:
         # One at a time: a list of all lines would need several times the size of the file.
         return enumerate((line[1] for line in _LINE.finditer(self._text) if line[0]), start=1)
 
-    def _top(self) -> list[tuple[int, str]]:
+    def _header_candidates(self) -> list[tuple[int, str]]:
         """Return the lines that may be the header, with the comments last."""
         top = [(n, line[:MAX_HEADER_LENGTH]) for n, line in islice(self._lines(), MAX_TITLE_LINES)]
         return sorted(top, key=lambda numbered: bool(COMMENT.match(numbered[1])))
 
     def _find_header(self, columns: Sequence[str], synonyms: Sequence[Sequence[str]]) -> None:
-        for (number, line), separator in product(self._top(), SEPARATORS):
+        for (number, line), separator in product(self._header_candidates(), SEPARATORS):
             # numpy writes the header as a comment, which counts only if a header is needed.
             if synonyms and COMMENT.match(line):
                 return
@@ -234,11 +234,11 @@ class Table:
                     cause = f"there are two columns {duplicates[0]!r}; rename one"
                     if not exact.keys() >= set(columns):
                         raise self.error(number, cause)
-                    self._doubt(number, cause, "The last one with the exact name is read.")
+                    self._reject_or_warn(number, cause, "The last one with the exact name is read.")
                     indices = [exact[column] for column in columns]
                 self.header = cells
                 self.separator = separator
-                self.places = dict(zip(columns, indices, strict=True))
+                self.indices = dict(zip(columns, indices, strict=True))
                 self._header_line = number
                 return
 
@@ -254,7 +254,7 @@ class Table:
         except csv.Error:
             raise self.error(number, "a quotation mark is not closed") from None
 
-    def _doubt(self, number: int, cause: str, treatment: str) -> None:
+    def _reject_or_warn(self, number: int, cause: str, treatment: str) -> None:
         """Reject a line or, if the table is tolerant, warn how the line is read."""
         if not self._tolerant:
             raise self.error(number, cause)
@@ -265,23 +265,23 @@ class Table:
         if not self.header or number == self._header_line:
             return False
         cells = split_cells(line, self.separator)
-        values = [cells[i] for i in self.places.values() if i < len(cells)]
+        values = [cells[i] for i in self.indices.values() if i < len(cells)]
         min_numbers = 1 if self._tolerant else 2  # a row of losses needs no number of nodes
-        if len(values) < len(self.places) or sum(map(is_number, values)) < min_numbers:
+        if len(values) < len(self.indices) or sum(map(is_number, values)) < min_numbers:
             return False
         if not COMMENT.match(line):
             raise self.error(number, "this row is above the header; move it below")
-        if 0 in self.places.values() or len(cells) != len(self.header):
+        if 0 in self.indices.values() or len(cells) != len(self.header):
             return False
         cause = "this may be a comment or a row; remove the # or the line"
-        self._doubt(number, cause, "Such lines are read as rows.")
+        self._reject_or_warn(number, cause, "Such lines are read as rows.")
         return True
 
     def _check_width(self, number: int, cells: list[str]) -> None:
         """Refuse a row whose cells may have moved to other columns."""
         if not self.header:
             return
-        needed = max(self.places.values()) + 1
+        needed = max(self.indices.values()) + 1
         width = len(self.header)
         unnamed = self.separator == "," and not any(self.header[needed : needed + 1])
         shifted = (len(cells) > width or unnamed) and _SHIFTED.match(

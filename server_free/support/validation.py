@@ -44,7 +44,7 @@ def as_int(value: Any) -> int | None:
 
 
 def check_int(
-    name: str, value: Any, least: int = 1, most: int | None = None, advice: str = ""
+    name: str, value: Any, minimum: int = 1, maximum: int | None = None, advice: str = ""
 ) -> int:
     """Return ``value`` as an ``int`` if it is an integer from ``minimum`` to ``maximum`` (if any).
 
@@ -52,8 +52,10 @@ def check_int(
     and the advice, which directly follows the range.
     """
     count = as_int(value)
-    if count is None or count < least or (most is not None and count > most):
-        allowed = f"of at least {least}" if most is None else f"between {least} and {most}"
+    if count is None or count < minimum or (maximum is not None and count > maximum):
+        allowed = (
+            f"of at least {minimum}" if maximum is None else f"between {minimum} and {maximum}"
+        )
         raise PlanError(f"{name} must be an integer {allowed}{advice}, got {value!r}.")
     return count
 
@@ -69,7 +71,7 @@ def check_number(
     name: str,
     value: Any,
     minimum: float = 0.0,
-    most: float = inf,
+    maximum: float = inf,
     *,
     above: float = -inf,
     below: float = inf,
@@ -86,14 +88,18 @@ def check_number(
             number = float(value)
         except OverflowError:  # an integer above 1e308
             number = inf
-    if minimum <= number <= most and above < number and (infinite or number < below):
+    if minimum <= number <= maximum and above < number and (infinite or number < below):
         return
     limit = f"above {above:g}" if above > -inf else f"of at least {minimum:g}"
     upper = (
-        f" and below {below:g}" if below < inf else f" and at most {most:g}" if most < inf else ""
+        f" and below {below:g}"
+        if below < inf
+        else f" and at most {maximum:g}"
+        if maximum < inf
+        else ""
     )
     size = "" if infinite or upper else "finite "
     allowed = f"a {size}number {limit}{upper}"
-    if above < minimum and most < below:
-        allowed = f"between {minimum:g} and {most:g}"
+    if above < minimum and maximum < below:
+        allowed = f"between {minimum:g} and {maximum:g}"
     raise PlanError(f"{name} must be {allowed}, got {value!r}.")

@@ -170,7 +170,7 @@ def recommend(
     if num_active is None:
         num_active = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
     advice = " (the number of nodes)"
-    actives = {check_int("num_active", k, most=num_nodes, advice=advice) for k in num_active}
+    actives = {check_int("num_active", k, maximum=num_nodes, advice=advice) for k in num_active}
 
     feasible: list[Candidate] = []
     excluded: list[Excluded] = []

@@ -106,7 +106,7 @@ class Problem:
 
     def moments(self, learning_rate: float, num_rounds: int) -> Moments:
         """Return the moments of rounds 0..num_rounds."""
-        num_rounds = check_int("num_rounds", num_rounds, least=0)
+        num_rounds = check_int("num_rounds", num_rounds, minimum=0)
         check_learning_rate(learning_rate)
         rounds, rates = np.arange(num_rounds + 1), np.array([learning_rate], np.float64)
         errors = self.errors(response(self.topology, num_rounds), rounds, rates)

@@ -118,7 +118,7 @@ def _rate(
     for name, value in values.items():
         check_number(name, value)
     if num_active is not None:
-        check_int("num_active", num_active, most=num_nodes)
+        check_int("num_active", num_active, maximum=num_nodes)
     if p == 0.0:
         return inf
     scale = smoothness * start_gap / num_rounds

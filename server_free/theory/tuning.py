@@ -83,7 +83,7 @@ def rounds_to_reach(
         If a value is out of range, and as in :func:`response`.
     """
     check_number("target", target, above=0.0)
-    max_rounds = check_int("max_rounds", max_rounds, least=0)
+    max_rounds = check_int("max_rounds", max_rounds, minimum=0)
     slots, period = topology.num_nodes, topology.period or 1
     problem = Problem(topology, num_nodes, **quadratics)
     allowed = None if learning_rates is None else np.array(learning_rates, np.float64, ndmin=1)
@@ -183,7 +183,7 @@ def candidate_topologies(
     fitting: list[Topology] = []
     refused: PlanError | None = None
     for size in sorted(set(sizes)):
-        check_int("num_active", size, most=num_nodes, advice=" (the number of nodes)")
+        check_int("num_active", size, maximum=num_nodes, advice=" (the number of nodes)")
         try:
             fitting.append(make(size))
         except PlanError as error:

@@ -149,7 +149,7 @@ def groups(num_nodes: int, size: int) -> Topology:
     Moshpit SGD (Ryabinin et al., 2021, arXiv:2103.03239).
     """
     spec = f"groups:{size}"
-    num_nodes, size = check_num_nodes(spec, num_nodes), check_int(f"{spec}: size", size, least=2)
+    num_nodes, size = check_num_nodes(spec, num_nodes), check_int(f"{spec}: size", size, minimum=2)
     num_groups, period = -(-num_nodes // size), 1
     while size**period < num_nodes:
         period += 1

@@ -164,7 +164,9 @@ def _third_is_not_id(trace: Trace) -> bool:
     return (is_first_alike and is_apart) or num_third > 4 * len(np.union1d(trace.times, second))
 
 
-def numbered(spec: str, ids: list[DeviceId], num_nodes: int | None) -> tuple[list[int], list[str]]:
+def number_devices(
+    spec: str, ids: list[DeviceId], num_nodes: int | None
+) -> tuple[list[int], list[str]]:
     """Return the node of each id, and the name of each node.
 
     Ids within 0..n-1 or 1..n keep their positions. Other ids are sorted, and any remaining nodes

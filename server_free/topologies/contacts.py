@@ -26,7 +26,7 @@ from flwr_gossip.server_free.migrations.formats import TOPOLOGY
 from flwr_gossip.server_free.support.validation import check_number, check_size
 
 from .base import Topology, built_in, check_num_nodes, undirected
-from .contact_rows import Trace, numbered, read_file, read_rows
+from .contact_rows import Trace, number_devices, read_file, read_rows
 
 CONTACTS = "contacts:"
 MAX_WINDOWS = 1_000_000
@@ -93,7 +93,7 @@ def from_contacts(
         spec, trace = "<contacts>", read_rows(contacts)
     if num_nodes is not None:
         num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
-    nodes, names = numbered(spec, trace.ids, num_nodes)
+    nodes, names = number_devices(spec, trace.ids, num_nodes)
     return from_links(_group_by_window(spec, trace, nodes, len(names), float(window_s)), names)
 
 
@@ -177,7 +177,7 @@ def payload_for(topology: Topology, rounds: range) -> bytes:
     return msgspec.json.encode(msgspec.structs.replace(contacts, links=links))
 
 
-def renumbered(topology: Topology, names: Sequence[str]) -> Topology:
+def renumber(topology: Topology, names: Sequence[str]) -> Topology:
     """Return the same contacts with the nodes in the order of these ``names``."""
     contacts, node_of = contacts_of(topology), {name: node for node, name in enumerate(names)}
     nodes = np.array([node_of[name] for name in topology._names], _NODE)

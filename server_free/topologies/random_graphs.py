@@ -76,7 +76,7 @@ def random_regular(num_nodes: int, degree: int, seed: int = 0) -> Topology:
             f"ends, got {degree} for {num_nodes} nodes."
         )
     check_graph_size(spec, num_nodes, degree)
-    neighbors = _rounds(num_nodes, degree, seed)
+    neighbors = _neighbors_by_round(num_nodes, degree, seed)
     weight = 1.0 / (degree + 1)
 
     def row(node: int, phase: int) -> Weights:
@@ -114,7 +114,7 @@ def erdos_renyi(num_nodes: int, probability: float, seed: int = 0) -> Topology:
         f"for n = {num_nodes} nodes that is likely only for p above ln(n) / n = "
         f"{log(num_nodes) / num_nodes:.3g}, but p is {probability!r}; use a larger p."
     )
-    return _connected("erdos-renyi", num_nodes, (float(probability),), seed, advice)
+    return _draw_connected("erdos-renyi", num_nodes, (float(probability),), seed, advice)
 
 
 @built_in
@@ -148,14 +148,14 @@ def small_world(num_nodes: int, neighbors: int, probability: float, seed: int = 
         f"are rewired with p = {probability!r}; use more neighbours or a smaller p."
     )
     arguments = degree, abs(float(probability))  # -0.0 is 0.0
-    return _connected("small-world", num_nodes, arguments, seed, advice)
+    return _draw_connected("small-world", num_nodes, arguments, seed, advice)
 
 
 # The caches below are for simulations, where many clients in one process use the same graph.
 
 
 @lru_cache(maxsize=16)
-def _rounds(num_nodes: int, degree: int, seed: int) -> Callable[[int], Ints]:
+def _neighbors_by_round(num_nodes: int, degree: int, seed: int) -> Callable[[int], Ints]:
     """Return ``round -> (n, D) neighbours``, with a cache of the latest 4 to 1024 rounds."""
     purpose = f"random-regular {num_nodes} {degree}"
 
@@ -167,7 +167,7 @@ def _rounds(num_nodes: int, degree: int, seed: int) -> Callable[[int], Ints]:
 
 
 @lru_cache(maxsize=32)
-def _connected(
+def _draw_connected(
     form: str, num_nodes: int, arguments: tuple[float, ...], seed: int, advice: str
 ) -> Topology:
     """Return the topology of the first graph that is connected."""

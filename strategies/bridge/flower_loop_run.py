@@ -109,7 +109,7 @@ class FlowerLoopRun:
 
         if finished := strategy._finished_result(grid, arguments, saved_model):
             self.result = finished
-            self._begin_own_state(saved_model)
+            self._restore_project_state(saved_model)
             return
         roster = arguments.roster(grid, strategy.settings, info.min_nodes)
         if strategy.settings.rehearsal:
@@ -157,12 +157,12 @@ class FlowerLoopRun:
             rounds = planned = PlannedRounds(strategy, loop, self.refusals)
             self._unevaluated = planned.unevaluated
         self.rounds = rounds
-        self._begin_own_state(lambda: rounds.current_content)
+        self._restore_project_state(lambda: rounds.current_content)
         if strategy.settings.secure:
             self.rounds = secure_rounds(rounds, run, info, self.refusals)
         self.is_open = True
 
-    def _begin_own_state(self, current_model: Callable[[], Any]) -> None:
+    def _restore_project_state(self, current_model: Callable[[], Any]) -> None:
         """Restore the checkpointed state of the project's code, before any of it runs again."""
         self.arguments.resuming.restore_code(current_model)
         if self.arguments.resuming.state and self.strategy.strategy_info.setting.has_own_server:

@@ -211,10 +211,10 @@ class _ServerEvaluation:
     recorded under the round of the latest training.
     """
 
-    __slots__ = ("__wrapped__", "_driven", "_grid")
+    __slots__ = ("__wrapped__", "_flower_run", "_grid")
 
     def __init__(self, flower_run: FlowerLoopRun, grid: StrategyGrid, function: EvaluateFn) -> None:
-        self._driven = flower_run
+        self._flower_run = flower_run
         self._grid = grid
         self.__wrapped__ = function
 
@@ -222,7 +222,7 @@ class _ServerEvaluation:
         return getattr(object.__getattribute__(self, "__wrapped__"), name)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        flower_run, round = self._driven, self._grid.latest_round
+        flower_run, round = self._flower_run, self._grid.latest_round
         if not flower_run.is_due(round, evaluating=True):
             return None
         metrics = self.__wrapped__(*args, **kwargs)
@@ -253,17 +253,17 @@ class _ForFlowersLoop(Strategy):
     """Forwards the calls of Flower's loop to the strategy if they are due."""
 
     strategy: Strategy
-    driven: FlowerLoopRun
+    flower_run: FlowerLoopRun
     grid: StrategyGrid
     evaluate_fn: EvaluateFn | None
     result: Result = field(default_factory=Result)  # mirrors the loop's, for an early exit
 
     def __post_init__(self) -> None:
-        self._saved_metrics = _checkpoint_metrics(self.driven.arguments.resuming.outcome)
+        self._saved_metrics = _checkpoint_metrics(self.flower_run.arguments.resuming.outcome)
 
     def configure_train(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's train messages."""
-        flower_run, round = self.driven, self.grid.round_of(server_round)
+        flower_run, round = self.flower_run, self.grid.round_of(server_round)
         if not flower_run.is_due(round):
             if round > flower_run.run.state.plan.num_rounds:
                 raise _Ended
@@ -277,9 +277,9 @@ class _ForFlowersLoop(Strategy):
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the next model and the strategy's metrics."""
-        flower_run, round = self.driven, self.grid.round_of(server_round)
+        flower_run, round = self.flower_run, self.grid.round_of(server_round)
         if round <= flower_run.run.spec.resumed:
-            return None, self._earlier(_TRAIN, round)
+            return None, self._replay_metrics(_TRAIN, round)
         if not flower_run.is_due(round):
             return None, None
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
@@ -290,7 +290,7 @@ class _ForFlowersLoop(Strategy):
             self.result.arrays = arrays
         round = self.grid.round_of(server_round)  # the strategy may have trained again
         if metrics is None:
-            self._leave_out(_TRAIN, round)
+            self._mark_unaggregated(_TRAIN, round)
         else:
             self.result.train_metrics_clientapp[server_round] = metrics
             flower_run.run.remember(MetricChange(train_metrics={round: metrics}))
@@ -298,20 +298,20 @@ class _ForFlowersLoop(Strategy):
 
     def configure_evaluate(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's evaluate messages."""
-        if not self.driven.is_due(self.grid.round_of(server_round), evaluating=True):
+        if not self.flower_run.is_due(self.grid.round_of(server_round), evaluating=True):
             return []
         return self._configure(self.strategy.configure_evaluate, server_round, *args)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the strategy's metrics."""
-        flower_run, round = self.driven, self.grid.round_of(server_round)
+        flower_run, round = self.flower_run, self.grid.round_of(server_round)
         is_due = flower_run.is_due(round, evaluating=True)
         if not is_due and round <= flower_run.run.spec.resumed:
-            return self._earlier(_EVALUATE, round)
+            return self._replay_metrics(_EVALUATE, round)
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
         flower_run.rounds.check_metrics(metrics, evaluating=True)
         if metrics is None:
-            self._leave_out(_EVALUATE, round)
+            self._mark_unaggregated(_EVALUATE, round)
         else:
             self.result.evaluate_metrics_clientapp[server_round] = metrics
             # Only for the checkpoint: the run folder keeps the means of the nodes' metrics.
@@ -324,33 +324,33 @@ class _ForFlowersLoop(Strategy):
         """Return the metrics of ``evaluate_fn``, which the loop calls last in each round."""
         if self.evaluate_fn is None:
             return None
-        if 0 < self.driven.run.spec.resumed >= server_round:
-            return self._earlier(_SERVER, server_round)
-        metrics = self.evaluate_fn(server_round, _for_project(self.driven, arrays))
+        if 0 < self.flower_run.run.spec.resumed >= server_round:
+            return self._replay_metrics(_SERVER, server_round)
+        metrics = self.evaluate_fn(server_round, _for_project(self.flower_run, arrays))
         if metrics is not None:
             self.result.evaluate_metrics_serverapp[server_round] = metrics
-        self.driven.end_round(self.grid.round_of(server_round))
+        self.flower_run.end_round(self.grid.round_of(server_round))
         return metrics
 
     def summary(self) -> None:
         """Log the strategy's summary, after which the loop begins with its rounds."""
         self.strategy.summary()
-        self.driven.skip_earlier_log()
+        self.flower_run.skip_earlier_log()
 
-    def _earlier(self, name: str, round: int) -> MetricRecord | None:
+    def _replay_metrics(self, name: str, round: int) -> MetricRecord | None:
         """Copy a round's checkpointed metrics to the result field ``name``, and return them."""
         metrics = self._saved_metrics[name].get(round)
         if metrics is not None:
             getattr(self.result, name)[round] = metrics
         return metrics
 
-    def _leave_out(self, name: str, round: int) -> None:
+    def _mark_unaggregated(self, name: str, round: int) -> None:
         """Keep a resumed run from mistaking the nodes' mean metrics for the strategy's."""
-        if round in getattr(self.driven.result, name):
-            self.driven.run.remember(MetricChange(unaggregated=((name, round),)))
+        if round in getattr(self.flower_run.result, name):
+            self.flower_run.run.remember(MetricChange(unaggregated=((name, round),)))
 
     def _configure(self, method: Any, round: int, arrays: ArrayRecord, *args: Any) -> list[Message]:
-        flower_run = self.driven
+        flower_run = self.flower_run
         messages = list(method(round, _for_project(flower_run, arrays), *args))
         if flower_run.run.spec.orders_models:
             return messages

@@ -165,41 +165,41 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def evaluate(self, server_round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the model."""
         run = self._running(parameters)
-        with run.driven.guarded():
+        with run.flower_run.guarded():
             return run.evaluate(server_round, run.caller.model(parameters))
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Train a round, and return client proxies that already hold their results."""
         run = self._running(parameters)
-        with run.driven.guarded():
+        with run.flower_run.guarded():
             return run.ask(server_round, parameters, client_manager, evaluating=False)
 
     def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the next model and the strategy's metrics."""
         run = self._running(None)
-        with run.driven.guarded():
+        with run.flower_run.guarded():
             return run.aggregate_fit(server_round, _as_sent(results), _in_order(failures))
 
     def configure_evaluate(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Evaluate at the nodes, and return client proxies that already hold their results."""
         run = self._running(parameters)
-        with run.driven.guarded():
+        with run.flower_run.guarded():
             clients = run.ask(server_round, parameters, client_manager, evaluating=True)
             if not clients:
-                run.driven.end_round(server_round)
+                run.flower_run.end_round(server_round)
         return clients
 
     def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the strategy's loss and metrics."""
         run = self._running(None)
-        with run.driven.guarded():
+        with run.flower_run.guarded():
             return run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures))
 
     def _running(self, parameters: Any) -> _Run:
         """Return the calling loop's run, which its first call with a model opens."""
         caller = _caller(self._label)
         run = self._run
-        if run is not None and run.caller.owner is caller.owner and not run.driven.has_ended:
+        if run is not None and run.caller.owner is caller.owner and not run.flower_run.has_ended:
             return run
         if self._gossip_before_run:
             self._gossip_before_run.close()
@@ -216,7 +216,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             FlowerLoopRun(self._next_run(setting)), caller, config.round_timeout or _TIMEOUT_S
         )
         object.__setattr__(self, "_run", run)
-        with run.driven.guarded():
+        with run.flower_run.guarded():
             run.open(parameters or server.parameters, config.num_rounds, partial(self._close, run))
         return run
 
@@ -278,7 +278,7 @@ def _caller(label: str) -> OldCaller:
 def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
     """Raise ``PlanError`` unless the workflow does nothing but call this strategy."""
     label = facade._label
-    for name, step in caller.own_steps().items():
+    for name, step in caller.custom_steps().items():
         if is_flowers(step, "SecAggPlusWorkflow"):
             raise PlanError(f"{name} is a {type(step).__name__}. {SECAGG_WORKFLOW}")
         raise PlanError(
@@ -360,7 +360,7 @@ def _in_order(failures: list[Any]) -> list[Any]:
 class _Run:
     """Translates the calls of Flower's old loop into calls of a :class:`.FlowerLoopRun`."""
 
-    driven: FlowerLoopRun
+    flower_run: FlowerLoopRun
     caller: OldCaller
     timeout_s: float
 
@@ -377,20 +377,20 @@ class _Run:
     @property
     def strategy(self) -> Any:
         """The project's strategy."""
-        return self.driven.strategy.strategy_info.strategy
+        return self.flower_run.strategy.strategy_info.strategy
 
     @property
     def _checkpointer(self) -> Checkpointer:
-        return self.driven.run.checkpointer
+        return self.flower_run.run.checkpointer
 
     def open(self, parameters: Any, num_rounds: int, close: Callable[[], None]) -> None:
         """Begin the run, and have the loop ``close`` it at its end."""
-        flower_run, strategy = self.driven, self.strategy
+        flower_run, strategy = self.flower_run, self.strategy
         overridden = flower_run.strategy.strategy_info.overridden
         evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
         methods: dict[tuple[type, str], Method] = {
-            (old.FedAvg, "configure_fit"): partial(self._drawn, False),
-            (old.FedAvg, "configure_evaluate"): partial(self._drawn, True),
+            (old.FedAvg, "configure_fit"): partial(self._configure_drawn, False),
+            (old.FedAvg, "configure_evaluate"): partial(self._configure_drawn, True),
         }
         searches = flower_run.strategy.searches
         try:
@@ -418,9 +418,11 @@ class _Run:
 
     def close(self) -> GossipResult:
         """End the run, and leave its final model in the server."""
-        is_trained = self.driven.is_open and self.driven.run.state.last
-        has_own_server = self.driven.strategy.strategy_info.setting.has_own_server and is_trained
-        result = self.driven.close(
+        is_trained = self.flower_run.is_open and self.flower_run.run.state.last
+        has_own_server = (
+            self.flower_run.strategy.strategy_info.setting.has_own_server and is_trained
+        )
+        result = self.flower_run.close(
             self.server.parameters.tensors or None if has_own_server else None
         )
         if is_trained and not has_own_server:
@@ -429,27 +431,31 @@ class _Run:
 
     def evaluate(self, round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the model, and record it."""
-        if not self.driven.is_due(round, evaluating=True):
+        if not self.flower_run.is_due(round, evaluating=True):
             return None
-        model = self._handed(parameters)
+        model = self._for_project(parameters)
         evaluation = self.strategy.evaluate(round, parameters=model)
         if model is not parameters:
-            self.driven.rounds.for_loop(model.tensors)  # checks for a change, which would be lost
-        elif round == self.driven.round and parameters is self.server.parameters:
-            self.driven.rounds.aggregated(parameters.tensors)  # its tensors may have been replaced
+            self.flower_run.rounds.for_loop(
+                model.tensors
+            )  # checks for a change, which would be lost
+        elif round == self.flower_run.round and parameters is self.server.parameters:
+            self.flower_run.rounds.aggregated(
+                parameters.tensors
+            )  # its tensors may have been replaced
         if evaluation is not None:
-            self.driven.add_server_metrics(round, MetricRecord(old_evaluation(*evaluation)))
+            self.flower_run.add_server_metrics(round, MetricRecord(old_evaluation(*evaluation)))
             self._checkpointer.remember_history(round, "loss_centralized", evaluation[0])
             self._checkpointer.remember_history(round, "metrics_centralized", evaluation[1])
         return evaluation
 
     def ask(self, round: int, parameters: Any, manager: Any, evaluating: bool) -> list[Any]:
         """Train or evaluate as the strategy configures it; return the clients that were asked."""
-        flower_run = self.driven
+        flower_run = self.flower_run
         flower_run.reach(round)
         if not flower_run.is_due(round, evaluating):
             return []
-        proxies, sent = self._configured(round, parameters, manager, evaluating)
+        proxies, sent = self._configure(round, parameters, manager, evaluating)
         if evaluating:
             replies = flower_run.evaluate(sent, self.timeout_s) if sent else []
         else:
@@ -469,11 +475,11 @@ class _Run:
     def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the next model for Flower's server, and the strategy's metrics."""
         parameters, metrics = self.strategy.aggregate_fit(round, results, failures)
-        self.driven.rounds.check_metrics(metrics, evaluating=False)
+        self.flower_run.rounds.check_metrics(metrics, evaluating=False)
         self._checkpointer.remember_history(round, "metrics_distributed_fit", metrics)
         model = self._next_model(parameters)
-        means = self.driven.result.train_metrics_clientapp
-        self.driven.run.remember(
+        means = self.flower_run.result.train_metrics_clientapp
+        self.flower_run.run.remember(
             MetricChange(train_metrics=_merge_metrics(means, round, None, metrics))
         )
         return model, metrics
@@ -481,37 +487,37 @@ class _Run:
     def aggregate_evaluate(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the strategy's loss and metrics, and end the round."""
         evaluation = self.strategy.aggregate_evaluate(round, results, failures)
-        self.driven.rounds.check_metrics(evaluation, evaluating=True)
+        self.flower_run.rounds.check_metrics(evaluation, evaluating=True)
         if evaluation and evaluation[0] is not None:  # else Flower's server drops the metrics too
             self._checkpointer.remember_history(round, "loss_distributed", evaluation[0])
             self._checkpointer.remember_history(round, "metrics_distributed", evaluation[1])
-            means = self.driven.result.evaluate_metrics_clientapp
-            self.driven.run.remember(
+            means = self.flower_run.result.evaluate_metrics_clientapp
+            self.flower_run.run.remember(
                 MetricChange(evaluate_metrics=_merge_metrics(means, round, *evaluation))
             )
-        self.driven.end_round(round)
+        self.flower_run.end_round(round)
         return evaluation
 
     def _next_model(self, parameters: Any) -> Any:
-        rounds = self.driven.rounds
+        rounds = self.flower_run.rounds
         tensors = rounds.aggregated(parameters.tensors if parameters else None)
         if tensors is None:
             return None
         if parameters and tensors is parameters.tensors:
             return parameters
         # A custom Server may keep the model, so it counts as the project's code.
-        is_custom = self.driven.strategy.strategy_info.setting.has_own_server
+        is_custom = self.flower_run.strategy.strategy_info.setting.has_own_server
         return old.Parameters(rounds.for_project(tensors) if is_custom else tensors, _NUMPY)
 
-    def _handed(self, parameters: Any) -> Any:
-        tensors = self.driven.rounds.for_project(parameters.tensors)
+    def _for_project(self, parameters: Any) -> Any:
+        tensors = self.flower_run.rounds.for_project(parameters.tensors)
         return parameters if tensors is parameters.tensors else old.Parameters(tensors, _NUMPY)
 
-    def _configured(
+    def _configure(
         self, round: int, parameters: Any, manager: Any, evaluating: bool
     ) -> tuple[list[Any], list[Sent]]:
         """Return the clients that the strategy chooses, and what it sends to each."""
-        flower_run = self.driven
+        flower_run = self.flower_run
         method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
         # The client manager queries the grid whenever it is asked for clients.
         with (
@@ -519,7 +525,7 @@ class _Run:
             flower_run.run.runtime.time.waiting_in(self.server.client_manager()),
             nullcontext() if evaluating else self._sampling(round),
         ):
-            model = self._handed(parameters)
+            model = self._for_project(parameters)
             pairs = list(method(server_round=round, parameters=model, client_manager=manager) or [])
         header = Header(MessageType.EVALUATE if evaluating else MessageType.TRAIN, str(round))
         contents = {id(ins.parameters.tensors): ins.parameters.tensors for _, ins in pairs}
@@ -538,12 +544,12 @@ class _Run:
 
     def _sampling(self, round: int) -> AbstractContextManager[object]:
         """Patch the client manager to sample a round's active nodes, if a plan imposes them."""
-        strategy, manager = self.driven.strategy, self.server.client_manager()
+        strategy, manager = self.flower_run.strategy, self.server.client_manager()
         if not strategy.imposes_nodes or strategy.strategy_info.setting.has_own_manager:
             return nullcontext()
 
         def sample(num_clients: int, min_num_clients: Any = None, criterion: Any = None) -> Any:
-            run, min_nodes = self.driven.run, max(num_clients, min_num_clients or 0)
+            run, min_nodes = self.flower_run.run, max(num_clients, min_num_clients or 0)
             if run.spec.absent_sites and min_nodes > manager.num_available():
                 raise RosterError(
                     f"{strategy.strategy_info.name} asks for {min_nodes} nodes, but the run began "
@@ -561,10 +567,10 @@ class _Run:
         proxies = {proxy.node_id: proxy for proxy in self.server.client_manager().all().values()}
         if criterion is not None:
             proxies = {id: proxy for id, proxy in proxies.items() if criterion.select(proxy)}
-        node_ids = self.driven.drawn(round, count, evaluating, allowed=proxies)
+        node_ids = self.flower_run.drawn(round, count, evaluating, allowed=proxies)
         return None if node_ids is None else [proxies[id] for id in node_ids if id in proxies]
 
-    def _drawn(
+    def _configure_drawn(
         self,
         evaluating: bool,
         original: Method,
@@ -576,11 +582,11 @@ class _Run:
         """Return FedAvg's instructions, readdressed if a plan or a seed draws from all clients."""
         pairs = original(strategy, server_round, parameters, client_manager)
         is_from_all = client_manager is self.server.client_manager()
-        info = self.driven.strategy.strategy_info
+        info = self.flower_run.strategy.strategy_info
         if not (pairs and is_from_all) or info.setting.has_own_manager:
             return pairs
         count_method = "num_evaluation_clients" if evaluating else "num_fit_clients"
-        if self.driven.strategy.settings.secure and count_method in info.overridden:
+        if self.flower_run.strategy.settings.secure and count_method in info.overridden:
             return pairs  # batches have a fixed size, and would silently ignore that method
         proxies = self._proxies(server_round, len(pairs), evaluating)
         return pairs if proxies is None else [(proxy, pairs[0][1]) for proxy in proxies]
@@ -588,7 +594,7 @@ class _Run:
     def _config(self, name: str, round: int) -> ConfigRecord:
         """Return a config for trainings that bypass the strategy's methods, as in a rehearsal."""
         strategy = self.strategy
-        if not self.driven.strategy.trains_by_itself:
+        if not self.flower_run.strategy.trains_by_itself:
             return ConfigRecord()
         function = getattr(strategy, name, None)
         mu = {"proximal_mu": strategy.proximal_mu} if isinstance(strategy, old.FedProx) else {}

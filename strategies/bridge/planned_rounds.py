@@ -73,14 +73,14 @@ class PlannedMeans:
         evaluate_every: int | None,
     ) -> None:
         self._run = run
-        self._every = evaluate_every
+        self._evaluate_every = evaluate_every
         self._strategy = strategy
         self._refusals = refusals
         self.round = run.state.last  # the last round whose replies the strategy has received
         self.fetched: set[int] = set()
         self._logged: set[str] = set()
-        self._handed: list[weakref.ref[Any]] = []
-        self._read: list[tuple[Any, ArrayRecord]] = []  # each loaded content and its copy
+        self._project_refs: list[weakref.ref[Any]] = []
+        self._snapshots: list[tuple[Any, ArrayRecord]] = []  # each loaded content and its copy
 
     def mean(self, for_loop: bool = False) -> Any:
         """Return the global model as a lazy content, tracked for :meth:`fetch_kept`.
@@ -91,7 +91,7 @@ class PlannedMeans:
             self, partial(self._lend, self.round), self._strategy.strategy_info.is_old
         )
         if not for_loop:
-            self._handed.append(weakref.ref(content))
+            self._project_refs.append(weakref.ref(content))
         return content
 
     def mean_of(self, examples: Weights, weights: Weights) -> Any:
@@ -124,14 +124,16 @@ class PlannedMeans:
         Refuse a change to the mean in place, since a server would continue from the changed model.
         """
         # Skip empty contents, which a conversion with keep_input=False has cleared.
-        if any(lent and not has_numbers_of(record_of(lent), mean) for lent, mean in self._read):
+        if any(
+            lent and not has_numbers_of(record_of(lent), mean) for lent, mean in self._snapshots
+        ):
             self.refuse("changes or replaces the averaged model")
         self.fetch_kept()
-        self._handed, self._read, self.round = [], [], round
+        self._project_refs, self._snapshots, self.round = [], [], round
 
     def fetch_kept(self) -> None:
         """Load the means that the project's code still references."""
-        for content in (reference() for reference in self._handed):
+        for content in (reference() for reference in self._project_refs):
             if content is not None:
                 _ = content.data
 
@@ -144,7 +146,7 @@ class PlannedMeans:
     def _lend(self, round: int) -> Any:
         record = self._record(round)
         lent = content_in(record, self._strategy.strategy_info.is_old)
-        self._read.append((lent, record_of(lent)))
+        self._snapshots.append((lent, record_of(lent)))
         return lent
 
     def _record(self, round: int) -> ArrayRecord:
@@ -158,7 +160,9 @@ class PlannedMeans:
                 f"no node has delivered it. The newest one is from round {result.served_round}."
             )
         plan = run.state.plan
-        is_extra = round < plan.num_rounds and not (self._every and round % self._every == 0)
+        is_extra = round < plan.num_rounds and not (
+            self._evaluate_every and round % self._evaluate_every == 0
+        )
         if plan.average_every and is_extra and not plan._is_complete_in(round):
             details = self._strategy.strategy_info.name, round, plan.average_every
             warn_once(self._logged, "cost", _FURTHER_MEAN, *details, level=INFO)
@@ -209,8 +213,8 @@ class PlannedRounds(Rounds):
         idle = self._idle(round, messages)
         messages = {node: m for node, m in messages.items() if m.node_id not in idle}
         if round > self._run.state.last:
-            self._choose(round, messages)
-            self._advance(messages)
+            self._fit_plan(round, messages)
+            self._train_segment(messages)
         records = self._replies.pop((round, False), {})
         records = {node: reply for node, reply in records.items() if node in self._forms}
         key = self._strategy.settings.weighted_by_key
@@ -234,7 +238,7 @@ class PlannedRounds(Rounds):
             if round == state.last and not state.is_over and not self._loop.prepare():
                 self.complete(is_done=True)
             if round == state.last and not state.is_over:
-                self._advance({})  # the nodes evaluate a model before they train it
+                self._train_segment({})  # the nodes evaluate a model before they train it
             if round < state.last:
                 return _replies_to(run, sent, self._replies.pop((round, True), {}))
         if state.is_over:
@@ -341,7 +345,7 @@ class PlannedRounds(Rounds):
         active = set(refilled(self._run.state.plan, round, messages.keys()))
         return {message.node_id for node, message in messages.items() if node not in active}
 
-    def _choose(self, round: int, messages: Mapping[int, Sent]) -> None:
+    def _fit_plan(self, round: int, messages: Mapping[int, Sent]) -> None:
         """Adapt the plan of a round, or the policy, to the nodes that have ``messages``."""
         run, plan = self._run, self._run.state.plan
         if self._strategy._gossip_is_sampled and len(messages) < len(holders(plan, round)):
@@ -371,7 +375,7 @@ class PlannedRounds(Rounds):
         elif len(messages) < plan.num_nodes:
             self._policy = self._policy.round_by_round()
 
-    def _advance(self, messages: Mapping[int, Sent]) -> None:
+    def _train_segment(self, messages: Mapping[int, Sent]) -> None:
         """Train the next segment, and keep the replies of its rounds."""
         # If the mean is needed regularly, it comes with the replies, which saves two orders.
         run, last = self._run, self._run.state.last

@@ -78,7 +78,7 @@ class ProjectStrategy(Decentralized):
         self._trained: ByRound = {}  # until the project's strategy gets them
         self._options = options
 
-    def _completed(
+    def _complete_options(
         self, info: StrategyInfo, options: Options, keeps_arrays: bool = False
     ) -> Options:
         """Return ``options``, extended by the settings that the project's strategy determines."""

@@ -44,15 +44,15 @@ class StrategyGrid:
     records_itself = True
 
     def __init__(self, run: FlowerLoopRun, grid: Grid, poll_limit_s: float) -> None:
-        self._driven = run
+        self._flower_run = run
         self._poll_limit_s = poll_limit_s
         self._grid = grid
         self._expected = 0  # the round whose train messages Flower's loop is about to send
         self.latest_round = 0  # the last requested round, even if it was skipped
         self._has_flowers_loop = False
-        self._rounds_before = 0  # rounds that Flower's current loop does not count
+        self._round_offset = 0  # rounds that Flower's current loop does not count
         self._sampling = 0  # the round for whose training the strategy is choosing nodes
-        self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
+        self._pending_replies: dict[str, Message] = {}  # replies that wait for pull_messages
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._grid, name)
@@ -60,16 +60,16 @@ class StrategyGrid:
     def begin_loop(self) -> None:
         """Note that Flower's own loop runs the rounds."""
         self._has_flowers_loop = True
-        flower_run = self._driven
-        self._rounds_before = flower_run.round - flower_run.run.spec.resumed
-        if self._rounds_before and not flower_run.run.spec.orders_models:
+        flower_run = self._flower_run
+        self._round_offset = flower_run.round - flower_run.run.spec.resumed
+        if self._round_offset and not flower_run.run.spec.orders_models:
             remedy = f"With {flower_run.strategy.planned_by}, a run has only one."
             remedy += f" {flower_run.strategy.without_plan}"
             flower_run.refusals.refuse("begins a second loop", flower_run.round + 1, remedy)
 
     def round_of(self, server_round: int) -> int:
         """Return the run's round for a ``server_round``, which each loop counts from 1."""
-        return self._rounds_before + server_round
+        return self._round_offset + server_round
 
     def expect(self, round: int) -> None:
         """Treat the next batch of messages as the training of ``round``, even if it is empty."""
@@ -79,7 +79,7 @@ class StrategyGrid:
     def sampling(self, round: int) -> Iterator[None]:
         """Patch ``sample_nodes`` to return a round's active nodes, if a plan imposes them."""
         function = find_function("sample_nodes", ["grid", "min_available_nodes", "sample_size"])
-        is_imposed = self._driven.strategy.imposes_nodes
+        is_imposed = self._flower_run.strategy.imposes_nodes
         self._sampling = round
         try:
             with wrapped(function, _sample_nodes) if function and is_imposed else nullcontext():
@@ -89,7 +89,7 @@ class StrategyGrid:
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes that the strategy can choose from."""
-        return self._driven.node_ids(list(self._grid.get_node_ids()))
+        return self._flower_run.node_ids(list(self._grid.get_node_ids()))
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
@@ -97,9 +97,11 @@ class StrategyGrid:
         """Return the replies that have come in time."""
         messages = list(messages)
         forwarded = [message for message in messages if not _kind(message)]
-        replies = [reply for _, reply in self._answered(messages, timeout) if reply]
+        replies = [reply for _, reply in self._execute(messages, timeout) if reply]
         if forwarded:
-            replies += self._checked(self._grid.send_and_receive(forwarded, timeout=timeout))
+            replies += self._check_forwarded(
+                self._grid.send_and_receive(forwarded, timeout=timeout)
+            )
         return replies
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
@@ -108,16 +110,16 @@ class StrategyGrid:
         forwarded = [message for message in messages if not _kind(message)]
         ids = list(self._grid.push_messages(forwarded)) if forwarded else []
         started_at = self._now()
-        for message, reply in self._answered(messages, None):
+        for message, reply in self._execute(messages, None):
             ids.append(message.metadata.message_id)
-            self._pulled[ids[-1]] = reply or unavailable(message)
+            self._pending_replies[ids[-1]] = reply or unavailable(message)
         if (waited_s := self._now() - started_at) > self._poll_limit_s:
-            warn_once(self._driven.arguments.warned, "polling", OWN_POLLING, round(waited_s, 1))
+            warn_once(self._flower_run.arguments.warned, "polling", OWN_POLLING, round(waited_s, 1))
         return ids
 
     def _now(self) -> float:
-        if self._driven.strategy.strategy_info.setting.has_network:
-            return self._driven.result.simulated_seconds or 0.0
+        if self._flower_run.strategy.strategy_info.setting.has_network:
+            return self._flower_run.result.simulated_seconds or 0.0
         return monotonic()
 
     def pull_messages(
@@ -128,14 +130,16 @@ class StrategyGrid:
     ) -> list[Message]:
         """Return the replies to these messages, by default to all; each only once."""
         requested = message_ids if reply_to_message_ids is None else reply_to_message_ids
-        ids = list(self._pulled if requested is None else requested)
-        forwarded = [id for id in ids if id not in self._pulled]
-        replies = [self._pulled.pop(id) for id in ids if id in self._pulled]
+        ids = list(self._pending_replies if requested is None else requested)
+        forwarded = [id for id in ids if id not in self._pending_replies]
+        replies = [self._pending_replies.pop(id) for id in ids if id in self._pending_replies]
         if requested is None and not replies:
-            return self._checked(self._grid.pull_messages())  # type: ignore[call-arg]
-        return replies + self._checked(self._grid.pull_messages(forwarded) if forwarded else ())
+            return self._check_forwarded(self._grid.pull_messages())  # type: ignore[call-arg]
+        return replies + self._check_forwarded(
+            self._grid.pull_messages(forwarded) if forwarded else ()
+        )
 
-    def _checked(self, replies: Iterable[Message]) -> list[Message]:
+    def _check_forwarded(self, replies: Iterable[Message]) -> list[Message]:
         """Return the replies to forwarded messages, but refuse train replies with arrays."""
         replies = list(replies)
         for reply in replies:
@@ -146,13 +150,13 @@ class StrategyGrid:
 
     def _refuse_without_model(self) -> NoReturn:
         remedy = "The nodes train a model that is sent to them: add an ArrayRecord."
-        self._driven.refusals.refuse("sends no model", self._driven.round + 1, remedy)
+        self._flower_run.refusals.refuse("sends no model", self._flower_run.round + 1, remedy)
 
-    def _answered(
+    def _execute(
         self, messages: list[Message], timeout: float | None
     ) -> list[tuple[Message, Message | None]]:
         """Run the evaluate messages, then the train messages; pair each with its reply or None."""
-        flower_run = self._driven
+        flower_run = self._flower_run
         train = [message for message in messages if _kind(message) == MessageType.TRAIN]
         evaluate = [message for message in messages if _kind(message) == MessageType.EVALUATE]
         replies: list[Reply | None] = []
@@ -161,20 +165,20 @@ class StrategyGrid:
             self._has_flowers_loop and flower_run.is_open and flower_run.run.spec.orders_models
         )
         if evaluate and (flower_run.is_due(flower_run.round, evaluating=True) or runs_extra):
-            replies += flower_run.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
+            replies += flower_run.evaluate(self._to_sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)
         round = self._expected or flower_run.round + 1
         is_round = bool(train or self._expected)
         if train and self._has_flowers_loop and not self._expected:
             flower_run.insert_round()
-            self._rounds_before += 1
+            self._round_offset += 1
         self._expected = 0
         if is_round:
             flower_run.reach(round)
             self.latest_round = round
         if is_round and flower_run.is_due(round):
-            replies += flower_run.train(round, self._sent(train), _deadline(train, timeout))
+            replies += flower_run.train(round, self._to_sent(train), _deadline(train, timeout))
         else:
             replies += [None] * len(train)
         for message in (*evaluate, *train):
@@ -182,8 +186,8 @@ class StrategyGrid:
         pairs = zip((*evaluate, *train), replies, strict=True)
         return [(message, _reply_to(message, reply)) for message, reply in pairs]
 
-    def _sent(self, messages: list[Message]) -> list[Sent]:
-        settings, sent = self._driven.strategy.settings, []
+    def _to_sent(self, messages: list[Message]) -> list[Sent]:
+        settings, sent = self._flower_run.strategy.settings, []
         for message in messages:
             content, metadata = message.content, message.metadata
             key = model_key(content, settings.arrayrecord_key)
@@ -204,7 +208,7 @@ def _sample_nodes(
 ) -> Any:
     sampled, offered = original(grid, min_available_nodes, sample_size)
     if isinstance(grid, StrategyGrid) and grid._sampling:
-        sampled = grid._driven.drawn(grid._sampling, sample_size, evaluating=False)
+        sampled = grid._flower_run.drawn(grid._sampling, sample_size, evaluating=False)
     return sampled, offered
 
 

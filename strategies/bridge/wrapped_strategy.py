@@ -65,7 +65,7 @@ class WrappedStrategy(ProjectStrategy):
         self._written = planner  # the user's object, which configure_round may modify
         self._found: SearchResult | None = None
         with_defaults: Options = {"weighting": EQUAL, **options}
-        super().__init__(info, self._completed(info, with_defaults))
+        super().__init__(info, self._complete_options(info, with_defaults))
         self.planned_by = self.label
         self.topology: str | Topology = vars(planner).get("topology", "auto")
         self.searches = planner._own_search() is not None

@@ -53,23 +53,23 @@ class FlowerStop(Channel):
     ) -> None:
         super().__init__(below.grid, below)
         self.is_requested = False
-        self._flowers = flower_handler
+        self._flower_handler = flower_handler
         self._node_ids: list[int] = []
         self._parent = os.getppid()
         self._can_end: Callable[[], bool] | None = None
-        self._is_asking = False
+        self._is_probing = False
         self._gives_way = False
 
     def __call__(self, signum: int, frame: FrameType | None) -> None:
         """Handle SIGINT, which Flower raises after a stop, but also if the parent process dies."""
         if self._gives_way:
-            self._flowers(signum, frame)
+            self._flower_handler(signum, frame)
         elif self.is_requested:
             return  # other threads of Flower may notice the stop too
         elif self._can_end is None or os.getppid() != self._parent:
-            self._flowers(signum, frame)  # if the parent has died, the sites must train on
-        elif not self._is_asking:
-            self._is_asking = True
+            self._flower_handler(signum, frame)  # if the parent has died, the sites must train on
+        elif not self._is_probing:
+            self._is_probing = True
             threading.Thread(target=self._find_cause, daemon=True).start()
 
     @contextmanager

@@ -54,7 +54,7 @@ class GridPatch:
         self._is_ended = False
         self._below: list[Channel] = []  # the channels under the top one, lowest first
         self._hooks: list[Hooks] = []
-        self._own = SimpleNamespace()  # the grid's methods before the patch
+        self._originals = SimpleNamespace()  # the grid's methods before the patch
         self._replaced: dict[str, Any] = {}  # the originals that were instance attributes
 
     @property
@@ -125,7 +125,7 @@ class GridPatch:
                 channel.close()
             self._is_ended = True
             self._release()
-            self._own.close()
+            self._originals.close()
 
     def _outgoing(self, messages: Iterable[Message]) -> Iterable[Message]:
         for hooks in self._hooks[::-1]:  # the innermost run's hooks first
@@ -133,12 +133,12 @@ class GridPatch:
         return messages
 
     def _install(self) -> None:
-        if vars(self._own):
+        if vars(self._originals):
             return
         grid, names = self._grid, [name for name in _METHODS if hasattr(self._grid, name)]
-        self._own = SimpleNamespace(**{name: getattr(grid, name) for name in names})
+        self._originals = SimpleNamespace(**{name: getattr(grid, name) for name in names})
         self._replaced = {name: vars(grid)[name] for name in names if name in vars(grid)}
-        self.channel = lowest_channel(grid, self._own)
+        self.channel = lowest_channel(grid, self._originals)
         vars(grid).update({name: getattr(self, name) for name in names})
 
     def _release(self) -> None:
@@ -156,7 +156,7 @@ class GridPatch:
             channel.close()
 
     def _restore(self) -> None:
-        for name in vars(self._own):
+        for name in vars(self._originals):
             # Other code may have patched over this method, which then only passes calls on.
             if vars(self._grid).get(name) != getattr(self, name):
                 continue
@@ -213,7 +213,7 @@ class Stopwatch:
 
     def __init__(self, grid: Grid | Channel) -> None:
         self._channel = channel_of(grid)
-        self._before_s = self._channel.contact_times().stood_s
+        self._earlier_outages_s = self._channel.contact_times().stood_s
 
     @property
     def is_stopped(self) -> bool:
@@ -223,4 +223,4 @@ class Stopwatch:
     def now(self) -> float:
         """Return the time to compare with a deadline. It lags while an outage may be starting."""
         times = self._channel.contact_times()
-        return times.until - (times.stood_s - self._before_s)
+        return times.until - (times.stood_s - self._earlier_outages_s)

@@ -60,8 +60,8 @@ class LeaseManager:
         self.box = ReplyBox()
         self.flower = FlowerChannel(below, self.step)
         self.stops: list[Callable[[], bool]] = []
-        self._lines = connections
-        self._terms = config
+        self._connections = connections
+        self._config = config
         # Not the global generator: the project's strategy uses it, and runs may share a seed.
         self._control = Control(config, SystemRandom())
         self._stepped = threading.Condition()  # guards the machine and the next three lists
@@ -73,7 +73,10 @@ class LeaseManager:
         self._sent: dict[str, actions.ForFlower] = {}  # by Flower's id of the message
         self._is_finishing = False
         self._is_stopped = False
-        self._threads = [self._thread(self._talk_to_flower), self._thread(self._listen)]
+        self._threads = [
+            self._create_thread(self._talk_to_flower),
+            self._create_thread(self._listen),
+        ]
         for thread in self._threads:
             thread.start()
 
@@ -119,8 +122,8 @@ class LeaseManager:
         """End the threads and the connections."""
         self._is_stopped = True
         self._urgent.set()
-        self._lines.wake()
-        self._lines.close()
+        self._connections.wake()
+        self._connections.close()
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(timeout_s)
@@ -128,19 +131,19 @@ class LeaseManager:
     def _carry_out(self, action: actions.Action) -> None:
         match action:
             case actions.Send(node_id, pieces):
-                self._lines.send(node_id, *pieces)
+                self._connections.send(node_id, *pieces)
             case actions.Answer(message_id, reply):
                 self.box.put(message_id, reply)
             case actions.Interim(message_id, data):
                 self.box.put_interim(message_id, data)
             case actions.Tell(node_id, note):
-                self._lines.tell(node_id, to_json(note))
+                self._connections.notify(node_id, to_json(note))
             case actions.Dismiss(node_id):
-                self._lines.dismiss(node_id)
+                self._connections.dismiss(node_id)
             case actions.HangUp(node_id):
-                self._lines.end(node_id)
+                self._connections.end(node_id)
             case actions.AskLease(node_id, _, site):
-                invitation = self._lines.invite(node_id, PeerAddress.of(site.join_reply))
+                invitation = self._connections.invite(node_id, PeerAddress.of(site.join_reply))
                 self._outbox.append((action, invitation))
             case actions.AskWho() | actions.Forward():
                 self._outbox.append((action, b""))
@@ -151,7 +154,7 @@ class LeaseManager:
             case actions.Log(level, text):
                 log(level, text)
 
-    def _thread(self, work: Callable[[], None]) -> threading.Thread:
+    def _create_thread(self, work: Callable[[], None]) -> threading.Thread:
         def guarded() -> None:
             try:
                 work()
@@ -166,7 +169,7 @@ class LeaseManager:
 
     def _listen(self) -> None:
         while not self._is_stopped:
-            event = self._lines.receive(_SLOW_S)
+            event = self._connections.receive(_SLOW_S)
             if event is not None:
                 with self.step() as control:
                     control.add_event(event)
@@ -181,7 +184,7 @@ class LeaseManager:
                 self._add_replies(self._pending.pull())
             online = set(self.flower.online())
             with self.step() as control:
-                control.tick(self._look(control, online))
+                control.tick(self._health_check(control, online))
             self._push()
             is_forwarding = any(isinstance(a, actions.Forward) for a in self._sent.values())
             with self.step() as control:
@@ -191,10 +194,10 @@ class LeaseManager:
                 max_pause = _CHANGING_S if control.is_changing or is_forwarding else _SLOW_S
             pause = _FAST_S if self._urgent.wait(pause) else min(max_pause, pause * 1.5)
 
-    def _look(self, control: Control, online: set[int]) -> HealthCheck:
-        connections = self._lines
+    def _health_check(self, control: Control, online: set[int]) -> HealthCheck:
+        connections = self._connections
         states = {
-            id: ConnectionState(*connections.signs(id), connections.problem(id))
+            id: ConnectionState(*connections.liveness(id), connections.problem(id))
             for id in control.connected_nodes()
         }
         # A stop request matters only in an outage, and checking for it may read a file.
@@ -204,7 +207,7 @@ class LeaseManager:
     def _push(self) -> None:
         with self._stepped:
             outbox, self._outbox = self._outbox, []
-        messages = [_message_for(action, invitation, self._terms) for action, invitation in outbox]
+        messages = [_message_for(action, invitation, self._config) for action, invitation in outbox]
         refused = self._pending.push(messages)
         for (action, _), message in zip(outbox, messages, strict=True):
             if message in refused:
@@ -229,7 +232,7 @@ class LeaseManager:
                     body = reply.error if reply.has_error() else reply.content
                     control.answer([actions.Answer(packed.id, body)])
                 case actions.AskLease(node_id, number):
-                    problem = self._lines.problem(node_id)
+                    problem = self._connections.problem(node_id)
                     control.add_ending(node_id, number, _parse_ending(reply), problem)
                 # SuperNodes answer in order, so no reply to the lease's message will come.
                 case actions.AskWho(node_id, number) if is_from_node(reply):

@@ -40,7 +40,7 @@ context. Without the wait, ``run --local`` could stop a site too early, and a pr
 replies after ``start`` would get the leases' replies.
 """
 
-_LOOK_S = 2.0
+_POLL_S = 2.0
 """Seconds between two checks of the sites whose leases have not begun."""
 
 _FAST_S, _SLOW_S = 0.02, 0.5
@@ -79,7 +79,7 @@ class Leases(Channel):
         self.step = self._manager.step
         self.stops = self._manager.stops
         self._box = self._manager.box
-        self._terms = config
+        self._config = config
         self._direct: set[str] = set()  # the unanswered messages that Flower carries
         self._outage: Event | None = None  # the recorded start of an unfinished outage
 
@@ -105,7 +105,7 @@ class Leases(Channel):
 
     def _send(self, message: Message) -> str:
         set_message_id(message, self._box.new_id())
-        packed = _packed(message)
+        packed = _pack_message(message)
         self._box.add(message_with(RecordDict(), copy(message.metadata)), packed.is_of_project)
         with self.step() as control:
             control.send(packed)
@@ -201,7 +201,7 @@ class Leases(Channel):
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
         wait_log = WaitLog()
-        while not self._manager.wait_for(lambda control: not control.is_starting, _LOOK_S):
+        while not self._manager.wait_for(lambda control: not control.is_starting, _POLL_S):
             self._box.check()
             with self.step() as control:
                 missing = control.missing()
@@ -214,7 +214,7 @@ class Leases(Channel):
                 f"still waiting for {names} to start the ClientApp and receive the model (or to "
                 "finish another run's turn)"
             )
-            down = _down_among(suspects, self._terms.peer_timeout_s)
+            down = _down_among(suspects, self._config.peer_timeout_s)
             with self.step() as control:
                 control.begin_without(down)
 
@@ -238,7 +238,7 @@ class Leases(Channel):
         self._manager.stop(_END_S)
 
 
-def _packed(message: Message) -> PackedMessage:
+def _pack_message(message: Message) -> PackedMessage:
     """Serialize ``message``, so that later changes to it have no effect."""
     metadata, content = message.metadata, message.content
     expires_at = time.monotonic() + (metadata.created_at + metadata.ttl - time.time())

@@ -50,7 +50,7 @@ class Accounting:
     addons: Sequence[AddOn]
     warned: set[str]
     """The warnings logged so far, shared by all runs of one ``start`` call."""
-    entered: set[MissingModel]
+    seen_missing: set[MissingModel]
     """The missing models recorded so far, keyed by :func:`without_reason`."""
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
@@ -84,7 +84,7 @@ class Accounting:
             missing = with_outvoted(spec, state.plan, answers)
         if self.runtime.deployed and not (spec.settings.secure or spec.settings.max_staleness):
             check_one_mean(spec, state, order, answers, self.warned)
-        missing = [self.roster.with_own_reason(entry) for entry in missing]
+        missing = [self.roster.with_holder_reason(entry) for entry in missing]
         for addon in self.addons:
             outcome += addon.read(state, order, answers)
             missing = addon.explain(state, missing, outcome)
@@ -129,8 +129,8 @@ class Accounting:
         unseen = []
         for missing in reported:
             key = without_reason(missing)
-            if key not in self.entered:
-                self.entered.add(key)
+            if key not in self.seen_missing:
+                self.seen_missing.add(key)
                 unseen.append(missing)
         return tuple(unseen)
 

@@ -77,12 +77,14 @@ class Hooks:
     strategy: SegmentStrategy
     run: TrainingRun
     arguments: StartArguments
-    _evaluated: int = field(init=False)  # the last round for which configure_evaluate was called
-    _evaluation: dict[int, RecordDict] = field(default_factory=dict)  # its records, by node
+    _last_evaluated: int = field(
+        init=False
+    )  # the last round for which configure_evaluate was called
+    _evaluate_records: dict[int, RecordDict] = field(default_factory=dict)  # its records, by node
     _first_configs: tuple[ConfigRecord, ConfigRecord] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._evaluated = self.run.state.last
+        self._last_evaluated = self.run.state.last
         self._first_configs = deepcopy((self.arguments.train, self.arguments.evaluate))
         spec = self.run.spec
         if reads_trainings(self.strategy):
@@ -129,17 +131,17 @@ class Hooks:
         if not overrides(self.strategy, "configure_evaluate"):
             return UserRecords(config)
         self._catch_up(order.round - 1)
-        if self._evaluated < order.round:
+        if self._last_evaluated < order.round:
             types = {
                 node: MessageType.EVALUATE if task.evaluate else MessageType.TRAIN
                 for node, task in order.tasks.items()
             }
-            self._evaluation = self._call("configure_evaluate", order.round, config, types)
-            self._evaluated = order.round
-        elif (template := next(iter(self._evaluation.values()), None)) is not None:
+            self._evaluate_records = self._call("configure_evaluate", order.round, config, types)
+            self._last_evaluated = order.round
+        elif (template := next(iter(self._evaluate_records.values()), None)) is not None:
             # The run ends early, so the round is evaluated again, perhaps by further nodes.
-            self._evaluation = dict.fromkeys(order.tasks, template) | self._evaluation
-        return UserRecords(config, self._evaluation)
+            self._evaluate_records = dict.fromkeys(order.tasks, template) | self._evaluate_records
+        return UserRecords(config, self._evaluate_records)
 
     def close(self) -> None:
         """Undo the hooks' changes to the configs if another training must start from them."""
@@ -153,9 +155,9 @@ class Hooks:
     def _catch_up(self, last: int) -> None:
         """Call ``configure_evaluate`` for rounds without an evaluation, in case it is stateful."""
         if overrides(self.strategy, "configure_evaluate"):
-            for round in range(self._evaluated + 1, last + 1):
+            for round in range(self._last_evaluated + 1, last + 1):
                 self._call("configure_evaluate", round, self.arguments.evaluate, {})
-                self._evaluated = round
+                self._last_evaluated = round
 
     def _call(
         self, name: str, round: int, config: ConfigRecord, types: Mapping[int, str]

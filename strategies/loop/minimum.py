@@ -57,7 +57,7 @@ class Minimum:
 
     def __post_init__(self) -> None:
         self._has_waited = self._is_short()  # a resumed run has already waited for its nodes
-        self._warn_of_going_on()
+        self._warn_if_short()
 
     def await_nodes(self, save_models: Callable[[], None], is_stopped: Callable[[], bool]) -> bool:
         """Wait if there are too few nodes; return False if the user has stopped the run meanwhile.
@@ -72,7 +72,7 @@ class Minimum:
             if is_stopped() and run.state.last > run.spec.resumed:
                 return False
         self._has_waited = self._is_short()
-        self._warn_of_going_on()
+        self._warn_if_short()
         return True
 
     def check_segment(self, first: int, answers: Answers) -> None:
@@ -119,7 +119,7 @@ class Minimum:
             time.sleep(_POLL_INTERVAL_S)
         run.apply(NewEvents((pause.over(),)))
 
-    def _warn_of_going_on(self) -> None:
+    def _warn_if_short(self) -> None:
         """Warn that the run has too few nodes, and again whenever their number drops further."""
         if not self._is_short():
             self._announced = None

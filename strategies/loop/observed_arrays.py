@@ -104,7 +104,7 @@ class ObservedArrays:
     signature: Signature
     roles: Roles
     layout: ArrayLayout
-    tells_of_unreturned: bool
+    warns_of_unreturned: bool
     """True if the user has not set the option ``unreturned``."""
     warned: set[str]
     """The warnings logged so far, shared by all runs of one ``start`` call."""
@@ -128,14 +128,14 @@ class ObservedArrays:
     def _most_common(self, returned: Mapping[int, Names]) -> Names:
         """Return the array names that most nodes have returned, and warn of omitted arrays."""
         common, _ = Counter(returned.values()).most_common(1)[0]
-        if self.tells_of_unreturned:
+        if self.warns_of_unreturned:
             text = _DROPPED if self.layout.drops else _HANDED_OUT
             self._warn(text, omitted_arrays(common, self.signature), is_once=True)
-        expected = self._handed(common)
+        expected = self._next_arrays(common)
         outliers = [
             n
             for n, names in returned.items()
-            if names != common and self._handed(names) != expected
+            if names != common and self._next_arrays(names) != expected
         ]
         if outliers and "other arrays" not in self.warned:
             self.warned.add("other arrays")
@@ -147,7 +147,7 @@ class ObservedArrays:
             log(WARNING, text, node_list(outliers), keep)
         return common
 
-    def _handed(self, returned: Names) -> set[tuple[str, str]]:
+    def _next_arrays(self, returned: Names) -> set[tuple[str, str]]:
         """Return the names of the arrays that user code gets after a reply with these names."""
         names = self.layout.after(returned, self.signature).names
         return set(names or ((spec.name, spec.name) for spec in self.signature))

@@ -148,8 +148,8 @@ class SegmentLoop:
         self._provenance = Provenance(run.roster, run.runtime)
         self._last_complete = run.evaluations.last_complete(state, self.policy, state.last)
         self._runs_ahead = not self.policy.by_round  # on real machines, if not in this simulation
-        self._prepared = -1  # the round after which the members were last decided
-        self._asked = -1  # the round after which should_stop was last called
+        self._prepared_after = -1  # the round after which the members were last decided
+        self._stop_checked_after = -1  # the round after which should_stop was last called
         self._warned: set[str] = set()
 
     @property
@@ -158,7 +158,7 @@ class SegmentLoop:
         return self.policy.pauses_after(self.run.state.last, self.run.state.plan.num_rounds)
 
     @property
-    def _may_stand(self) -> bool:
+    def _allows_spare_rounds(self) -> bool:
         """True if orders may be long: they can be cut short, and no user code awaits their end."""
         is_awaited = self.arguments.should_stop or not takes_single_rounds(self.strategy)
         return self.run.runtime.all_live and not is_awaited
@@ -170,9 +170,9 @@ class SegmentLoop:
         nodes. The caller must then end it with :meth:`complete`.
         """
         run = self.run
-        if self._prepared == run.state.last:
+        if self._prepared_after == run.state.last:
             return True
-        self._prepared = run.state.last
+        self._prepared_after = run.state.last
         if order := run.checkpointer.unfinished:
             plan = run.state.plan.with_live(order.first, order.live)
         else:
@@ -204,7 +204,7 @@ class SegmentLoop:
         """Train the next segment, and return the evaluations that were part of it."""
         run = self.run
         self.prepare()  # nodes return, join and leave
-        self.policy = policy = replace(policy, stands=self._may_stand)
+        self.policy = policy = replace(policy, stands=self._allows_spare_rounds)
         order = run.planner.next_order(run.spec, run.state, policy)
         unfinished = run.checkpointer.unfinished
         # Reuse an interrupted order, since its length depended on measured times.
@@ -336,13 +336,13 @@ class SegmentLoop:
     @contextmanager
     def _warning_of_changes(self) -> Iterator[None]:
         """Warn if the block changes the nodes' configuration, since they may be rounds ahead."""
-        snapshot = deepcopy(self._told())
+        snapshot = deepcopy(self._configs())
         yield
-        changed = [name for name, config in self._told().items() if config != snapshot[name]]
+        changed = [name for name, config in self._configs().items() if config != snapshot[name]]
         if changed and self._runs_ahead:
             warn_once(self._warned, "on_round", _CHANGED_LATE, format_list(changed))
 
-    def _told(self) -> dict[str, object]:
+    def _configs(self) -> dict[str, object]:
         numbers = {
             name: value for name, value in self.attributes.items() if isinstance(value, int | float)
         }
@@ -438,8 +438,8 @@ class SegmentLoop:
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
         user_stops = False
         # A stop may complete a segment a second time, and should_stop may count its calls.
-        if should_stop is not None and self._asked < state.last:
-            self._asked = state.last
+        if should_stop is not None and self._stop_checked_after < state.last:
+            self._stop_checked_after = state.last
             run.checkpointer.note_before_stop()
             with _recording_added_metrics(run):
                 user_stops = should_stop(state.last, state.result)

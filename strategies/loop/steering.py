@@ -29,7 +29,7 @@ from flwr_gossip.server_free.topologies.explicit import connected_parts
 from flwr_gossip.server_free.topologies.live import is_given_sequence
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning.mean_model import is_shared
-from flwr_gossip.strategies.planning.resting import PlannedWeights, own_rows, rows_around
+from flwr_gossip.strategies.planning.resting import PlannedWeights, drop_vacant_slots, rows_around
 from flwr_gossip.strategies.values.outcome import NodeChange
 
 from .training_run import TrainingRun
@@ -201,7 +201,7 @@ def _rows(plan: Plan, round: int, answer: Round, planned: Round, where: str) -> 
     if not has_same_slots and weights == planned.weights:
         rows = rows_around(plan, round, active)
     else:
-        rows = own_rows(plan, round, checked, active)
+        rows = drop_vacant_slots(plan, round, checked, active)
     # If the user has supplied a graph for each round, a resting node keeps its model.
     for slot in () if is_given_sequence(plan.topology) else slots:
         if not rows[slot] and planned.weights[slot]:

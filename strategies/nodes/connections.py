@@ -40,18 +40,18 @@ class Connections:
     """One of ``UNREACHABLE_MODES``: the rule for pairs that cannot connect."""
     _reached: dict[int, set[int]] = field(default_factory=dict)  # reader -> holders
     _unreachable: dict[Pair, Unreachable] = field(default_factory=dict)
-    _ever: set[Pair] = field(default_factory=set)  # pairs that have connected before
+    _ever_connected: set[Pair] = field(default_factory=set)  # pairs that have connected before
     _logged: set[Pair] | None = None  # the pairs in the last table in the log
 
     def add(self, node: int, probed: Probed) -> list[Unreachable]:
         """Add the probes of a node, and return the failed ones of pairs that once connected."""
         self._reached.setdefault(node, set()).update(probed.reached)
         for holder in probed.reached:
-            self._ever.add((node, holder))
+            self._ever_connected.add((node, holder))
             self._unreachable.pop((node, holder), None)
         for failure in probed.unreachable:
             self._unreachable[node, failure.holder] = failure
-        return [f for f in probed.unreachable if (node, f.holder) in self._ever]
+        return [f for f in probed.unreachable if (node, f.holder) in self._ever_connected]
 
     def forget(self, node: int) -> None:
         """Forget the probes of a node whose peer may have a new address."""
@@ -62,7 +62,10 @@ class Connections:
 
     def never_connected(self, reader: int, holder: int) -> bool:
         """Return whether all probes of this pair have failed."""
-        return (reader, holder) in self._unreachable and (reader, holder) not in self._ever
+        return (reader, holder) in self._unreachable and (
+            reader,
+            holder,
+        ) not in self._ever_connected
 
     def num_unreachable(self) -> Counter[int]:
         """Return node -> the number of its pairs that cannot connect."""

@@ -26,7 +26,7 @@ _STORE = (
 class DiskLog:
     """Warns once for each site and kind of file."""
 
-    _before: dict[int, int] = field(default_factory=dict)  # node -> its peer's latest count
+    _failed_writes: dict[int, int] = field(default_factory=dict)  # node -> its peer's latest count
     _logged: set[str] = field(default_factory=set)
 
     def read(self, node: int, member: Member, report: Report) -> None:
@@ -34,10 +34,10 @@ class DiskLog:
         # The report has the peer's count before and after the order. A peer counts from its own
         # start, so its first failures may belong to another run.
         at_start, latest = report.disk.failed_writes
-        previous = self._before.get(node, at_start)
+        previous = self._failed_writes.get(node, at_start)
         if latest != previous and latest > min(at_start, previous):
             self._warn(node, member, "store", _STORE)
-        self._before[node] = latest
+        self._failed_writes[node] = latest
         if report.disk.about_saving:
             self._warn(node, member, "model", sanitize(report.disk.about_saving, MAX_TEXT))
 

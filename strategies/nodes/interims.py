@@ -30,7 +30,7 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.sections.secure_sums import SumReport
 from flwr_gossip.server_free.support.names import node_name
 
-from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
+from .replies import AllowedKeys, ByRound, Reported, allowed_keys_of, read_reply, records_by_round
 
 T = TypeVar("T")
 
@@ -73,17 +73,17 @@ class Interims:
         self._rounds = rounds
         self._requests = requests
         self._has_lease = has_lease
-        self._ended = rounds.start - 1
+        self._last_ended = rounds.start - 1
         self._newest = rounds.start - 1  # the latest round that any node has reported
-        self._began_at = time.monotonic()
-        self._news_at = self._began_at
+        self._started_at = time.monotonic()
+        self._progress_at = self._started_at
         self._pauses: dict[int, PauseState] = {}
         self._paused_at = math.inf  # start of the first pause since the latest round
         self._late_from = math.inf  # the time from which a report of a straggler is trusted
         # Node -> its latest round, for the nodes whose later rounds may still count.
-        self._reached = dict.fromkeys(requests, self._ended)
-        self._heard_at: dict[int, float] = {}
-        self._asked: dict[int, Asked] = {}
+        self._reached = dict.fromkeys(requests, self._last_ended)
+        self._seen_at: dict[int, float] = {}
+        self._allowed: dict[int, AllowedKeys] = {}
         self._distrusted: set[int] = set()
         self._replies: dict[int, Message] = {}
         self._bytes: dict[int, int] = {}  # node -> bytes fetched, as of its latest report
@@ -122,7 +122,7 @@ class Interims:
         """
         if node not in self._reached or node in self._distrusted:
             return None
-        self._heard_at[node] = time.monotonic()
+        self._seen_at[node] = time.monotonic()
         # The node stays distrusted if the validation below raises.
         self._distrusted.add(node)
         self._end_pause(node)
@@ -152,7 +152,7 @@ class Interims:
         missing = [m for m in reported.missing if m.round >= self._rounds.start]
         self._missed.update(m.holder for m in missing)
         if any(m.kind == "late" for m in missing):
-            self._late_from = self._began_at + reported.request.run.options.ceiling_s
+            self._late_from = self._started_at + reported.request.run.options.ceiling_s
         self._note_progress(report.reached)
         return report
 
@@ -175,14 +175,19 @@ class Interims:
 
     def take(self, last: int) -> EndedRounds | None:
         """Return the rounds that have ended since the last call, but never round ``last``."""
-        first = self._ended + 1
-        while self.has_begun and self._ended + 1 < last and self._has_ended(self._ended + 1):
-            self._ended += 1
-        if self._ended < first:
+        first = self._last_ended + 1
+        while (
+            self.has_begun and self._last_ended + 1 < last and self._has_ended(self._last_ended + 1)
+        ):
+            self._last_ended += 1
+        if self._last_ended < first:
             return None
         if self._plan.has_idle_nodes:  # idle nodes owed no reports so far
-            self._heard_at |= dict.fromkeys(self._reached, time.monotonic())
-        rounds, model_rounds = range(first, self._ended + 1), range(first - 1, self._ended)
+            self._seen_at |= dict.fromkeys(self._reached, time.monotonic())
+        rounds, model_rounds = (
+            range(first, self._last_ended + 1),
+            range(first - 1, self._last_ended),
+        )
         bytes_fetched = {}
         for round in rounds:
             self._taken_bytes += self._round_bytes.pop(round, 0)
@@ -203,12 +208,12 @@ class Interims:
         """Return node -> the time since which it owes a report, on the monotonic clock."""
         if len(self._rounds) > 1 and not self.has_begun:
             return {}  # without leases, a node is silent for many rounds
-        return {node: self._heard_at.get(node, self._began_at) for node in nodes}
+        return {node: self._seen_at.get(node, self._started_at) for node in nodes}
 
     def behind(self, silent: Collection[int]) -> Collection[int]:
         """Return the ``silent`` nodes that block the current round, or all of them if none does."""
-        active = self._plan.active(self._ended + 1) if self.has_begun else ()
-        due = [n for n in active if n in silent and self._reached.get(n, 0) <= self._ended]
+        active = self._plan.active(self._last_ended + 1) if self.has_begun else ()
+        due = [n for n in active if n in silent and self._reached.get(n, 0) <= self._last_ended]
         return due or silent
 
     def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:
@@ -222,7 +227,7 @@ class Interims:
         if num_rounds > 1 and all(map(self._has_lease, silent)):
             num_rounds = 1
         is_paused = not self._pauses.keys().isdisjoint(silent)
-        counted_from = self._paused_at + outages.OUTAGE_S if is_paused else self._news_at
+        counted_from = self._paused_at + outages.OUTAGE_S if is_paused else self._progress_at
         return counted_from + num_rounds * timeout_s
 
     def _add_bytes(self, node: int, report: Report) -> None:
@@ -247,13 +252,13 @@ class Interims:
 
     def _end_pause(self, node: int) -> None:
         if self._pauses.pop(node, None):  # the round gets its whole time again
-            self._news_at = min(time.monotonic(), self._paused_at + outages.OUTAGE_S)
+            self._progress_at = min(time.monotonic(), self._paused_at + outages.OUTAGE_S)
 
     def _read(self, node: int, reply: Message) -> Reported:
         request, previous_round = self._requests[node], self._reached[node]
-        if node not in self._asked:
-            self._asked[node] = asked_in(request)
-        reported = read_reply(request, reply.content, self._asked[node])
+        if node not in self._allowed:
+            self._allowed[node] = allowed_keys_of(request)
+        reported = read_reply(request, reply.content, self._allowed[node])
         report = reported.report
         turns = range(previous_round + 1, min(report.reached + 1, request.last))
         rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
@@ -270,8 +275,8 @@ class Interims:
 
     def _note_progress(self, round: int) -> None:
         self._newest = max(self._newest, round)
-        self._news_at = time.monotonic()
-        self._paused_at = self._news_at if self._pauses else math.inf
+        self._progress_at = time.monotonic()
+        self._paused_at = self._progress_at if self._pauses else math.inf
 
 
 def _pop_rounds(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:

@@ -63,7 +63,7 @@ class PauseWatch:
         )
         with self.leases.step() as control:
             ruling = control.arbitrate(self._key, order)
-            events = self._follow(ruling.pauses, request)
+            events = self._track_pauses(ruling.pauses, request)
             for node, reason in ruling.absent.items():  # before any node is told to go on
                 roster.mark_cut_off(node, reason)
         return events
@@ -74,7 +74,7 @@ class PauseWatch:
             control.end_order(self._key)
         return [event.over() for event in self._events.values()]
 
-    def _follow(self, pauses: Mapping[int, PauseState], request: WorkRequest) -> list[Event]:
+    def _track_pauses(self, pauses: Mapping[int, PauseState], request: WorkRequest) -> list[Event]:
         """Log the first pause's start and the last one's end; return each node's new events."""
         now = time.monotonic()
         if pauses and not self._events:

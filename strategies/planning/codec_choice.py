@@ -80,7 +80,7 @@ class CodecChoice:
         may_choose = has_transfers and not (settings.rehearsal or refuses_auto)
         # The windows of a contact trace set the pace, so a codec is not worth suggesting.
         is_wanted = self._is_auto or not plan.topology._gossip_window_s
-        self._is_open = may_choose and is_wanted and self.current == NONE
+        self._is_choosing = may_choose and is_wanted and self.current == NONE
         # The codec that has yet to be checked for savings. Secure sums are exempt: they have other
         # formats, in which small arrays shrink most.
         self._unchecked = NONE if settings.secure else settings.codec
@@ -129,7 +129,7 @@ class CodecChoice:
         Returns ``{first: codec}`` if the codec has changed, else ``{}``.
         """
         times = [_typical_times(m) for m in reported if m.rounds_s and m.links]
-        if not self._is_open or not times:
+        if not self._is_choosing or not times:
             return {}
         training_s, transfer_s = max(times, key=sum)
         sizes = {codec: self.sizes[codec] for codec in self.safe}
@@ -140,7 +140,7 @@ class CodecChoice:
             self.current = codec
             outcome = f"from round {first} on, the codec is {codec}"
         else:
-            self._is_open = False
+            self._is_choosing = False
             outcome = f'codec="auto" would choose {codec}'
         text = "The slowest node trains for %s, and a transfer takes %s: %s."
         log(INFO, text, time_text(training_s), time_text(transfer_s), outcome)

@@ -98,19 +98,19 @@ class Evaluators:
 
     def sample_of(self, candidates: Iterable[int], round: int) -> list[int]:
         """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""
-        nodes = self._able(candidates)
+        nodes = self._eligible(candidates)
         count = self._num_sampled(len(nodes)) if nodes else 0
         indices = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
         return [nodes[index] for index in sorted(indices)]
 
     def _batch_of(self, plan: Plan, candidates: Iterable[int], round: int) -> list[int]:
         """Return the candidates in the batch whose turn it is to evaluate."""
-        nodes = self._able(candidates)
+        nodes = self._eligible(candidates)
         count = num_first_nodes(plan)
         batches = batches_of(plan, batch_size(self._num_sampled(count), count), self.settings.seed)
         return [node for node in batches.active(round, nodes) if node != VACANT]
 
-    def _able(self, candidates: Iterable[int]) -> list[int]:
+    def _eligible(self, candidates: Iterable[int]) -> list[int]:
         return sorted(set(candidates) & self.roster.live & self.roster.evaluating)
 
     def _num_sampled(self, num_nodes: int) -> int:

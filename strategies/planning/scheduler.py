@@ -105,10 +105,10 @@ class SegmentScheduler:
         elif self.seconds_per_round is None:
             length = _FIRST_ROUNDS
         else:
-            length = max(1, int(self._target_s / self.seconds_per_round), self._paying_length)
+            length = max(1, int(self._target_s / self.seconds_per_round), self._amortizing_rounds)
             if is_short:
                 length = min(length, _FIRST_ROUNDS)
-            elif self._stands(policy) and first + length <= self.num_rounds:
+            elif self._has_standing_orders(policy) and first + length <= self.num_rounds:
                 is_standing = True
                 length = max(length, self._standing_length(self.seconds_per_round))
         if self.grows:
@@ -130,7 +130,7 @@ class SegmentScheduler:
         A :class:`.Renewal` ends a standing order about halfway.
         """
         last = self.last_round(first, policy)
-        if not (self._stands(policy) and self.seconds_per_round):
+        if not (self._has_standing_orders(policy) and self.seconds_per_round):
             return last
         renewed = first + self._standing_length(self.seconds_per_round) // 2
         return min(last, max(renewed, self.last_round(first, replace(policy, stands=False))))
@@ -147,9 +147,9 @@ class SegmentScheduler:
 
         It ends soon if the ``live`` nodes become fewer than ``needed``.
         """
-        if not self._stands(policy):
+        if not self._has_standing_orders(policy):
             return None
-        min_s = max(self._target_s, self._paying_s)
+        min_s = max(self._target_s, self._amortizing_s)
         recipients = frozenset(order.tasks.keys() & live)
         if len(live) < needed:  # the run goes on below its minimum, so no segment ends for that
             needed = 0
@@ -176,7 +176,7 @@ class SegmentScheduler:
         round_s = max(self.seconds_per_round or 0.0, (wall_s - self._pause_s) / last_rounds)
         return self._pause_s + rounds * round_s
 
-    def _stands(self, policy: Policy) -> bool:
+    def _has_standing_orders(self, policy: Policy) -> bool:
         """Return whether orders have spare rounds; half of one must cover a normal segment."""
         is_free = policy.length is None and not policy.by_round
         return policy.stands and is_free and self._longest_s >= 2 * self._target_s
@@ -198,13 +198,13 @@ class SegmentScheduler:
         return min(median(self._pauses_s[-5:]), 2 * self._pauses_s[0]) if self._pauses_s else 0.0
 
     @property
-    def _paying_length(self) -> int:
+    def _amortizing_rounds(self) -> int:
         """The rounds that amortize a pause, by the wall time, which no node can falsify."""
         rounds, wall_s = self._newest
-        return int(self._paying_s / max(wall_s / rounds, _FASTEST_S))
+        return int(self._amortizing_s / max(wall_s / rounds, _FASTEST_S))
 
     @property
-    def _paying_s(self) -> float:
+    def _amortizing_s(self) -> float:
         return min(_NUM_PAUSES * self._pause_s, self._longest_s)
 
     @property

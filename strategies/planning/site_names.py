@@ -31,7 +31,7 @@ def by_name(plan: Plan, sites: Sequence[str]) -> Plan:
     if not isinstance(plan.schedule, AllActive) or sorted(names) != sorted(sites):
         return plan
     if topology._gossip_window_s:
-        return replace(plan, topology=contacts.renumbered(topology, sites))
+        return replace(plan, topology=contacts.renumber(topology, sites))
     number = {site: node for node, site in enumerate(sites)}
     rows = {
         name: {

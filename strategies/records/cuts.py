@@ -23,7 +23,7 @@ class CutCheck:
 
     _streaks: Counter[int] = field(default_factory=Counter)  # rounds in a row without examples
     _checked: set[int] = field(default_factory=set)  # the nodes with examples, at the latest check
-    _most_parts: int = 1
+    _max_components: int = 1
 
     def add_segment(self, plan: Plan, first: int, answers: Answers) -> None:
         """Warn if the graph has more components than before, for more than a few rounds."""
@@ -46,8 +46,8 @@ class CutCheck:
         self._checked = holders - empty
         topology, _ = plan.topology_in(round)
         components = num_parts(topology, sorted(self._checked))
-        if components > self._most_parts and components > num_parts(topology, sorted(holders)):
-            self._most_parts = components
+        if components > self._max_components and components > num_parts(topology, sorted(holders)):
+            self._max_components = components
             text = (
                 "With weighting='examples', no model crosses %s, which trained on no examples. The "
                 "topology %s thus falls into %d parts that exchange no models. Use a denser "

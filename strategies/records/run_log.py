@@ -59,11 +59,11 @@ SILENCE_S = 60.0
 """The most seconds between two rows, provided that the nodes report more often."""
 
 _FEWEST_ROWS = 4
-_MOST_CAUSES = 5
+_MAX_CAUSES = 5
 _MAX_REASON = 200
 
 _MUCH_REPEATED = 0.2
-_LEAST_REPEATED_S = 10.0
+_MIN_REPEATED_S = 10.0
 """Warn of repeated averaging if it takes at least this share of a run's time and these seconds."""
 
 _REPEATED = (
@@ -109,16 +109,18 @@ class RunLog:
 
     def __init__(self, num_rounds: int) -> None:
         self.num_rounds = num_rounds
-        self._called = self._began = self._written = time.monotonic()
+        self._called_at = self._started_at = self._written_at = time.monotonic()
         self._trained_s: float | None = None
         self._table = LogTable(num_rounds)
         self._simulated: dict[int, tuple[float, int]] = {}  # round -> seconds and bytes until then
-        self._held: deque[tuple[int, Cells, bool]] = deque()  # waiting for their simulated times
+        self._pending_rows: deque[tuple[int, Cells, bool]] = (
+            deque()
+        )  # waiting for their simulated times
         self._earlier_passes_s = 0.0  # the simulated time of a search before its current pass
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._done = 0  # the latest round with all metrics
-        self._before = (0, 0.0)  # (round, seconds)
+        self._previous_report = (0, 0.0)  # (round, seconds)
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
         self._advice = ""  # from the simulated clock
@@ -151,11 +153,11 @@ class RunLog:
         the rows of its candidates itself, so its passes do not show their evaluations.
         """
         if self._trained_s is None:  # the passes of a search share one clock
-            self._began = time.monotonic()
+            self._started_at = time.monotonic()
         else:
             self._earlier_passes_s += self._state.result.simulated_seconds or 0.0
         self._simulated = {}
-        self._note_played(merged(ClockChange, history))
+        self._record_clock(merged(ClockChange, history))
         if shows_evaluations and not self._shows_evaluations:  # the run after a search
             self._table, self._last = LogTable(self.num_rounds), 0
         self._shows_evaluations = shows_evaluations
@@ -165,7 +167,7 @@ class RunLog:
         self._state.apply(*history)
         self._resumed = self._state.last
         # Traffic counts from the first round of the training, and time from the resume.
-        self._before = (self._resumed, 0.0)
+        self._previous_report = (self._resumed, 0.0)
         self._exchanged = {self._resumed: self._state.result.traffic.bytes_between_clients}
         if self._resumed:
             result = self._state.result
@@ -178,7 +180,7 @@ class RunLog:
         self._state.apply(change)
         match change:
             case ClockChange():
-                self._note_played(change)
+                self._record_clock(change)
             case CostChange():
                 self._exchanged |= change.exchanged
                 # The nodes repeat an average together. Taking the second longest time ignores one
@@ -191,7 +193,7 @@ class RunLog:
                     self._trained_s = self.seconds()
                 if change.last_complete is not None:
                     self._add_rows(change.last_complete)
-        self._log_played()
+        self._flush_simulated_rows()
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
         """Add the evaluation of a candidate of a search."""
@@ -199,7 +201,7 @@ class RunLog:
         seconds = self.seconds() if simulated is None else self._earlier_passes_s + simulated
         cells = {"active": str(num_active)} | evaluation_cells(metrics, {})
         self._table.add(round, cells | time_cell(seconds, simulated is not None))
-        self._last, self._written = round, time.monotonic()
+        self._last, self._written_at = round, time.monotonic()
 
     def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
         """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
@@ -268,17 +270,17 @@ class RunLog:
             log(WARNING, "%s", verdict)
 
     def _warn_of_repeats(self, seconds: float) -> None:
-        is_much = self._repeated_s >= max(_MUCH_REPEATED * seconds, _LEAST_REPEATED_S)
+        is_much = self._repeated_s >= max(_MUCH_REPEATED * seconds, _MIN_REPEATED_S)
         if is_much and self._state.plan.algorithm.name != ForDevices.name:
             log(WARNING, _REPEATED, 100 * self._repeated_s / seconds)
 
     def seconds(self) -> float:
         """Return the seconds since the nodes have joined."""
-        return time.monotonic() - self._began
+        return time.monotonic() - self._started_at
 
     def joining_s(self) -> float:
         """Return the seconds from the call of ``start`` until the nodes had joined."""
-        return self._began - self._called
+        return self._started_at - self._called_at
 
     def _add_rows(self, done: int) -> None:
         """Add rows for the evaluations up to round ``done``, or else a progress row if due."""
@@ -294,7 +296,11 @@ class RunLog:
             rounds = range(self._last + 1, done + 1)
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
-            if self._counts_idle and self._evaluates_early and self._before[0] == self._resumed:
+            if (
+                self._counts_idle
+                and self._evaluates_early
+                and self._previous_report[0] == self._resumed
+            ):
                 log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
             cells = evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
@@ -303,12 +309,12 @@ class RunLog:
         is_due = (
             num_silent > self.num_rounds / _FEWEST_ROWS
             or (num_silent and state.is_over)
-            or time.monotonic() - self._written >= SILENCE_S
+            or time.monotonic() - self._written_at >= SILENCE_S
         )
         if is_due and not evaluated:
             cells = training_cells(state.result.train_metrics_clientapp.get(done, {}))
             self._add_row(done, cells, now, is_evaluation=False)
-        self._before = now
+        self._previous_report = now
         self._exchanged = {t: size for t, size in self._exchanged.items() if t >= done}
         if state.plan.algorithm.name == ForDevices.name and self._done < CHECKED_AFTER <= done:
             warn_if_stalled(state.result.train_metrics_clientapp)
@@ -318,25 +324,25 @@ class RunLog:
         self, round: int, cells: Cells, now: tuple[int, float], is_evaluation: bool = True
     ) -> None:
         """Add a row with the traffic and time until the end of its round."""
-        self._last, self._written = round, time.monotonic()
+        self._last, self._written_at = round, time.monotonic()
         if self._simulated:
-            self._held.append((round, cells, is_evaluation))
+            self._pending_rows.append((round, cells, is_evaluation))
             return
         measured, traffic = zip(*sorted(self._exchanged.items()), strict=True)
         cost = {"exchanged": size_text(float(np.interp(round, measured, traffic)))}
-        rounds, seconds = zip(self._before, now, strict=True)
+        rounds, seconds = zip(self._previous_report, now, strict=True)
         cost |= time_cell(float(np.interp(round, rounds, seconds)), is_simulated=False)
         self._table.add(round, cells | cost, is_evaluation)
 
-    def _log_played(self) -> None:
+    def _flush_simulated_rows(self) -> None:
         """Log the pending rows whose simulated times are known by now."""
-        while self._held and self._held[0][0] in self._simulated:
-            round, cells, is_evaluation = self._held.popleft()
+        while self._pending_rows and self._pending_rows[0][0] in self._simulated:
+            round, cells, is_evaluation = self._pending_rows.popleft()
             seconds, traffic = self._simulated[round]
             cost = {"exchanged": size_text(traffic)} | time_cell(seconds, is_simulated=True)
             self._table.add(round, cells | cost, is_evaluation)
 
-    def _note_played(self, clock: ClockChange) -> None:
+    def _record_clock(self, clock: ClockChange) -> None:
         if clock.advice is not None:
             self._advice = clock.advice
         self._repeated_s += clock.repeated_s or 0.0
@@ -347,7 +353,7 @@ class RunLog:
 def _log_failures(failures: Mapping[int, list[str]]) -> None:
     """Log totals for the first few causes. Each cause was logged when it first occurred."""
     pairs = ((node, reason) for node in failures for reason in failures[node])
-    for nodes, reasons in by_cause(pairs)[:_MOST_CAUSES]:
+    for nodes, reasons in by_cause(pairs)[:_MAX_CAUSES]:
         text = sanitize(summary(reasons), _MAX_REASON)
         log(WARNING, "%s of %s: %s", format_count(len(reasons), "failure"), node_list(nodes), text)
 

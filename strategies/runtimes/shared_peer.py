@@ -119,9 +119,9 @@ class SharedPeer(Runtime):
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
         return self._failed_writes <= previous
 
-    def _moved(self, state: RunState, order: Order, answers: Answers) -> TransferredBytes:
+    def _transferred(self, state: RunState, order: Order, answers: Answers) -> TransferredBytes:
         return self._traffic.transferred_bytes(
-            state, order, answers, super()._moved(state, order, answers)
+            state, order, answers, super()._transferred(state, order, answers)
         )
 
     def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:

@@ -121,7 +121,7 @@ def one_round(
 def expected(plan: Plan, slot: int, missing: Collection[int] = ()) -> Model:
     weights = {source.slot: source.weight for source in plan.row(slot, 1)}
     present = {r: w for r, w in weights.items() if r not in missing}
-    return mix({r: model(r) for r in present}, present, own=slot)
+    return mix({r: model(r) for r in present}, present, local_slot=slot)
 
 
 def assert_same(found: Mapping[str, Any], wanted: Model, rtol: float = 1e-6) -> None:

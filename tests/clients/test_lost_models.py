@@ -19,8 +19,8 @@ from flwr_gossip.clients.exchange import (
 )
 from flwr_gossip.clients.exchange import custom_mixer as users_mixer
 from flwr_gossip.clients.exchange.fetcher import ValidModel
-from flwr_gossip.clients.exchange.frozen import only_rounded
-from flwr_gossip.clients.exchange.metadata import MAX_NOTE
+from flwr_gossip.clients.exchange.frozen import equal_up_to_rounding
+from flwr_gossip.clients.exchange.metadata import MAX_VALUE_LENGTH
 from flwr_gossip.clients.user.records import join
 from flwr_gossip.clients.user.user_code import directly
 from flwr_gossip.server_free.algorithms.momentum import Momentum
@@ -97,12 +97,12 @@ def test_a_model_with_an_impossible_weight_is_not_mixed(examples):
 @pytest.mark.parametrize(
     "notes",
     [
-        {"names": "[]" + " " * MAX_NOTE},
+        {"names": "[]" + " " * MAX_VALUE_LENGTH},
         {"names": json.dumps([["x" * (MAX_NAME + 1), "w"]])},
         {"names": '[["x", "unknown"]]'},
         {"names": '[["x", "w"], ["x", "steps"]]'},
-        {"missing": MissingModel.dump([]) + " " * MAX_NOTE},
-        {"metrics": "{}" + " " * MAX_NOTE},
+        {"missing": MissingModel.dump([]) + " " * MAX_VALUE_LENGTH},
+        {"metrics": "{}" + " " * MAX_VALUE_LENGTH},
         {"metrics": '{"loss": NaN}'},
     ],
 )
@@ -111,7 +111,7 @@ def test_a_model_with_an_invalid_note_is_not_mixed(notes):
 
 
 def test_the_notes_of_another_node_are_bounded():
-    long = ("1" * 15 + ",") * (MAX_NOTE // 16) + "1"
+    long = ("1" * 15 + ",") * (MAX_VALUE_LENGTH // 16) + "1"
     texts = {"late": "7", "tied": "1=0,5=0", "absent": long, "failed": long, "server-model": long}
     notes = ModelMetadata.of(with_metadata({}, noise="xyz", **texts), 1, SIGNATURE)
     assert (notes.late_share, notes.tied, notes.noise_key) == (1.0, {}, b"")
@@ -121,7 +121,7 @@ def test_the_notes_of_another_node_are_bounded():
 
 def test_a_false_note_of_frozen_arrays_changes_no_mean():
     frozen = {"far": np.full(2, 1.001), "short": np.ones(1), "whole": np.ones(2, int)}
-    assert not only_rounded(frozen, dict.fromkeys(frozen, np.ones(2)))
+    assert not equal_up_to_rounding(frozen, dict.fromkeys(frozen, np.ones(2)))
 
 
 def test_a_false_tie_brings_no_infinity_into_the_weights():

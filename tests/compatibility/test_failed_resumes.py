@@ -106,7 +106,9 @@ def test_files_of_the_user_stay_in_a_checkpoint_folder(tmp_path):
 def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
     no_room_for, tmp_path, monkeypatch, caplog
 ):
-    monkeypatch.setattr(repeats, "SHOWN", 99)  # the warning about the last segment is a repeat
+    monkeypatch.setattr(
+        repeats, "MAX_REPEATS", 99
+    )  # the warning about the last segment is a repeat
     append = files.Journal.append
 
     def fail(*arguments, **options):

@@ -40,9 +40,9 @@ def fresh_lookups():
     caches = [
         lookup.module_at,
         lookup.warn_missing,
-        mods._wrapper,
+        mods._probe_wrapper,
         record_contents._content_attribute,
-        sizes._head_bytes,
+        sizes._header_bytes,
     ]
     for cached in caches:
         cached.cache_clear()

@@ -114,7 +114,7 @@ def test_nobody_joins_a_graph_that_has_no_place_for_it() -> None:
 def test_a_long_run_does_not_keep_the_weights_of_all_rounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(plan_rounds, "_MOST_BY_SPEED", 2)
+    monkeypatch.setattr(plan_rounds, "_MAX_BY_SPEED", 2)
     plan = Plan(ring(4), Teleport(8, 4), 5, algorithm=ForDevices())
     for round in range(1, 6):
         plan._by_speed(plan.topology, round)

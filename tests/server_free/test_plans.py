@@ -167,7 +167,7 @@ def played(plan: Plan, x0: np.ndarray) -> dict[int, dict[str, np.ndarray]]:
             sources = plan.sources(node, round)
             arrived = {source.slot: models[round - 1, source.node] for source in sources}
             weights = {source.slot: source.weight for source in sources}
-            z = mix(arrived, weights, own=slot)["w"] if sources else x0
+            z = mix(arrived, weights, local_slot=slot)["w"] if sources else x0
             models[round, node] = {"w": train(z, node, round)}
     last = plan.num_rounds
     rows = {slot: plan.row(slot, last) for slot in range(plan.num_slots)}

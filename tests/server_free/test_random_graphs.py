@@ -50,7 +50,7 @@ def fingerprint(topology: Topology, round: int = 1) -> str:
 
 
 def forget_all_graphs() -> None:
-    for kept in (random_graphs._rounds, random_graphs._connected):
+    for kept in (random_graphs._neighbors_by_round, random_graphs._draw_connected):
         kept.cache_clear()
 
 

@@ -155,7 +155,7 @@ def test_false_statistics_are_clipped_too() -> None:
 def test_without_the_own_model_the_plain_rule_applies() -> None:
     models: dict[int, Model] = {slot: {"w": np.array([10.0**slot])} for slot in range(1, 5)}
     weights = dict.fromkeys(models, 0.25)
-    assert mixed(models)[0]["w"] == mix(models, weights, own=0)["w"]
+    assert mixed(models)[0]["w"] == mix(models, weights, local_slot=0)["w"]
 
 
 def test_with_too_few_neighbours_the_own_model_is_kept() -> None:

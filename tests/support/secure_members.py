@@ -165,7 +165,7 @@ class Members:
         state = self.states[number]
         member = pickle.loads(pickle.dumps(state.member))  # noqa: S301 - a fast deep copy
         member.input_for = partial(self._input_for, member)
-        following = member.hear({sender: self.messages[one] for sender, one in heard})
+        following = member.receive({sender: self.messages[one] for sender, one in heard})
         member.input_for = None
         return self._reached(state, member, following)
 

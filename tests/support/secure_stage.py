@@ -65,7 +65,7 @@ def own_peers(number: int) -> Iterator[list[PeerHost]]:
 def dying(deaths: Sequence[Death], hosts: Sequence[PeerHost]) -> Iterator[list[Death]]:
     """Let each death happen once; yields those that are still to come."""
     pending = list(deaths)
-    sent, heard = Transport._sent, Transport._heard
+    sent, heard = Transport._publications, Transport._receive
 
     def die(transport: Transport, step: int, has_sent: bool) -> None:
         now = transport.peer_client.context.node, transport.round, transport.purpose, step, has_sent
@@ -84,7 +84,7 @@ def dying(deaths: Sequence[Death], hosts: Sequence[PeerHost]) -> Iterator[list[D
         die(transport, place % len(Step), has_sent=True)
         return heard(transport, place, *rest)
 
-    with patch.object(Transport, "_sent", send), patch.object(Transport, "_heard", hear):
+    with patch.object(Transport, "_publications", send), patch.object(Transport, "_receive", hear):
         yield pending
 
 

@@ -24,7 +24,7 @@ OnRepeat = Callable[[], None]
 """Called whenever the node is about to compute parts again."""
 
 
-def agreed(all_reduce: TreeAllReduce, on_repeat: OnRepeat) -> frozenset[int] | None:
+def reduce_until_agreed(all_reduce: TreeAllReduce, on_repeat: OnRepeat) -> frozenset[int] | None:
     """Run the all-reduce. Return the slots missing from all parts, or None to use whole models."""
     group = all_reduce.reducer.reduce_group
     attempt = Attempt(0, range(len(group.top.owners)))

@@ -72,7 +72,7 @@ class PartReducer:
     """Slot -> why a part of its model has not arrived here."""
     transfers: Counter[int] = field(default_factory=Counter)
     """Holder -> the number of its messages that have arrived."""
-    _rest: Model | None = None  # the bool and integer tensors of the slot's own model
+    _counters: Model | None = None  # the bool and integer tensors of the slot's own model
 
     def over(self, subgroup: Subgroup, index: int, attempt: Attempt) -> ValidModel:
         """Return the sum of part ``index`` over a subgroup."""
@@ -97,7 +97,7 @@ class PartReducer:
             requests = [(node, i, child) for i in indices for child, node in owners[i].items()]
             sums = self.fetch(requests, attempt)
             for index in indices:
-                yield self._of_sums(
+                yield self._reduce_sums(
                     subgroup, index, attempt, local_sums.pop(index, None), owners[index], sums
                 )
             return
@@ -105,9 +105,9 @@ class PartReducer:
         parts = [(s, slots[i]) for i in indices for s in self._sources(subgroup, i, attempt)]
         answers = self.fetcher.fetch_parts(parts, self.reduce_group.round)
         for index in indices:
-            yield self._of_models(subgroup, index, attempt, answers)
+            yield self._reduce_models(subgroup, index, attempt, answers)
 
-    def alike(
+    def reconcile(
         self, subgroup: Subgroup, sums: dict[int, ValidModel], attempt: Attempt
     ) -> dict[int, ValidModel]:
         """Recompute ``sums``, which are keyed by part, until all of them cover the same models."""
@@ -139,19 +139,19 @@ class PartReducer:
         for (node, _, subgroup), (answer, message) in zip(requests, answers, strict=True):
             if isinstance(answer, ValidModel):
                 self.transfers[node] += 1
-                yield (answer if self._is_over(subgroup, answer.metadata) else None), message
+                yield (answer if self._is_valid_sum(subgroup, answer.metadata) else None), message
                 continue
             if answer.kind in NO_ANSWER:  # else each of its sums would cost a timeout
                 report_dead_nodes(self.peer_client, [(Source(0, node, 0.0), answer)])
             yield None, message
 
-    def rest_of(self, slot: int) -> Model | None:
+    def counters_of(self, slot: int) -> Model | None:
         """Return the bool and integer tensors of a slot's model, or None if they do not arrive."""
-        if slot == self.slot and self._rest is not None:
-            return self._rest
+        if slot == self.slot and self._counters is not None:
+            return self._counters
         round = self.reduce_group.round
         id = ModelId(round, slot, self.parts.plan.active(round)[slot])
-        answer = self.fetcher.with_counters(id)
+        answer = self.fetcher.fetch_counters(id)
         self.received_metadata |= received_metadata_in(answer)
         if isinstance(answer, Missing):
             return None
@@ -169,7 +169,7 @@ class PartReducer:
             if owner not in (VACANT, self.peer_client.context.node) and attempt.takes_part(owner)
         }
 
-    def _of_sums(
+    def _reduce_sums(
         self,
         subgroup: Subgroup,
         index: int,
@@ -180,12 +180,12 @@ class PartReducer:
     ) -> ValidModel:
         """Add up the children's sums; the next ``answers`` are for the ``requested`` children."""
         group, node = self.reduce_group, self.peer_client.context.node
-        inputs = self._new_terms()
+        inputs = self._new_inputs()
         for child in subgroup.children:
             child_sum = local_sum if group.owner(child, index) == node else None
             if child in requested:
                 child_sum, _ = next(answers)
-            if child_sum is None or self._has_any(child_sum, child, attempt.without):
+            if child_sum is None or self._includes_any(child_sum, child, attempt.without):
                 child_sum = self.over(child, index, attempt)
             inputs.add_sum(child_sum, len(child.members))
         return inputs.finish(group.sum_id(node, index, subgroup, attempt.number))
@@ -200,7 +200,7 @@ class PartReducer:
         )
         return [source for source in sources if source.slot not in attempt.without]
 
-    def _of_models(
+    def _reduce_models(
         self,
         subgroup: Subgroup,
         index: int,
@@ -213,7 +213,7 @@ class PartReducer:
             group.slots[index],
             group.slots[subgroup.members.start : subgroup.members.stop],
         )
-        inputs = self._new_terms()
+        inputs = self._new_inputs()
         inputs.missing.update(attempt.without.intersection(slots))
         not_arrived = []
         pairs: Iterable[tuple[Source, ValidModel | Missing]]
@@ -229,14 +229,14 @@ class PartReducer:
                 continue
             self.transfers[source.node] += 1
             is_local = source.slot == self.slot
-            if is_local and part_slot == self.parts.with_rest(self.slot, group.round):
-                self._rest = _without_floats(answer.model)
+            if is_local and part_slot == self.parts.counters_part(self.slot, group.round):
+                self._counters = _without_floats(answer.model)
         report_dead_nodes(self.peer_client, not_arrived)
         return inputs.finish(
             group.sum_id(self.peer_client.context.node, index, subgroup, attempt.number)
         )
 
-    def _new_terms(self) -> _Inputs:
+    def _new_inputs(self) -> _Inputs:
         is_periodic = self.parts.plan._averages(self.reduce_group.round)
         # There is no local slot (VACANT), so all models share the weight of the missing ones.
         mixture = new_mixture(
@@ -244,12 +244,12 @@ class PartReducer:
         )
         return _Inputs(Accumulator(mixture), self.parts.signature, len(self.reduce_group.slots))
 
-    def _has_any(self, reduced: ValidModel, subgroup: Subgroup, slots: frozenset[int]) -> bool:
+    def _includes_any(self, reduced: ValidModel, subgroup: Subgroup, slots: frozenset[int]) -> bool:
         """Return whether a sum over a subgroup includes the model of any of ``slots``."""
         unwanted = slots.difference(reduced.metadata.missing_slots or ())
         return any(self.reduce_group.member(slot) in subgroup.members for slot in unwanted)
 
-    def _is_over(self, subgroup: Subgroup, meta: ModelMetadata) -> bool:
+    def _is_valid_sum(self, subgroup: Subgroup, meta: ModelMetadata) -> bool:
         """Return whether the metadata is consistent with a sum over ``subgroup``."""
         if meta.missing_slots is None or (self.options.weighted_by and meta.examples is None):
             return False

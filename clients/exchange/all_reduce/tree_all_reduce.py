@@ -66,16 +66,16 @@ class TreeAllReduce:
         local_sums: dict[int, ValidModel] = {}
         for subgroup, parent in zip(self._path, [*self._path[1:], None], strict=True):
             owned = [index for index in attempt.part_indices if self._owns(subgroup, index)]
-            for index, reduced in self._added(subgroup, owned, attempt, local_sums):
+            for index, reduced in self._reduce(subgroup, owned, attempt, local_sums):
                 if parent is None:
-                    average, message = self._encoded(index, reduced)
-                    self._pass_down(index, attempt, average, message, self._sum_ids(index, attempt))
+                    average, message = self._encode(index, reduced)
+                    self._forward(index, attempt, average, message, self._sum_ids(index, attempt))
                     continue
                 replaces = []
                 if self._owns(parent, index):
                     local_sums[index] = reduced
                 elif not attempt.number and not reduced.metadata.missing_slots:
-                    replaces = self._averages_before([index])
+                    replaces = self._previous_average_ids([index])
                 # Publish even if this node owns the part on the next level too: if it fails there,
                 # other nodes need this partial sum.
                 message = reduced.metadata.attached_to(_drop_tied(reduced, signature), signature)
@@ -85,22 +85,22 @@ class TreeAllReduce:
         """Fetch the averages that other nodes have reduced, and forward them down the tree."""
         for level in reversed(range(len(self._path))):
             # Fetch each average on the lowest level where this node does not own the part.
-            indices = [i for i in attempt.part_indices if self._num_owned(i) == level]
+            indices = [i for i in attempt.part_indices if self._num_owned_levels(i) == level]
             offset = self.reducer.reduce_group.member(self.reducer.slot) % max(1, len(indices))
             # Rotate the parts, so that the members do not all ask the same owner first.
             pending = indices[offset:] + indices[:offset]
             requested: set[tuple[int, int]] = set()
             for subgroup in self._path[level:]:
-                pending = list(self._ask(subgroup, pending, attempt, requested))
+                pending = list(self._fetch_averages(subgroup, pending, attempt, requested))
             # No owner has delivered the pending parts, so reduce them here. Keep their partial
             # sums: owners in other subgroups are computing the same averages.
-            for index, reduced in self._added(self._path[-1], pending, attempt, {}):
-                self._pass_down(index, attempt, *self._encoded(index, reduced))
+            for index, reduced in self._reduce(self._path[-1], pending, attempt, {}):
+                self._forward(index, attempt, *self._encode(index, reduced))
 
     def compute_alone(self, index: int, attempt: Attempt) -> None:
         """Recompute the average of part ``index`` at this node, without publishing it."""
         reduced = self.reducer.over(self.reducer.reduce_group.top, index, attempt)
-        average, message = self._encoded(index, reduced)
+        average, message = self._encode(index, reduced)
         self.metadata[index] = average.metadata
         self._write(index, average, message)
 
@@ -118,14 +118,14 @@ class TreeAllReduce:
     ) -> None:
         """Publish ``message`` for the nodes ``readers``, and evict the messages ``replaces``."""
         if any(not metadata.missing_slots for metadata in self.metadata.values()):
-            replaces = [*replaces, *self._round_before()]
+            replaces = [*replaces, *self._previous_round_ids()]
             self.previous_group = None
         remote_readers = set(readers) - {id.node, VACANT}
         self.reducer.peer_client.publish(
             id, message, remote_readers, replaces, keep=self.reducer.reduce_group.at_segment_end
         )
 
-    def _added(
+    def _reduce(
         self,
         subgroup: Subgroup,
         indices: Sequence[int],
@@ -137,10 +137,12 @@ class TreeAllReduce:
             indices, self.reducer.each_over(subgroup, indices, attempt, local_sums), strict=True
         )
         return (
-            self.reducer.alike(subgroup, dict(sums), attempt).items() if attempt.one_tree else sums
+            self.reducer.reconcile(subgroup, dict(sums), attempt).items()
+            if attempt.one_tree
+            else sums
         )
 
-    def _ask(
+    def _fetch_averages(
         self,
         subgroup: Subgroup,
         indices: Sequence[int],
@@ -168,11 +170,11 @@ class TreeAllReduce:
         answers = self.reducer.fetch(requests, attempt, into=self._model)
         for (_, index, _), (average, message) in zip(requests, answers, strict=True):
             if average:
-                self._pass_down(index, attempt, average, message, self._sum_ids(index, attempt))
+                self._forward(index, attempt, average, message, self._sum_ids(index, attempt))
             else:
                 yield index
 
-    def _pass_down(
+    def _forward(
         self,
         index: int,
         attempt: Attempt,
@@ -183,7 +185,7 @@ class TreeAllReduce:
         """Keep a part's average, and publish it to the subgroups where this node owns the part."""
         group = self.reducer.reduce_group
         self.metadata[index] = average.metadata  # first: `publish` decides from it what to evict
-        if owned := self._path[: self._num_owned(index)]:
+        if owned := self._path[: self._num_owned_levels(index)]:
             readers = {group.nodes[m] for subgroup in owned for m in subgroup.contributors(index)}
             id = group.sum_id(
                 self.reducer.peer_client.context.node, index, group.top, attempt.number
@@ -201,7 +203,7 @@ class TreeAllReduce:
             if self.retained_averages is not None:
                 self.retained_averages[index] = dict(part.slices()), message
 
-    def _encoded(self, index: int, average: ValidModel) -> tuple[ValidModel, Model]:
+    def _encode(self, index: int, average: ValidModel) -> tuple[ValidModel, Model]:
         """Compress a part's average. Return it as the receivers will decode it, and its message."""
         group, signature = self.reducer.reduce_group, self.reducer.parts.signature
         floats = _drop_tied(average, signature)
@@ -233,18 +235,18 @@ class TreeAllReduce:
         owned = [subgroup for subgroup in self._path[:-1] if self._owns(subgroup, index)]
         return [group.sum_id(node, index, subgroup, attempt.number) for subgroup in owned]
 
-    def _averages_before(self, indices: Iterable[int]) -> list[ModelId]:
+    def _previous_average_ids(self, indices: Iterable[int]) -> list[ModelId]:
         """Return the ids that this node would have given these averages in the previous round."""
         group, node = self.previous_group, self.reducer.peer_client.context.node
         return [group.sum_id(node, index, group.top, 0) for index in indices] if group else []
 
-    def _round_before(self) -> list[ModelId]:
+    def _previous_round_ids(self) -> list[ModelId]:
         """Return the ids of this node's averages and model parts from the previous round."""
         group, node = self.previous_group, self.reducer.peer_client.context.node
         # A node that has not trained since then keeps its model as a fallback.
         if group is None or node not in group.nodes:
             return []
-        ids = self._averages_before(range(len(group.top.owners)))
+        ids = self._previous_average_ids(range(len(group.top.owners)))
         slot = self.reducer.parts.plan.slot(node, group.round)
         if slot is not None:
             ids += self.reducer.parts.ids(ModelId(group.round, slot, node))
@@ -256,7 +258,7 @@ class TreeAllReduce:
             == self.reducer.peer_client.context.node
         )
 
-    def _num_owned(self, index: int) -> int:
+    def _num_owned_levels(self, index: int) -> int:
         """Return on how many levels this node owns part ``index``; they are always the lowest."""
         return sum(self._owns(subgroup, index) for subgroup in self._path)
 

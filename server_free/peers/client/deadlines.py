@@ -177,7 +177,7 @@ class FetchDeadline:
         if now < self.give_up_at(answer):
             return None
         if answer.started or answer.busy or now < self._last_at_work + self._away_s:
-            return self.missing("late", self._how_late(answer, now))
+            return self.missing("late", self._explain_delay(answer, now))
         if self.was_at_work:
             return self.missing(
                 "gone",
@@ -199,7 +199,7 @@ class FetchDeadline:
             "late", f"was overloaded for {time_text(now - self.started_at)}: {detail}"
         )
 
-    def _how_late(self, answer: NotReady, now: float) -> str:
+    def _explain_delay(self, answer: NotReady, now: float) -> str:
         waited_s = self.timeouts.ceiling_s if not answer.waiting else now - self.started_at
         text = (
             f"is alive, at round {answer.round}, and had no model of round {self.id.round} "

@@ -76,19 +76,19 @@ class _IdleConnections:
 
     def __init__(self, local: str) -> None:
         self.local = local
-        self._own: LocalConnection | None = None
-        self._nodes: NodeConnections | None = None
+        self._local_connection: LocalConnection | None = None
+        self._node_connections: NodeConnections | None = None
         self.loop = ForkSafeLoop(self._disconnect, lambda: None, 3 * CLOSE_S)
 
     def keep(self, local_connection: LocalConnection | None, nodes: NodeConnections) -> None:
         """Take ownership of the connections. Call this in the event loop."""
-        self._own = local_connection
-        self._nodes = nodes
+        self._local_connection = local_connection
+        self._node_connections = nodes
 
     def hand_over(self) -> tuple[LocalConnection | None, NodeConnections | None]:
         """Return the connections and give up their ownership. Call this in the event loop."""
-        connections = self._own, self._nodes
-        self._own = self._nodes = None
+        connections = self._local_connection, self._node_connections
+        self._local_connection = self._node_connections = None
         return connections
 
     def close(self) -> None:
@@ -120,20 +120,22 @@ class GrpcPeerClient(PeerClient):
         pausing: Pausing | None = None,
     ) -> None:
         self.context = context
-        self._spares = spares
+        self._cache = spares
         self._planned_last = context.last
         self._return_s = return_s
         self._bytes_published = 0
-        self._upcoming = 0  # see begin_soon
-        self._own = LocalPeer(local, context, timeout_s, return_s, self._on_registered)
-        self._missing = MissingNodes(context, self._pass_on, pausing.unheard if pausing else set)
+        self._upcoming_round = 0  # see begin_soon
+        self._local_peer = LocalPeer(local, context, timeout_s, return_s, self._on_registered)
+        self._missing = MissingNodes(
+            context, self._forward_missing, pausing.unheard if pausing else set
+        )
         self._fetches = FetchState(context, self._missing)
-        self._peers = NodePeers(context, self._own, self._fetches)
-        self._failed = pausing.failed if pausing else frozenset[int]
+        self._peers = NodePeers(context, self._local_peer, self._fetches)
+        self._failed_nodes = pausing.failed if pausing else frozenset[int]
         self._pausing = None
         if pausing:
-            self._pausing = PausingFetches(pausing, self._own, self._peers, self._fetches)
-        self._loop = ForkSafeLoop(self._disconnect, self._own.notify, 3 * CLOSE_S)
+            self._pausing = PausingFetches(pausing, self._local_peer, self._peers, self._fetches)
+        self._loop = ForkSafeLoop(self._disconnect, self._local_peer.notify, 3 * CLOSE_S)
         self._published = PublishedMessages(context)
         cached = spares.take(PublishedMessages) if spares else None
         if cached is not None and cached.run == self._published.run:
@@ -142,7 +144,7 @@ class GrpcPeerClient(PeerClient):
         try:
             self._loop.run(partial(self._connect, idle))
         except BaseException:
-            self._spares = None
+            self._cache = None
             self.close()
             raise
         finally:
@@ -151,12 +153,12 @@ class GrpcPeerClient(PeerClient):
         suspend_during_forks(self._loop)
 
     async def _connect(self, idle: _IdleConnections | None) -> None:
-        is_same_peer = idle is not None and idle.local == self._own.address
+        is_same_peer = idle is not None and idle.local == self._local_peer.address
         local_connection, nodes = idle.hand_over() if idle and is_same_peer else (None, None)
         if local_connection is not None:
-            self._own.adopt(local_connection)
+            self._local_peer.adopt(local_connection)
         try:
-            await self._own.connect()
+            await self._local_peer.connect()
         except BaseException:
             if nodes is not None:
                 await nodes.close()
@@ -180,15 +182,15 @@ class GrpcPeerClient(PeerClient):
         """Send the models to the local peer together, and wait for the acknowledgement."""
 
         async def send() -> None:
-            begins = self._upcoming if self._upcoming > self._own.begun else 0
-            sizes = await self._own.publish(publications, keep, begins)
-            self.context = self._own.context
+            begins = self._upcoming_round if self._upcoming_round > self._local_peer.begun else 0
+            sizes = await self._local_peer.publish(publications, keep, begins)
+            self.context = self._local_peer.context
             for publication, nbytes in zip(publications, sizes, strict=True):
                 if publication.id.kind != Kind.STATE:
                     self._bytes_published += nbytes
             # Cache only with `keep`. The peer frees other messages when all their readers have
             # fetched them, and would not see a cache hit.
-            for id, message, *_ in publications if self._spares and keep else ():
+            for id, message, *_ in publications if self._cache and keep else ():
                 self._published.add(id, message)
 
         self._loop.run(send)
@@ -221,7 +223,7 @@ class GrpcPeerClient(PeerClient):
                     # If the wait is interrupted, the fetch is cancelled below.
                     while not wait([fetches[0]], LONG_WAIT_S).done:
                         self._check_needed(wants[position])
-                        self._missing.note_failed(self._failed())
+                        self._missing.note_failed(self._failed_nodes())
                         self._follow_pause()
                     self._follow_pause()
                     yield fetches.popleft().result()
@@ -236,31 +238,31 @@ class GrpcPeerClient(PeerClient):
             return message
         # Shorter waits occur in every round and are not worth reporting to the local peer.
         after_s = min(LONG_WAIT_S, max(SHORT_WAIT_S, timeouts.ceiling_s / 5))
-        with self._own.waiting(after_s):
+        with self._local_peer.waiting(after_s):
             return await (self._pausing or self._peers).fetch(requested, timeouts)
 
     def _follow_pause(self) -> None:
         """Report a pause to the caller, and stop waiting for the nodes that the caller gives up."""
-        if self._pausing and (given_up := self._pausing.tell_caller()):
+        if self._pausing and (given_up := self._pausing.notify_caller()):
             self.report_missing(dict.fromkeys(given_up, "the ServerApp goes on without it"))
 
     def begin(self, round: int) -> None:
         """Announce a round to the local peer; round 0 only queries the segment's last round."""
 
         async def announce() -> None:  # in the loop, so that no thread brings back an older context
-            await self._own.begin(round)
-            self.context = self._own.context
+            await self._local_peer.begin(round)
+            self.context = self._local_peer.context
 
         if round:
             self._published.close()  # the training needs the memory
-        is_announced = 0 < round <= self._own.begun
+        is_announced = 0 < round <= self._local_peer.begun
         if self._may_end_early and not is_announced:
             self._loop.run(announce)
 
     def begin_soon(self, round: int) -> None:
         """Let the next publication announce a round."""
         if self._may_end_early:
-            self._upcoming = round
+            self._upcoming_round = round
 
     @property
     def _may_end_early(self) -> bool:
@@ -282,7 +284,7 @@ class GrpcPeerClient(PeerClient):
 
         async def report() -> None:
             if new := self._missing.add(missing):
-                await self._own.call(lambda peer: peer.report_missing(self.context, new))
+                await self._local_peer.call(lambda peer: peer.report_missing(self.context, new))
 
         self._loop.run(report)
 
@@ -299,7 +301,7 @@ class GrpcPeerClient(PeerClient):
             probing = asyncio.run_coroutine_threadsafe(probe(), thread.loop)
             try:
                 while not wait([probing], LONG_WAIT_S).done:
-                    self._missing.note_failed(self._failed())
+                    self._missing.note_failed(self._failed_nodes())
                     self._follow_pause()
                 self._follow_pause()
                 return probing.result()
@@ -333,24 +335,24 @@ class GrpcPeerClient(PeerClient):
         if self._loop.is_closed:
             return
         # Closing the channels is what ends the fetches of other threads.
-        if self._spares is None or failure is not None or not self._loop.is_idle:
+        if self._cache is None or failure is not None or not self._loop.is_idle:
             self._loop.close(partial(self._disconnect, failure, for_good=True))
             return
-        idle = _IdleConnections(self._own.address)
+        idle = _IdleConnections(self._local_peer.address)
 
         async def hand_over() -> None:
-            local_connection = await self._own.hand_over(None, for_good=True)
+            local_connection = await self._local_peer.hand_over(None, for_good=True)
             idle.keep(local_connection, await self._peers.hand_over())
 
         try:
             self._loop.close(hand_over)
         finally:
             suspend_during_forks(idle.loop)
-            self._spares.put(idle)
-            self._spares.put(self._published)
+            self._cache.put(idle)
+            self._cache.put(self._published)
 
     async def _disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
-        await self._own.disconnect(failure, for_good=for_good)
+        await self._local_peer.disconnect(failure, for_good=for_good)
         await self._peers.disconnect()
 
     def _on_registered(self, registration: Registration) -> None:
@@ -358,6 +360,6 @@ class GrpcPeerClient(PeerClient):
         self.info = registration.info
         self._missing.add(registration.known_missing)
 
-    def _pass_on(self, missing: Mapping[int, str], recovered: Collection[int]) -> None:
+    def _forward_missing(self, missing: Mapping[int, str], recovered: Collection[int]) -> None:
         """Notify the local peer of missing and recovered nodes that heartbeats have revealed."""
-        self._own.notify(lambda peer: peer.report_missing(self.context, missing, recovered))
+        self._local_peer.notify(lambda peer: peer.report_missing(self.context, missing, recovered))

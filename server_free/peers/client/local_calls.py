@@ -89,7 +89,7 @@ class LocalPeerClient:
         self._stub = LocalPeerStub(channel)
         self._publish = raw_publish(channel)
         self._publish_whole = PersistentCalls(raw_publish_whole(channel))
-        self._local, self._timeout_s = local, timeout_s
+        self._address, self._timeout_s = local, timeout_s
         self._stream: Any = None
         self._attachment: int | None = None
         self._takes_files = False
@@ -99,7 +99,7 @@ class LocalPeerClient:
 
     async def describe(self) -> PeerInfo:
         """Return the peer's description of itself."""
-        reply = await self._first_answer(partial(self._stub.Describe, pb.DescribeRequest()))
+        reply = await self._call_when_up(partial(self._stub.Describe, pb.DescribeRequest()))
         return frames.from_description(reply)
 
     async def attach(self, context: RunContext, within_s: float | None = None) -> pb.Attached:
@@ -122,9 +122,9 @@ class LocalPeerClient:
 
         # A resumed run registers before its first segment, and the peer may then read its store.
         load_s = LOAD_S if (context.resumed or context.adopted) and not context.segment else 0.0
-        reply = await self._first_answer(attach, within_s, load_s)
+        reply = await self._call_when_up(attach, within_s, load_s)
         self._attachment = reply.attachment
-        self._takes_files = self._local.startswith("unix:")  # a full disk may have room again
+        self._takes_files = self._address.startswith("unix:")  # a full disk may have room again
         return reply
 
     async def publish(
@@ -147,7 +147,7 @@ class LocalPeerClient:
                 )
                 continue
             if self._takes_files:
-                reply = await self._answer(self._hand_over(batch, begin, timeout_s))
+                reply = await self._answer(self._publish_via_files(batch, begin, timeout_s))
                 if reply is not None:
                     continue
             # Most likely the peer runs in another container or its disk is full, which will last.
@@ -160,7 +160,7 @@ class LocalPeerClient:
         last = reply.begun.last if reply is not None and reply.HasField("begun") else None
         return Receipt([upload.nbytes for upload in outgoing], last)
 
-    async def _hand_over(
+    async def _publish_via_files(
         self, batch: Sequence[_Outgoing], begin: pb.BeginRequest | None, timeout_s: float
     ) -> pb.PublishReply | None:
         """Write models into files that the peer has created; return None if that did not work."""
@@ -193,7 +193,7 @@ class LocalPeerClient:
             excerpts = await in_thread(partial(self._as_excerpts, models, Path(offer.mean)))
             if excerpts:
                 return excerpts
-        owner = os.stat(self._local.removeprefix("unix:")).st_uid
+        owner = os.stat(self._address.removeprefix("unix:")).st_uid
         offsets = dict(zip(offer.paths, offer.offsets, strict=True))
         by_path = dict(zip(offer.paths, models, strict=True))
         checksums = await self._files.write(by_path, offsets, owner)
@@ -236,18 +236,18 @@ class LocalPeerClient:
     async def try_relays(self, tickets: Collection[bytes], within_s: float, direct: bool) -> str:
         """Return why no relay admits the peer with its ticket, or "" if one does."""
         request = pb.DiagnoseRequest(tickets=tickets, within_s=within_s, direct=direct)
-        reply = await self._first_answer(partial(self._stub.Diagnose, request), work_s=within_s)
+        reply = await self._call_when_up(partial(self._stub.Diagnose, request), work_s=within_s)
         return str(reply.reason)
 
     async def report_missing(
-        self, context: RunContext, missing: Mapping[int, str], found: Collection[int] = ()
+        self, context: RunContext, missing: Mapping[int, str], recovered: Collection[int] = ()
     ) -> None:
         """Report newly ``missing`` and ``recovered`` nodes to the peer."""
         request = pb.ReportMissingRequest(
             training=context.training,
             segment=context.segment,
             missing=missing,
-            found=found,
+            found=recovered,
             run=fingerprint(context.key),
         )
         await self._answer(self._stub.ReportMissing(request, timeout=self._timeout_s))
@@ -280,7 +280,7 @@ class LocalPeerClient:
         if self._stream is not None:
             self._stream.cancel()
 
-    async def _first_answer(
+    async def _call_when_up(
         self, call: Callable[[], Awaitable[T]], within_s: float | None = None, work_s: float = 0.0
     ) -> T:
         """Call a peer that may still be starting: retry until it accepts connections.
@@ -294,11 +294,11 @@ class LocalPeerClient:
                 async with asyncio.timeout(max(0.01, deadline - time.monotonic()) + work_s):
                     return await call()
             except TimeoutError:
-                raise self._silence(within_s + work_s) from None
+                raise self._timeout_error(within_s + work_s) from None
             except grpc.aio.AioRpcError as error:
                 starting = error.code() == grpc.StatusCode.UNAVAILABLE
                 if not starting or time.monotonic() + RETRY_S >= deadline:
-                    raise own_peer_error(self._local, error) from None
+                    raise own_peer_error(self._address, error) from None
             await asyncio.sleep(RETRY_S)
 
     async def _answer(self, call: Awaitable[T], timeout_s: float | None = None) -> T:
@@ -310,12 +310,12 @@ class LocalPeerClient:
             async with asyncio.timeout(timeout_s):
                 return await call
         except TimeoutError:
-            raise self._silence(timeout_s or 0.0) from None
+            raise self._timeout_error(timeout_s or 0.0) from None
         except grpc.aio.AioRpcError as error:
-            raise own_peer_error(self._local, error) from None
+            raise own_peer_error(self._address, error) from None
 
-    def _silence(self, seconds: float) -> PeerError:
-        return own_peer_error(self._local, f"no answer for {seconds:.3g} s")
+    def _timeout_error(self, seconds: float) -> PeerError:
+        return own_peer_error(self._address, f"no answer for {seconds:.3g} s")
 
 
 def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:

@@ -75,15 +75,15 @@ class MissingNodes:
     ) -> None:
         self.unheard = unheard
         self.reasons: dict[int, str] = dict(context.known)
-        self._context, self._tell, self._began = context, notify, time.monotonic()
-        self._counted_from = self._began  # origin of the hard deadlines; see _begin_round
-        self._round = (context.first - 1, self._began)  # newest round fetched, and since when
+        self._context, self._notify, self._started_at = context, notify, time.monotonic()
+        self._counted_from = self._started_at  # origin of the hard deadlines; see _begin_round
+        self._round = (context.first - 1, self._started_at)  # newest round fetched, and since when
         self._unreported = {p.holder for p in context.relayed if p.reader == context.node}
         self.last_at_work: dict[int, float] = {}  # node -> time of the last heartbeat that said so
         self._skipped_until: dict[int, float] = {}
         # Node -> the timers of the fetches of its models, which are shortened when it goes missing.
         self.waiting: defaultdict[int, set[asyncio.Timeout]] = defaultdict(set)
-        self._in_vain: dict[int, float] = {}  # node -> seconds of waiting that brought no model
+        self._wasted_s: dict[int, float] = {}  # node -> seconds of waiting that brought no model
         self._excused_until = 0.0
         self._failed: Set[int] = frozenset()
 
@@ -121,7 +121,7 @@ class MissingNodes:
                     timer.reschedule(expiry)
         return {node: reason for node, reason in new.items() if node not in self._unreported}
 
-    def hear(self, deadline: FetchDeadline, state: NotReady) -> None:
+    def process_heartbeat(self, deadline: FetchDeadline, state: NotReady) -> None:
         """Learn from a peer's answer whether its client is working, and who is missing."""
         node, timeouts, recovered = deadline.id.node, deadline.timeouts, []
         is_at_work = state.at_work(HANGS_AFTER * timeouts.ceiling_s)
@@ -146,7 +146,7 @@ class MissingNodes:
                 }
             )
         if new or recovered:
-            self._tell(new, recovered)
+            self._notify(new, recovered)
 
     def may_start(self, deadline: FetchDeadline, state: NotReady) -> bool:
         """Return whether to wait for a missing node because its client may still start.
@@ -159,13 +159,13 @@ class MissingNodes:
             return False
         timeouts = deadline.timeouts
         limit_s = timeouts.ceiling_s if state.busy else timeouts.start_s
-        return deadline.last_seen_at < self._began + limit_s
+        return deadline.last_seen_at < self._started_at + limit_s
 
     # ----- time budgets
 
     def deadline_of(self, id: ModelId, address: str, timeouts: FetchTimeouts) -> FetchDeadline:
         """Return the deadline of a fetch that begins now."""
-        spent_s = 0.0 if self._context.is_own(id) else self._in_vain.get(id.node, 0.0)
+        spent_s = 0.0 if self._context.is_own(id) else self._wasted_s.get(id.node, 0.0)
         was_at_work = id.node in self.last_at_work
         # Use transfer_s as the unit, since ceiling_s is lowered for models that are not waited for.
         now = time.monotonic()
@@ -186,7 +186,7 @@ class MissingNodes:
 
     def waited_in_vain(self, id: ModelId, seconds: float) -> None:
         """Charge the holder of ``id`` for a wait of ``seconds`` that brought no model."""
-        self._in_vain[id.node] = self._in_vain.get(id.node, 0.0) + seconds
+        self._wasted_s[id.node] = self._wasted_s.get(id.node, 0.0) + seconds
 
     def excuse(self, node: int, since: float) -> None:
         """Exempt the time from ``since`` from all limits: the network was down, not ``node``."""
@@ -194,8 +194,8 @@ class MissingNodes:
         round, round_start = self._round
         seconds = now - max(since, round_start, self._excused_until)
         self._excused_until = now
-        self._in_vain.pop(node, None)
-        self._began += seconds
+        self._wasted_s.pop(node, None)
+        self._started_at += seconds
         self._counted_from += seconds
         self._round = (round, round_start + seconds)
 

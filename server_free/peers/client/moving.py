@@ -44,11 +44,11 @@ os.register_at_fork(after_in_parent=_count_fork)
 class _ForkWatch:
     """Detects forks after its creation. The resource cache passes it from client to client."""
 
-    before: int = field(default_factory=lambda: _num_forks)
+    initial_count: int = field(default_factory=lambda: _num_forks)
 
     @property
     def has_forked(self) -> bool:
-        return _num_forks > self.before
+        return _num_forks > self.initial_count
 
     def close(self) -> None:
         """Do nothing."""
@@ -66,33 +66,33 @@ class MovingPeerClient(PeerClient):
         if spares:
             spares.put(self._watch)
         self._moving = threading.Lock()
-        self._link = make(PeerClientProcess if self._watch.has_forked else GrpcPeerClient)
-        self._earlier = Traffic()  # of the client before the move
+        self._client = make(PeerClientProcess if self._watch.has_forked else GrpcPeerClient)
+        self._previous_traffic = Traffic()  # of the client before the move
 
     @property
     def context(self) -> RunContext:  # type: ignore[override]
         """The client's node, run and segment."""
-        return self._link.context
+        return self._client.context
 
     @property
     def info(self) -> PeerInfo:  # type: ignore[override]
         """The local peer's description of itself."""
-        return self._link.info
+        return self._client.info
 
     @property
     def known_missing(self) -> Mapping[int, str]:
         """Node -> reason: the missing nodes."""
-        return self._link.known_missing
+        return self._client.known_missing
 
     @property
     def traffic(self) -> Traffic:
         """Transfer counters up to now, also from before the move."""
-        return self._earlier.followed_by(self._link.traffic)
+        return self._previous_traffic.followed_by(self._client.traffic)
 
     @property
     def peak_bytes(self) -> int:
         """The child's peak memory, available once the client is closed."""
-        return getattr(self._link, "peak_bytes", 0)
+        return getattr(self._client, "peak_bytes", 0)
 
     def fetch_each(
         self,
@@ -103,7 +103,7 @@ class MovingPeerClient(PeerClient):
     ) -> Iterator[Model | Missing]:
         """Move if due, and fetch. This node has published by now, so the move delays no reader."""
         self._move_if_due()
-        answers = self._link.fetch_each(wants, timeouts, oldest, into)
+        answers = self._client.fetch_each(wants, timeouts, oldest, into)
         del into  # or the first model would stay in memory until the last has arrived
         yield from answers
 
@@ -117,38 +117,38 @@ class MovingPeerClient(PeerClient):
         keep: bool = False,
     ) -> None:
         """Send ``model`` to the local peer."""
-        self._link.publish(id, model, readers, replaces, keep=keep)
+        self._client.publish(id, model, readers, replaces, keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
         """Send the models to the local peer."""
-        self._link.publish_all(publications, keep=keep)
+        self._client.publish_all(publications, keep=keep)
 
     def begin(self, round: int) -> None:
         """Announce a round to the local peer."""
-        self._link.begin(round)
+        self._client.begin(round)
 
     def begin_soon(self, round: int) -> None:
         """Let the next publication announce a round."""
-        self._link.begin_soon(round)
+        self._client.begin_soon(round)
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
         """Report missing nodes to the local peer."""
-        self._link.report_missing(missing)
+        self._client.report_missing(missing)
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
         """Probe all ``nodes`` concurrently."""
-        return self._link.probe(nodes)
+        return self._client.probe(nodes)
 
     def close(self, failure: str | None = None) -> None:
         """Detach from the local peer."""
         with self._moving:
-            client = self._link
+            client = self._client
         client.close(failure)
 
     def _move_if_due(self) -> None:
         with self._moving:
-            old = self._link
+            old = self._client
             if self._watch.has_forked and isinstance(old, GrpcPeerClient) and old.is_replaceable:
                 new = self._make(PeerClientProcess)  # first, so that the node stays attached
-                self._earlier, self._link = old.traffic, new
+                self._previous_traffic, self._client = old.traffic, new
                 old.close()

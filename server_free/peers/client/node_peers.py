@@ -61,7 +61,7 @@ class NodePeers:
 
     def __init__(self, context: RunContext, local_peer: LocalPeer, fetches: FetchState) -> None:
         self._context = context
-        self._own = local_peer
+        self._local_peer = local_peer
         self._fetches = fetches
         self._missing = fetches.missing
         self.routes = Routes(context, local_peer, self._probe_peer, self._is_awaited)
@@ -94,7 +94,7 @@ class NodePeers:
         extended = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
         answer = await self._fetch_from(tunnel, requested, extended)
         if isinstance(answer, Missing) and is_silence(answer):
-            reason = await self._own.diagnose(requested.id.node, DIRECT_S)
+            reason = await self._local_peer.diagnose(requested.id.node, DIRECT_S)
             if reason:
                 return replace(answer, reason=f"{answer.reason}; {reason}")
         return answer
@@ -103,19 +103,19 @@ class NodePeers:
         self, holder: Target | None, requested: RequestedModel, timeouts: FetchTimeouts
     ) -> Model | Missing:
         """Fetch a model from the peer ``holder``, or from the local peer if that is None."""
-        label = self._own.address if holder is None else holder.label
+        label = self._local_peer.address if holder is None else holder.label
         deadline = self._missing.deadline_of(requested.id, label, timeouts)
         callee = holder
         relay = self._context.relay_to(requested.id.node)
         if holder is not None and relay is not None:  # another member's peer fetches it for us
             callee = target_of(self._context, relay)
         try:
-            channel = self._own.channel if callee is None else self.channel(callee)
+            channel = self._local_peer.channel if callee is None else self.channel(callee)
         except PeerError as error:
             return deadline.missing("refused", f"is not asked: {error}")
         try:
             fetch = Fetch(
-                self._fetches, self._own.registration, channel, deadline, requested, callee
+                self._fetches, self._local_peer.registration, channel, deadline, requested, callee
             )
             answer = await fetch.run()
         except Exception as error:
@@ -127,7 +127,7 @@ class NodePeers:
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
         """Return the ``nodes`` that cannot be reached."""
-        await self._own.connect()  # it provides the TLS files
+        await self._local_peer.connect()  # it provides the TLS files
         probes = (self.routes.probe(node, silence_s) for node in nodes)
         return [with_proxy_note(f) for f in await asyncio.gather(*probes) if f is not None]
 
@@ -135,11 +135,13 @@ class NodePeers:
         async def probe_on(connection: PeerChannel) -> Unreachable | None:
             failure = await prober.probe(connection.channel, node)
             if failure is None:
-                connection.hear()
+                connection.mark_alive()
             return failure
 
         try:
-            prober = Prober(self._context, self._own.registration.info.tls_files, PROBE_S, target)
+            prober = Prober(
+                self._context, self._local_peer.registration.info.tls_files, PROBE_S, target
+            )
             channel = self.channel(target)
             with suppress(TimeoutError):  # the connection was dead, and another one works
                 async with channel.use_until_replaced(PROBE_S) as connection:
@@ -158,13 +160,13 @@ class NodePeers:
         except PeerError:  # the request itself reports unusable TLS files
             return False
         if state == "failed":  # a node that is at the relay may not know our key yet
-            return bool(await self._own.diagnose(tunnel.node, DIAGNOSE_S))
+            return bool(await self._local_peer.diagnose(tunnel.node, DIAGNOSE_S))
         return state == "opening"
 
     def channel(self, target: Target) -> RedialingChannel:
         """Return the channel to a peer; raises ``PeerError`` if the TLS files are unusable."""
         if target not in self._channels:
-            dial = partial(open_node_channel, target, self._own.registration.info.tls_files)
+            dial = partial(open_node_channel, target, self._local_peer.registration.info.tls_files)
             self._channels[target] = RedialingChannel(dial, is_direct=not target.gateway)
         return self._channels[target]
 
@@ -176,7 +178,7 @@ class NodePeers:
     async def adopt(self, previous: NodeConnections) -> None:
         """Reuse the previous client's connections that are still valid, and close the others."""
         direct = {target_of(self._context, node): node for node in self._nodes()}
-        gateway = self._own.registration.gateway
+        gateway = self._local_peer.registration.gateway
         tunnels = {replace(t, gateway=gateway, node=node) for t, node in direct.items()}
         is_same = previous.owner == self._owner()
         for target, channel in previous.channels.items():
@@ -197,7 +199,7 @@ class NodePeers:
         for target, channel in list(channels.items()):
             is_old = time.monotonic() >= channel.opened_at + RELAYED_S
             is_relayed = self._fetches.meter.is_relayed.get(target.node)
-            if is_old and is_relayed and self._own.registration.info.direct:
+            if is_old and is_relayed and self._local_peer.registration.info.direct:
                 await channels.pop(target).close()
         direct = frozenset(target_of(self._context, node) for node in self.routes.direct)
         fetches = self._fetches
@@ -207,7 +209,7 @@ class NodePeers:
 
     def _owner(self) -> object:
         """Return the run and the local peer's keys, on which the channels depend."""
-        return self._context.training, self._context.key, self._own.registration.info
+        return self._context.training, self._context.key, self._local_peer.registration.info
 
     def _nodes(self) -> set[int]:
         return set(range(len(self._context.addresses))) - self._context.members.removed

@@ -83,7 +83,7 @@ def diagnose(
         with (
             _open_tunnel(tunnel, timeout_s)
             if tunnel
-            else _connected(endpoint, timeout_s) as connection
+            else _open_socket(endpoint, timeout_s) as connection
         ):
             if tls is not None and tls.self_made:
                 return _check_pin(connection, tls, pin)
@@ -98,7 +98,7 @@ def diagnose(
         return "no-route", f"{endpoint.host} cannot be reached: {error.strerror or error}"
 
 
-def _connected(endpoint: HostPort, timeout_s: float) -> socket.socket:
+def _open_socket(endpoint: HostPort, timeout_s: float) -> socket.socket:
     connection = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout_s)
     connection.settimeout(timeout_s)
     return connection

@@ -68,7 +68,7 @@ class PeerChannel:
     idle_since: float = field(default_factory=lambda: time.monotonic())
     last_seen_at: float = 0.0
     dialled_at: float = 0.0  # of the latest attempt to replace it
-    gap_s: float = 0.0  # from then to the next attempt, if it stays silent
+    backoff_s: float = 0.0  # from then to the next attempt, if it stays silent
     knocked_at: float = 0.0  # of the latest attempt, including knocks
 
     def __post_init__(self) -> None:
@@ -76,7 +76,7 @@ class PeerChannel:
         self.ask = PersistentCalls(raw_ask(self.channel))
         self.fetch_relayed = raw_fetch(self.channel, RELAY)
 
-    def hear(self) -> None:
+    def mark_alive(self) -> None:
         """Record that something has arrived."""
         self.last_seen_at = self.silent_since = time.monotonic()
 
@@ -107,8 +107,8 @@ class RedialingChannel:
         self._dial = dial
         self._redials = redials
         self._is_direct = is_direct
-        self._pause_s = REDIAL_S
-        self._watch: asyncio.Task[None] | None = None
+        self._redial_after_s = REDIAL_S
+        self._watchdog: asyncio.Task[None] | None = None
         self._tasks = Tasks()
         self._open = {self.channel}
 
@@ -128,7 +128,7 @@ class RedialingChannel:
             connection.silent_since += time.monotonic() - connection.idle_since
         connection.calls[call] = on_replaced
         if self._redials:
-            self._keep_watch(min(REDIAL_S, silence_s / 3))
+            self._start_watchdog(min(REDIAL_S, silence_s / 3))
         try:
             yield connection
         finally:
@@ -165,39 +165,41 @@ class RedialingChannel:
         self._redials = False
         connections, self._open = self._open, set()
         await self._tasks.cancel()
-        self._watch = None  # its traceback would keep gRPC alive during a fork
+        self._watchdog = None  # its traceback would keep gRPC alive during a fork
         for connection in connections:
             await connection.close()
 
-    def _keep_watch(self, after_s: float) -> None:
+    def _start_watchdog(self, after_s: float) -> None:
         """Have a task redial after ``after_s`` of silence; one task serves many short calls."""
-        if self._watch is not None and not self._watch.done():
-            if self._pause_s <= after_s:
+        if self._watchdog is not None and not self._watchdog.done():
+            if self._redial_after_s <= after_s:
                 return
-            self._watch.cancel()  # it might sleep past the deadline of this call
-        self._pause_s = after_s
-        self._watch = self._tasks.start(self._redial_while_silent())
+            self._watchdog.cancel()  # it might sleep past the deadline of this call
+        self._redial_after_s = after_s
+        self._watchdog = self._tasks.start(self._redial_while_silent())
 
     async def _redial_while_silent(self) -> None:
         while (current := self.channel).calls:
             now = time.monotonic()
             is_retry = current.dialled_at > current.last_seen_at
             due = (
-                current.dialled_at + current.gap_s
+                current.dialled_at + current.backoff_s
                 if is_retry
-                else current.silent_since + self._pause_s
+                else current.silent_since + self._redial_after_s
             )
             knock_due = current.knocked_at + KNOCK_S if is_retry and self._is_direct else due
             if now >= due:
                 current.dialled_at = current.knocked_at = now
-                current.gap_s = min(2 * current.gap_s, ATTEMPT_S) if is_retry else self._pause_s
+                current.backoff_s = (
+                    min(2 * current.backoff_s, ATTEMPT_S) if is_retry else self._redial_after_s
+                )
                 # Earlier attempts continue, since a handshake on a saturated link is slow.
                 self._tasks.start(self._try_to_replace(current, ATTEMPT_S))
             elif now >= knock_due:
                 current.knocked_at = now
                 self._tasks.start(self._try_to_replace(current, KNOCK_S))
             else:
-                await asyncio.sleep(min(due - now, knock_due - now, self._pause_s))
+                await asyncio.sleep(min(due - now, knock_due - now, self._redial_after_s))
 
     async def _try_to_replace(self, old: PeerChannel, limit_s: float) -> None:
         started_at = time.monotonic()

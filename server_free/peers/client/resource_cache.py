@@ -28,7 +28,7 @@ class ResourceCache:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._held: dict[type, Spare] = {}
+        self._spares: dict[type, Spare] = {}
         self._is_closed = False
 
     def put(self, spare: Spare) -> None:
@@ -36,21 +36,21 @@ class ResourceCache:
         evicted: Spare | None = spare
         with self._lock:
             if not self._is_closed:
-                evicted = self._held.get(type(spare))
-                self._held[type(spare)] = spare
+                evicted = self._spares.get(type(spare))
+                self._spares[type(spare)] = spare
         if evicted is not None:
             evicted.close()
 
     def take(self, kind: type[S]) -> S | None:
         """Remove and return the spare of class ``kind``, or None."""
         with self._lock:
-            return cast(S | None, self._held.pop(kind, None))
+            return cast(S | None, self._spares.pop(kind, None))
 
     def close(self) -> None:
         """Close all spares. A spare that is added later is closed at once."""
         with self._lock:
             self._is_closed = True
-            spares, self._held = self._held, {}
+            spares, self._spares = self._spares, {}
         for spare in spares.values():
             spare.close()
 

@@ -59,7 +59,7 @@ class Routes:
     probe_peer: Callable[[Target, int], Awaitable[Unreachable | None]]
     is_awaited: Callable[[Target, float], Awaitable[bool]]
     indirect: frozenset[int] = frozenset()
-    _began: float = field(default_factory=time.monotonic)
+    _started_at: float = field(default_factory=time.monotonic)
     _is_direct: dict[int, bool] = field(default_factory=dict)  # results of finished tests
     _tests: dict[int, asyncio.Task[None]] = field(default_factory=dict)  # tests in progress
     _starting: set[int] = field(default_factory=set)  # nodes not seen at a relay yet
@@ -74,7 +74,7 @@ class Routes:
         direct, access = target_of(self.context, node), self.context.relays
         if access is None or (node not in access.closed and await self._connects(direct, node)):
             return direct
-        await self._wait_for_start(node, self._began + access.start_s)
+        await self._wait_for_start(node, self._started_at + access.start_s)
         return direct if self._is_direct.get(node) else self._tunnel(node)
 
     async def _wait_for_start(self, node: int, deadline: float) -> None:

@@ -38,7 +38,7 @@ _RETRY_S = 0.5
 class _Caller:
     """Calls the peer of one node, and keeps the channel for the next request."""
 
-    ways: ChannelFactory
+    channels: ChannelFactory
     peer: PeerAddress
     node: int
     reason: str = "no answer"
@@ -49,14 +49,14 @@ class _Caller:
         """Send ``request``, retrying until cancelled; return the node's newest begun round."""
         while True:  # the message that gives the node the ServerApp's key may be yet to come
             if self._channel is None:
-                self._channel = await self.ways.connect(self.peer, self.node, self._note)
-            self._note("no answer")
+                self._channel = await self.channels.connect(self.peer, self.node, self._set_reason)
+            self._set_reason("no answer")
             try:
                 reply = await PeerStub(self._channel).Stop(request)
                 self.is_at_work = reply.at_work
                 return int(reply.begun)
             except grpc.aio.AioRpcError as error:
-                self._note(reason_of(error))
+                self._set_reason(reason_of(error))
             await self.close()  # another route may be better now
             await asyncio.sleep(_RETRY_S)
 
@@ -66,7 +66,7 @@ class _Caller:
         if channel is not None:
             await channel.close()
 
-    def _note(self, reason: str) -> None:
+    def _set_reason(self, reason: str) -> None:
         self.reason = reason
 
 
@@ -110,7 +110,7 @@ class SegmentStop:
         """Run the stop protocol with existing callers, and return the new last round."""
 
         async def broadcast(within_s: float, hold_s: float = 0.0, last: int = 0) -> list[int | str]:
-            calls = (self.tell(node, callers[node], within_s, hold_s, last) for node in callers)
+            calls = (self.send(node, callers[node], within_s, hold_s, last) for node in callers)
             return await asyncio.gather(*calls)
 
         # Send an empty request first, so that nobody is held while the connections are opened.
@@ -128,7 +128,7 @@ class SegmentStop:
                 log(WARNING, "%s. The node fails if it trains beyond round %d.", answer, last)
         return last
 
-    async def tell(
+    async def send(
         self, node: int, caller: _Caller, within_s: float, hold_s: float, last: int
     ) -> int | str:
         """Send a signed request; return the newest round that ``node`` began, or an error text."""
@@ -166,7 +166,7 @@ class Recall:
     async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> None:
         """Poll until :meth:`end` is called. The arguments are as in :meth:`SegmentStop.run`."""
         async with self.stop.calling(peers, tickets) as callers:
-            work = asyncio.create_task(self._work(callers))
+            work = asyncio.create_task(self._poll(callers))
             await self._ended.wait()
             await cancel([work])
 
@@ -174,7 +174,7 @@ class Recall:
         """Let :meth:`run` return; call this in its event loop."""
         self._ended.set()
 
-    async def _work(self, callers: Mapping[int, _Caller]) -> None:
+    async def _poll(self, callers: Mapping[int, _Caller]) -> None:
         is_stopped = self.stop.last <= self.stop.first + 1
         while True:
             answers = await asyncio.gather(*(self._ask(*pair) for pair in callers.items()))
@@ -191,7 +191,7 @@ class Recall:
 
     async def _ask(self, node: int, caller: _Caller) -> int | None:
         """Update ``at_work`` for a node, and return its newest round, or None without an answer."""
-        answer = await self.stop.tell(node, caller, self.silence_s, 0.0, 0)
+        answer = await self.stop.send(node, caller, self.silence_s, 0.0, 0)
         has_answered = not isinstance(answer, str)
         others = self.at_work - {node}
         self.at_work = others | {node} if has_answered and caller.is_at_work else others

@@ -148,7 +148,7 @@ class PeerClientProcess(PeerClient):
         pausing: Pausing | None = None,
     ) -> None:
         self.context = context
-        self._spares = spares
+        self._cache = spares
         self._pausing = pausing
         self._lock = threading.Lock()  # guards the next two
         self._num_unanswered = 0  # includes abandoned calls, on which the child may still work
@@ -218,10 +218,10 @@ class PeerClientProcess(PeerClient):
                 self._call("close", failure)
         finally:
             # Ending the child is what ends the calls of other threads.
-            if self._spares is None or failure is not None or self._num_unanswered:
+            if self._cache is None or failure is not None or self._num_unanswered:
                 self._child.close()
             else:
-                self._spares.put(self._child)
+                self._cache.put(self._child)
 
     def _call(self, name: str, *arguments: object, model: Model | None = None) -> Any:
         (result,) = self._results(name, arguments, 1, model)
@@ -243,9 +243,9 @@ class PeerClientProcess(PeerClient):
                 _send(parent_end, (name, arguments), model)
                 for remaining in reversed(range(count)):
                     try:
-                        yield self._result(*self._next_reply(parent_end))
+                        yield self._unwrap_reply(*self._next_reply(parent_end))
                     except GeneratorExit:
-                        self._give_up(parent_end, remaining)
+                        self._cancel_fetch(parent_end, remaining)
                         raise
                     if remaining:
                         parent_end.sendall(b".")  # asks for the next one
@@ -256,7 +256,7 @@ class PeerClientProcess(PeerClient):
                 "forks need this process."
             ) from None
 
-    def _give_up(self, sock: socket.socket, remaining: int) -> None:
+    def _cancel_fetch(self, sock: socket.socket, remaining: int) -> None:
         """End a fetch whose further answers are not needed, so that the child can be used again."""
         if remaining and self._child.is_ours:
             with suppress(OSError):
@@ -277,7 +277,7 @@ class PeerClientProcess(PeerClient):
             reply, model = _receive(sock, _Reply)
         return reply, model
 
-    def _result(self, reply: _Reply, model: Model | None) -> Any:
+    def _unwrap_reply(self, reply: _Reply, model: Model | None) -> Any:
         with self._lock:
             self._num_unanswered -= 1
         if reply.state:
@@ -341,21 +341,21 @@ def _read_into(sock: socket.socket, array: np.ndarray) -> np.ndarray:
 class _Child:
     """The server in the child process, which answers each call in a thread of its own."""
 
-    link: GrpcPeerClient
+    client: GrpcPeerClient
     is_closed = False
 
     def __init__(self) -> None:
-        self._spares = ResourceCache()
+        self._cache = ResourceCache()
         self._news = _News()
         self._may_pause = False
-        self._line: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call
+        self._socket: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call
 
     def answer(self, sock: socket.socket) -> None:
-        self._line.set(sock)
+        self._socket.set(sock)
         with sock, suppress(OSError, EOFError):  # the parent no longer wants the answer
             try:
                 for result in self._results(sock):
-                    client = self.link
+                    client = self.client
                     state = (
                         client.context.last,
                         client.info,
@@ -382,8 +382,8 @@ class _Child:
         return news
 
     def _ask_parent(self, question: _Reply, answer_type: Any) -> Any:
-        _send(self._line.get(), question)
-        return _receive(self._line.get(), answer_type)[0]
+        _send(self._socket.get(), question)
+        return _receive(self._socket.get(), answer_type)[0]
 
     def _pausing(self, voters: frozenset[int]) -> Pausing:
         return Pausing(
@@ -400,7 +400,7 @@ class _Child:
         """Yield each further answer only if the parent asks for it."""
         if self._may_pause:
             self._renew_news()
-        with closing(self.link.fetch_each(wants, timeouts, oldest)) as answers:
+        with closing(self.client.fetch_each(wants, timeouts, oldest)) as answers:
             for remaining in reversed(range(len(wants))):
                 answer = next(answers)
                 if not remaining:  # the parent may close the client as soon as it has this answer
@@ -423,22 +423,22 @@ class _Child:
         elif name == "connect":
             local, context, timeout_s, return_s, voters = arguments
             self._news, self._may_pause = _News(), voters is not None
-            self.link = GrpcPeerClient(
+            self.client = GrpcPeerClient(
                 local,
                 context,
                 timeout_s=timeout_s,
                 return_s=return_s,
-                spares=self._spares,
+                spares=self._cache,
                 pausing=None if voters is None else self._pausing(voters),
             )
             self.is_closed = False
             yield None
         elif model is not None:
             id, readers, replaces, keep = arguments
-            self.link.publish(id, model, readers, replaces, keep=keep)
+            self.client.publish(id, model, readers, replaces, keep=keep)
             yield None
         else:
-            yield getattr(self.link, name)(*arguments)
+            yield getattr(self.client, name)(*arguments)
 
 
 def main() -> None:

@@ -61,10 +61,10 @@ class OrderConnection:
         on_event: Callable[[OrderConnection, Event], None],
     ) -> None:
         self._node = node
-        self.seat = relay_node
+        self.relay_node = relay_node
         self.peer = peer
         self._desk = invitation.desk
-        self._secret = signing_key
+        self._signing_key = signing_key
         self._silence_s = silence_s
         self._on_event = on_event
         self._stream = Stream(invitation.key, invitation.max_bytes, gives_orders=True)
@@ -74,9 +74,9 @@ class OrderConnection:
         self._answered_at = math.inf  # in the current call
         self._num_breaks = 0
         self._silent_s = 0.0
-        self._patience_s = REDIAL_S
+        self._redial_after_s = REDIAL_S
         self._spare: Any = None  # a new channel, which takes over from a silent one
-        self._last_told: type[Event] | None = None
+        self._last_event: type[Event] | None = None
         self._ended_at: float | None = None
         self._finished = False
         self.problem = "it has not been called yet"
@@ -92,7 +92,7 @@ class OrderConnection:
         self._num_orders = number
         return number
 
-    def tell(self, notice: bytes) -> None:
+    def notify(self, notice: bytes) -> None:
         """Queue a notice about the latest order."""
         self._stream.put(StreamMessage(Content.INTERIM, self._num_orders, notice))
 
@@ -113,7 +113,7 @@ class OrderConnection:
     async def run(self, factory: ChannelFactory) -> None:
         """Stay connected until the client is gone, or has received the end of the orders."""
         try:
-            await race(self._keep_up(factory), self._count_silence())
+            await race(self._stay_connected(factory), self._count_silence())
         except Exception as error:  # nobody awaits this task, so the error would go unnoticed
             self._finish(f"its line has failed: {one_line(error)}", crashed=True)
         finally:
@@ -127,13 +127,13 @@ class OrderConnection:
             self._silent_s += TICK_S
             if self._silent_s >= self._silence_s:
                 self.problem = self.problem or f"no answer for {self._silent_s:g} s"
-                self._tell(Unanswered(self._node, self.problem))
+                self._emit(Unanswered(self._node, self.problem))
 
-    async def _keep_up(self, factory: ChannelFactory) -> None:
+    async def _stay_connected(self, factory: ChannelFactory) -> None:
         while not self._finished:
             channel, self._spare = self._spare, None
             if channel is None:
-                channel = await factory.connect(self.peer, self.seat, self._note)
+                channel = await factory.connect(self.peer, self.relay_node, self._set_problem)
             try:
                 await race(self._call(channel), self._replace_if_silent(factory))
             finally:
@@ -147,35 +147,35 @@ class OrderConnection:
         """
 
         async def dial() -> None:
-            self._spare = await factory.connect(self.peer, self.seat, lambda reason: None)
+            self._spare = await factory.connect(self.peer, self.relay_node, lambda reason: None)
 
         async def wait_for_answer(threshold_s: float) -> None:
             while self._silent_s >= threshold_s:
                 await asyncio.sleep(TICK_S)
 
         started_at = time.monotonic()
-        await asyncio.sleep(self._patience_s)
+        await asyncio.sleep(self._redial_after_s)
         while self._spare is None:
             await asyncio.sleep(TICK_S)
-            if self._silent_s >= self._patience_s:
-                await race(dial(), wait_for_answer(self._patience_s))
+            if self._silent_s >= self._redial_after_s:
+                await race(dial(), wait_for_answer(self._redial_after_s))
         # Back off: on a very slow link, every single frame may outlast the redial delay.
         was_brief = time.monotonic() - started_at < ATTEMPT_S
-        self._patience_s = min(2 * self._patience_s, ATTEMPT_S) if was_brief else REDIAL_S
+        self._redial_after_s = min(2 * self._redial_after_s, ATTEMPT_S) if was_brief else REDIAL_S
 
     async def _call(self, channel: Any) -> None:
         """Call until the inbox exists, then exchange frames until the call or the orders end."""
         while True:
             self._attempts += 1
             hello = pb.DeskCall(protocol=WIRE_VERSION, desk=self._desk, attempt=self._attempts)
-            hello.signature = sign(self._secret, call_text(hello))
+            hello.signature = sign(self._signing_key, call_text(hello))
             call = OrdersStub(channel).Call()
             is_early = False
             try:
                 await race(self._write(call, hello), self._read(call))
-                self._note("its peer has ended the call")
+                self._set_problem("its peer has ended the call")
             except grpc.aio.AioRpcError as error:
-                self._note(reason_of(error))
+                self._set_problem(reason_of(error))
                 is_early = error.code() == grpc.StatusCode.NOT_FOUND
             except WireError as error:
                 self._finish(f"its client has broken the protocol: {error}", crashed=True)
@@ -208,10 +208,10 @@ class OrderConnection:
                 called_at = None
             # The peer's heartbeats vouch for a busy client, but not for a client that has never
             # answered or is already `Unanswered`.
-            if self._last_told is not None and self._last_told is not Unanswered:
-                self._hear()
+            if self._last_event is not None and self._last_event is not Unanswered:
+                self._record_answer()
             else:
-                self._note("its peer answers, but nothing arrives from its client")
+                self._set_problem("its peer answers, but nothing arrives from its client")
             if envelope.sealed:
                 self._accept(envelope.sealed)
             elif envelope.notice == pb.JOINED:
@@ -228,23 +228,23 @@ class OrderConnection:
         message = accepted.message
         if accepted.is_progress:
             self._num_breaks = 0
-        if self._hear():
+        if self._record_answer():
             self.problem = ""
-            if self._last_told is not ClientReport:
-                self._tell(Connected(self._node))
-        if self._last_told is Gone:
+            if self._last_event is not ClientReport:
+                self._emit(Connected(self._node))
+        if self._last_event is Gone:
             return
         if self._ended_at is not None and self._stream.is_delivered:
             self._finished = True
         elif message and message.content == Content.END:
             # Stay connected until the peer reports that the client has left, since the client
             # awaits our acknowledgement.
-            self._tell(Gone(self._node, CLOSED, crashed=False))
+            self._emit(Gone(self._node, CLOSED, crashed=False))
             self._ended_at = self._ended_at or time.monotonic()
         elif message:
-            self._tell(self._checked(message))
+            self._emit(self._validate_report(message))
 
-    def _checked(self, message: StreamMessage) -> ClientReport:
+    def _validate_report(self, message: StreamMessage) -> ClientReport:
         is_final = message.content == Content.FINAL
         if message.number not in self._open_orders and (message.number or is_final):
             raise WireError(f"it reports on order {message.number}, which is not open")
@@ -257,7 +257,7 @@ class OrderConnection:
         if lasted_s >= 0:
             self._num_breaks = self._num_breaks + 1 if lasted_s < _SHORT_S else 0
 
-    def _hear(self) -> bool:
+    def _record_answer(self) -> bool:
         """Reset the silence and return True, unless calls keep breaking without progress."""
         now = time.monotonic()
         if self._num_breaks >= _MAX_BREAKS and now - self._answered_at < _SHORT_S:
@@ -266,18 +266,18 @@ class OrderConnection:
         self.last_seen_at = now
         return True
 
-    def _note(self, reason: str) -> None:
+    def _set_problem(self, reason: str) -> None:
         if not self._finished:
             self.problem = reason
 
     def _finish(self, reason: str, crashed: bool) -> None:
-        self._note(CLOSED if self._last_told is Gone else reason)
+        self._set_problem(CLOSED if self._last_event is Gone else reason)
         self._finished = True
-        self._tell(Gone(self._node, reason, crashed))
+        self._emit(Gone(self._node, reason, crashed))
 
-    def _tell(self, event: Event) -> None:
+    def _emit(self, event: Event) -> None:
         """Emit a report or a change of state, but nothing after ``Gone``."""
-        is_news = isinstance(event, ClientReport) or type(event) is not self._last_told
-        if is_news and self._last_told is not Gone:
-            self._last_told = type(event)
+        is_news = isinstance(event, ClientReport) or type(event) is not self._last_event
+        if is_news and self._last_event is not Gone:
+            self._last_event = type(event)
             self._on_event(self, event)

@@ -59,8 +59,8 @@ class OrderConnections:
         self._silence_s = silence_s
         self._max_bytes = max_bytes
         # The relays treat this name as a separate run, so the training's tunnels are unaffected.
-        self._name = f"orders-{secrets.token_hex(16)}"
-        self._ways = ChannelFactory(identity)
+        self._relay_run = f"orders-{secrets.token_hex(16)}"
+        self._factory = ChannelFactory(identity)
         self._changed = threading.Condition()  # guards the next six fields
         self._num_invited = 0
         self._current: dict[int, OrderConnection] = {}  # by node
@@ -85,9 +85,9 @@ class OrderConnections:
             with self._changed:
                 relay_node = self._num_invited
                 self._num_invited += 1
-            self._ways.renew(_tickets(self._tokens, self._name, NO_NODE))
-            tickets = _tickets(self._tokens, self._name, relay_node) if peer.is_secure else []
-            connection, invitation = self._new_line(
+            self._factory.renew(_tickets(self._tokens, self._relay_run, NO_NODE))
+            tickets = _tickets(self._tokens, self._relay_run, relay_node) if peer.is_secure else []
+            connection, invitation = self._new_connection(
                 node, relay_node, peer, self._max_bytes, tickets
             )
             with self._changed:
@@ -140,21 +140,21 @@ class OrderConnections:
         connection = self._current.get(node)
         return "it is not invited" if connection is None else connection.problem
 
-    def signs(self, node: int) -> tuple[float, bool]:
+    def liveness(self, node: int) -> tuple[float, bool]:
         """Return when an invited node was last heard, and whether its port refuses connections."""
         connection = self._current[node]
-        return connection.last_seen_at, self._ways.is_refused(connection.peer)
+        return connection.last_seen_at, self._factory.is_refused(connection.peer)
 
     @property
     def lacks_relay(self) -> bool:
         """True if the run has relays and none of them answers."""
-        return self._ways.lacks_relay
+        return self._factory.lacks_relay
 
-    def tell(self, node: int, notice: bytes) -> None:
+    def notify(self, node: int, notice: bytes) -> None:
         """Send a notice to the client while it works on the latest order."""
         with self._changed:
             if connection := self._current.get(node):
-                connection.tell(notice)
+                connection.notify(notice)
 
     def dismiss(self, node: int) -> None:
         """Tell the client that nobody waits for its work on the orders so far."""
@@ -189,7 +189,7 @@ class OrderConnections:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _new_line(
+    def _new_connection(
         self,
         node: int,
         relay_node: int,
@@ -207,22 +207,22 @@ class OrderConnections:
             tickets=tuple(ticket.encode() for ticket in tickets),
         )
         connection = OrderConnection(
-            node, relay_node, peer, invitation, key, self._silence_s, self._add
+            node, relay_node, peer, invitation, key, self._silence_s, self._queue_event
         )
         return connection, invitation.encode()
 
     def _send_stripe(self, node: int, main: OrderConnection, stripe: Pieces) -> bytes:
         """Queue a stripe on a new connection whose events are dropped; return its invitation."""
         # No tickets: the main connection's relay number reaches all inboxes of the peer.
-        connection, invitation = self._new_line(
-            node, main.seat, main.peer, sum(map(len, stripe)), ()
+        connection, invitation = self._new_connection(
+            node, main.relay_node, main.peer, sum(map(len, stripe)), ()
         )
         connection.send(stripe)
         self._stripes[connection] = node
         self._unfinished.add(connection)
         return invitation
 
-    def _add(self, connection: OrderConnection, event: Event) -> None:
+    def _queue_event(self, connection: OrderConnection, event: Event) -> None:
         with self._changed:
             if self._current.get(event.node) is connection:
                 self._events.append((connection, event))
@@ -238,7 +238,7 @@ class OrderConnections:
 
     async def _run(self, connection: OrderConnection) -> None:
         with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
-            await connection.run(self._ways)
+            await connection.run(self._factory)
             self._running.discard(connection)
             with self._changed:
                 self._unfinished.discard(connection)
@@ -248,7 +248,7 @@ class OrderConnections:
     async def _disconnect(self) -> None:
         await self._tasks.cancel()
         self._running.clear()
-        await self._ways.close()
+        await self._factory.close()
 
 
 def _tickets(tokens: Mapping[str, Token], run: str, relay_node: int) -> list[Ticket]:

@@ -82,23 +82,23 @@ class OrderInbox:
         self._error: PeerError | None = None  # raised after the last order
         self._is_open: bool = False
         self._is_called = False
-        self._heard_at = time.monotonic()
+        self._last_seen_at = time.monotonic()
         self.is_hung_up = False
         self._dismissed = 0
-        self._notes: deque[StreamMessage] = deque(maxlen=_MAX_NOTICES)
+        self._notices: deque[StreamMessage] = deque(maxlen=_MAX_NOTICES)
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
         # The rest belongs to the loop.
         self._id = secrets.token_bytes(16)
         self._visits = 0
         self._channel: Any = None
         self._tasks = Tasks()
-        self._loop = ForkSafeLoop(self._leave, partial(self._sit_down, return_s), 2 * CLOSE_S)
+        self._loop = ForkSafeLoop(self._leave, partial(self._connect, return_s), 2 * CLOSE_S)
         try:
             with self._loop.in_use() as thread, self._changed:
-                thread.loop.call_soon_threadsafe(self._sit_down, timeout_s)
+                thread.loop.call_soon_threadsafe(self._connect, timeout_s)
                 self._changed.wait_for(lambda: self._is_open or self._error)
                 if not self._is_open:
-                    self._next_parcel(0.0)  # raises the error
+                    self._next_message(0.0)  # raises the error
         except BaseException:
             self._loop.close(partial(self._leave, for_good=True))
             raise
@@ -109,12 +109,12 @@ class OrderInbox:
         """Seconds since the ServerApp was last heard, or else since the inbox was opened."""
         striped = self._striped
         inboxes = [self, *striped.inboxes] if striped else [self]
-        return time.monotonic() - max(inbox._heard_at for inbox in inboxes)
+        return time.monotonic() - max(inbox._last_seen_at for inbox in inboxes)
 
     def notices(self, number: int) -> list[bytes]:
         """Return the ServerApp's notices about order ``number``, oldest first."""
         with self._changed:
-            return [notice.data for notice in self._notes if notice.number == number]
+            return [notice.data for notice in self._notices if notice.number == number]
 
     def is_dismissed(self, number: int) -> bool:
         """Return whether the ServerApp has stopped waiting for the final report on an order."""
@@ -137,7 +137,7 @@ class OrderInbox:
         Raises ``LeaseEnded`` after the last order, and ``PeerUnreachable`` if the peer is gone.
         """
         if self._striped is None:
-            order = self._next_parcel(timeout_s)
+            order = self._next_message(timeout_s)
             if order is None:
                 return None
             if order.content != Content.STRIPED:
@@ -145,7 +145,7 @@ class OrderInbox:
             self._striped = _StripedOrder(order, self._local, self._return_s)
         assembled = self._striped.take(timeout_s)
         if assembled is not None:
-            self._heard_at = time.monotonic()
+            self._last_seen_at = time.monotonic()
             self._striped = None
         return assembled
 
@@ -171,7 +171,7 @@ class OrderInbox:
                 if not self._error:
                     stream.put(StreamMessage(Content.END))
                 while self._is_called and not (stream.is_delivered or self._error):
-                    has_progressed = partial(self._has_moved, stream.acknowledged)
+                    has_progressed = partial(self._has_progressed, stream.acknowledged)
                     if not self._changed.wait_for(has_progressed, timeout_s):
                         break
                 return is_complete or stream.is_delivered
@@ -187,7 +187,7 @@ class OrderInbox:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    def _next_parcel(self, timeout_s: float | None) -> StreamMessage | None:
+    def _next_message(self, timeout_s: float | None) -> StreamMessage | None:
         with self._changed:
             self._changed.wait_for(lambda: self._orders or self._error, timeout_s)
             if self._orders:
@@ -198,7 +198,7 @@ class OrderInbox:
                 raise self._error
             return None
 
-    def _has_moved(self, acknowledged: int) -> bool:
+    def _has_progressed(self, acknowledged: int) -> bool:
         return self._stream.acknowledged > acknowledged or self._error is not None
 
     def _fail(self, error: PeerError) -> None:
@@ -206,11 +206,11 @@ class OrderInbox:
             self._error = self._error or error
             self._changed.notify_all()
 
-    def _sit_down(self, within_s: float) -> None:
+    def _connect(self, within_s: float) -> None:
         self._channel = open_channel(self._local)
-        self._tasks.start(self._stay(within_s))
+        self._tasks.start(self._stay_connected(within_s))
 
-    async def _stay(self, within_s: float) -> None:
+    async def _stay_connected(self, within_s: float) -> None:
         """Keep a call to the peer open, and reopen the inbox if the peer was restarted."""
         deadline = time.monotonic() + within_s
         with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
@@ -263,22 +263,22 @@ class OrderInbox:
             with self._changed:
                 self._is_open = True
                 if accepted:
-                    self._take(accepted.message)
+                    self._dispatch(accepted.message)
                 elif envelope.notice == pb.LEFT:
-                    self.is_hung_up |= time.monotonic() - self._heard_at < _HANG_UP_S
+                    self.is_hung_up |= time.monotonic() - self._last_seen_at < _HANG_UP_S
                 self._changed.notify_all()
 
-    def _take(self, message: StreamMessage | None) -> None:
+    def _dispatch(self, message: StreamMessage | None) -> None:
         self._is_called = True
         self.is_hung_up = False
-        self._heard_at = time.monotonic()
+        self._last_seen_at = time.monotonic()
         if message and message.content == Content.END:
             self._fail(LeaseEnded("the ServerApp has ended the lease"))
         elif message and message.content == Content.DISMISSAL:
             self._dismissed = message.number
             self._stream.release(message)
         elif message and message.content == Content.INTERIM:
-            self._notes.append(message)
+            self._notices.append(message)
             self._stream.release(message)
         elif message:
             self._orders.append(message)
@@ -327,7 +327,7 @@ class _StripedOrder:
             # Poll all stripes: if a proxy limits connections, the first may wait for the others.
             wait_s = min(_SWEEP_S, deadline - time.monotonic())
             for inbox in missing:
-                stripe = inbox._next_parcel(wait_s if inbox is missing[0] else 0.0)
+                stripe = inbox._next_message(wait_s if inbox is missing[0] else 0.0)
                 if stripe is not None:
                     self._stripes[inbox] = stripe.data
                     inbox.close(0.0)  # its peer tells the ServerApp

@@ -51,13 +51,13 @@ class _End:
         self._has_room = asyncio.Event()
         self.hung_up = asyncio.Event()
 
-    def tell(self, notice: pb.Notice) -> None:
+    def notify(self, notice: pb.Notice) -> None:
         """Send a notice after the frames that are queued, and after all other notices."""
         self._notices.pop(notice, None)
         self._notices[notice] = None
         self._has_work.set()
 
-    async def pass_on(self, envelope: pb.Envelope) -> None:
+    async def enqueue(self, envelope: pb.Envelope) -> None:
         """Queue a frame, once there is room."""
         while len(self._frames) >= QUEUED_FRAMES and not self.hung_up.is_set():
             self._has_room.clear()
@@ -79,9 +79,9 @@ class _End:
                     with suppress(TimeoutError):
                         async with asyncio.timeout(HEARTBEAT_S):
                             await self._has_work.wait()
-                await self._context.write(self._next())
+                await self._context.write(self._next_envelope())
 
-    def _next(self) -> pb.Envelope:
+    def _next_envelope(self) -> pb.Envelope:
         if self._frames:
             self._has_room.set()
             return self._frames.popleft()
@@ -107,10 +107,10 @@ class _Registration:
     def announce(self) -> None:
         """Notify the ServerApp that the client is gone, or both ends that they are joined."""
         if self.caller and self.outcome is not None:
-            self.caller.tell(self.outcome)
+            self.caller.notify(self.outcome)
         elif self.caller and self.client:
-            self.caller.tell(pb.JOINED)
-            self.client.tell(pb.JOINED)
+            self.caller.notify(pb.JOINED)
+            self.client.notify(pb.JOINED)
 
 
 class InboxRegistry(OrdersServicer, DesksServicer):
@@ -118,13 +118,13 @@ class InboxRegistry(OrdersServicer, DesksServicer):
 
     def __init__(self) -> None:
         self._inboxes: dict[bytes, _Registration] = {}
-        self._own = HostPort("127.0.0.1", 0)
+        self._peer_address = HostPort("127.0.0.1", 0)
         self._tasks = Tasks()
         self._is_closed = False
 
     def listens_at(self, address: HostPort) -> None:
         """Set the address of the peer's network server, to which tunnels lead."""
-        self._own = address
+        self._peer_address = address
 
     def certificates(self) -> set[str]:
         """Return the certificates of the ServerApps that may call. Thread-safe."""
@@ -143,7 +143,7 @@ class InboxRegistry(OrdersServicer, DesksServicer):
         async def read() -> None:
             async for envelope in requests:
                 if inbox.client:
-                    await inbox.client.pass_on(pb.Envelope(sealed=envelope.sealed))
+                    await inbox.client.enqueue(pb.Envelope(sealed=envelope.sealed))
 
         try:
             await race(read(), end.write(), end.hung_up.wait())
@@ -152,7 +152,7 @@ class InboxRegistry(OrdersServicer, DesksServicer):
             if inbox.caller is end:
                 inbox.caller = None
                 if inbox.client:
-                    inbox.client.tell(pb.LEFT)
+                    inbox.client.notify(pb.LEFT)
 
     async def Sit(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
         """Serve a client's inbox. If the call ends without a ``Leave``, the client has crashed."""
@@ -163,13 +163,13 @@ class InboxRegistry(OrdersServicer, DesksServicer):
         inbox.client = end = _End(context)
         if inbox.timer and visit.number > inbox.excused:
             inbox.timer.cancel()
-        end.tell(pb.HEARTBEAT)  # the inbox is open
+        end.notify(pb.HEARTBEAT)  # the inbox is open
         inbox.announce()
 
         async def read() -> None:
             async for envelope in requests:
                 if inbox.caller:
-                    await inbox.caller.pass_on(pb.Envelope(sealed=envelope.sealed))
+                    await inbox.caller.enqueue(pb.Envelope(sealed=envelope.sealed))
 
         try:
             await race(read(), end.write(), end.hung_up.wait())
@@ -233,7 +233,7 @@ class InboxRegistry(OrdersServicer, DesksServicer):
             name_of(visit.server)
         except ValueError as error:
             raise ValueError(f"the certificate of the ServerApp is not valid: {error}") from None
-        inbox = _Registration(visit.server, visit.client, Site(self._own))
+        inbox = _Registration(visit.server, visit.client, Site(self._peer_address))
         if visit.tickets:
             await inbox.site.join([Ticket.decode(ticket) for ticket in visit.tickets])
         self._inboxes[visit.desk] = inbox

@@ -166,15 +166,15 @@ class Stream:
         self._unacknowledged_bytes = 0
         self.acknowledged = 0  # the position of the first unacknowledged chunk
         self._cursor = 0  # the position to send next
-        self._owes_answer = False
+        self._owes_ack = False
         # Receiving.
         self._newest_serial = 0
         self._received = 0
-        self._told = 0  # the value of ``_received`` in the latest frame that was sent
+        self._last_ack = 0  # the value of ``_received`` in the latest frame that was sent
         self._missed = False
-        self._begun: FrameHeader | None = None  # of an incomplete message
-        self._pieces = BytesIO()  # unlike a bytearray, it becomes bytes without a copy
-        self._waiting = 0
+        self._first_header: FrameHeader | None = None  # of an incomplete message
+        self._buffer = BytesIO()  # unlike a bytearray, it becomes bytes without a copy
+        self._num_waiting = 0
         self._waiting_bytes = 0
 
     @property
@@ -206,7 +206,7 @@ class Stream:
         """Retransmit all unacknowledged chunks, since frames may have been lost."""
         with self._lock:
             self._cursor = self.acknowledged
-            self._owes_answer = True
+            self._owes_ack = True
         self._wake_writer()
 
     def next_frame(self, is_due: bool = False) -> bytes | None:
@@ -217,15 +217,15 @@ class Stream:
             if position < self.acknowledged + len(self._unacknowledged):
                 chunk = self._unacknowledged[position - self.acknowledged]
                 self._cursor += 1
-            elif not (is_due or self._owes_answer):
+            elif not (is_due or self._owes_ack):
                 return None
             self._serial += 1
             chunk_fields = chunk.content, chunk.number, chunk.size
             header = FrameHeader(
                 self._serial, self._received, position, self._missed, *chunk_fields
             )
-            self._told = self._received
-            self._owes_answer = self._missed = False
+            self._last_ack = self._received
+            self._owes_ack = self._missed = False
         return self._outward.close(header, b"".join(chunk.pieces))
 
     def accept(self, frame: bytes) -> AcceptedFrame | None:
@@ -243,10 +243,10 @@ class Stream:
                 return None
             self._newest_serial = header.serial
             old_counts = self._received, self.acknowledged
-            self._note_answer(header)
-            message = self._take(header, chunk)
+            self._process_ack(header)
+            message = self._add_chunk(header, chunk)
             is_progress = old_counts != (self._received, self.acknowledged)
-            has_work = self._owes_answer or header.missed
+            has_work = self._owes_ack or header.missed
         if has_work:
             self._wake_writer()
         return AcceptedFrame(message, is_progress)
@@ -254,7 +254,7 @@ class Stream:
     def release(self, message: StreamMessage) -> None:
         """Mark a received message as consumed, which makes room for further messages."""
         with self._lock:
-            self._waiting -= 1
+            self._num_waiting -= 1
             self._waiting_bytes -= len(message.data)
 
     async def write_to(self, call: Any) -> None:
@@ -279,7 +279,7 @@ class Stream:
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(has_work.set)
 
-    def _note_answer(self, header: FrameHeader) -> None:
+    def _process_ack(self, header: FrameHeader) -> None:
         """Drop the acknowledged chunks, and rewind if the other end has missed a chunk."""
         num_new = header.received - self.acknowledged
         if not 0 <= num_new <= len(self._unacknowledged):
@@ -290,35 +290,35 @@ class Stream:
         if header.missed or self._cursor < header.received:
             self._cursor = header.received
 
-    def _take(self, header: FrameHeader, chunk: bytes) -> StreamMessage | None:
+    def _add_chunk(self, header: FrameHeader, chunk: bytes) -> StreamMessage | None:
         """Add a chunk if it is the next one, and return the message that it completes."""
         if header.position > self._received:
             self._missed = True
         if header.position != self._received or header.content == Content.NOTHING:
             return None
-        if self._begun is None:
+        if self._first_header is None:
             if header.content > self._max_content or header.size > self._max_bytes:
                 raise WireError(
                     f"it sent a message of kind {header.content} with {header.size} bytes, and the "
                     f"limit is {self._max_bytes}"
                 )
-            if self._waiting >= MAX_WAITING or self._waiting_bytes > self._max_bytes:
+            if self._num_waiting >= MAX_WAITING or self._waiting_bytes > self._max_bytes:
                 return None  # the next frame reveals a gap, so this chunk is retransmitted
-            self._begun = header
-        first = self._begun
-        remaining = first.size - self._pieces.tell()
+            self._first_header = header
+        first = self._first_header
+        remaining = first.size - self._buffer.tell()
         if len(chunk) > remaining or (remaining and not chunk):
             raise WireError(f"it sent a chunk of {len(chunk)} bytes where {remaining} were left")
         self._received += 1
         self._missed = False
-        if first.content == Content.END or self._received - self._told >= _ACKNOWLEDGE_AFTER:
-            self._owes_answer = True
-        self._pieces.write(chunk)
+        if first.content == Content.END or self._received - self._last_ack >= _ACKNOWLEDGE_AFTER:
+            self._owes_ack = True
+        self._buffer.write(chunk)
         if len(chunk) < remaining:
             return None
-        message = StreamMessage(Content(first.content), first.number, self._pieces.getvalue())
-        self._begun = None
-        self._pieces = BytesIO()
-        self._waiting += 1
+        message = StreamMessage(Content(first.content), first.number, self._buffer.getvalue())
+        self._first_header = None
+        self._buffer = BytesIO()
+        self._num_waiting += 1
         self._waiting_bytes += first.size
         return message

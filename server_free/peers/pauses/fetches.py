@@ -47,7 +47,7 @@ Routers, relays and TCP itself restore the connections at different times.
 
 
 class PausingFetches:
-    """One client's fetches and probes. Only :meth:`tell_caller` runs outside the event loop."""
+    """One client's fetches and probes. Only :meth:`notify_caller` runs outside the event loop."""
 
     def __init__(
         self, pausing: Pausing, local_peer: LocalPeer, peers: NodePeers, shared: FetchState
@@ -55,11 +55,11 @@ class PausingFetches:
         self._pause: PauseState | None = None
         self._on_pause = pausing.on_pause
         self._is_hung_up = pausing.is_hung_up
-        self._is_told = False
+        self._is_pause_reported = False
         self._given_up: frozenset[int] = frozenset()  # only tell_caller replaces it
         # Nodes that were given up keep their vote: they may be part of a majority that trains on.
         self._voters = pausing.voters
-        self._own = local_peer
+        self._local_peer = local_peer
         self._peers = peers
         self._context = shared.context
         self._missing = shared.missing
@@ -67,7 +67,7 @@ class PausingFetches:
         self._counting = asyncio.Lock()
         self._count = Headcount(frozenset())  # the latest one after a silence
         self._counted_at = 0.0  # when it ended
-        self._was_prompt = False
+        self._was_count_quick = False
         # The nodes that the latest headcount polled; empty if it let the client go on.
         self._asked_in_vain: frozenset[int] = frozenset()
         self._stalled: set[ModelId] = set()
@@ -112,7 +112,7 @@ class PausingFetches:
                     return answer
                 if time.monotonic() < self._stalled_at + RETURN_S:
                     self._missing.excuse(id.node, started_at)
-                elif may_retry and (id.node in count.reachable or not self._was_prompt):
+                elif may_retry and (id.node in count.reachable or not self._was_count_quick):
                     may_retry = False  # an outage seems to have just ended, so retry once
                 else:
                     return answer
@@ -170,12 +170,12 @@ class PausingFetches:
             )
             return is_cut_off(self._voters, self._count, failed)
 
-    def tell_caller(self) -> frozenset[int]:
+    def notify_caller(self) -> frozenset[int]:
         """Call :attr:`.Pausing.on_pause` if due, and return the nodes that it newly gives up."""
         pause = self._pause
-        if pause is None and not self._is_told:
+        if pause is None and not self._is_pause_reported:
             return frozenset()
-        self._is_told = pause is not None
+        self._is_pause_reported = pause is not None
         new = frozenset(self._on_pause(pause)) - self._given_up
         self._given_up |= new
         return new
@@ -193,7 +193,7 @@ class PausingFetches:
             self._count = await self._counter.count(voters | {holder}, limit_s, is_enough)
             self._asked_in_vain = frozenset() if is_enough(self._count) else voters | {holder}
             self._counted_at = time.monotonic()
-            self._was_prompt = self._counted_at - started_at < limit_s / 2
+            self._was_count_quick = self._counted_at - started_at < limit_s / 2
             return self._count
 
     async def _check_in_step(self, id: ModelId, limit_s: float) -> None:
@@ -234,20 +234,20 @@ class PausingFetches:
             )
         self._peers.routes.test_again(id.node)
         self._stalled.add(id)
-        self._update()
+        self._update_pause()
         # Notify the peer each time, since it forgets the pause in a restart.
-        self._own.notify(lambda peer: peer.set_paused(self._pause is not None))
+        self._local_peer.notify(lambda peer: peer.set_paused(self._pause is not None))
 
     def _resume(self, id: ModelId) -> None:
         """Record that a fetch no longer waits for a connection."""
         if id not in self._stalled:
             return
         self._stalled.remove(id)
-        self._update()
+        self._update_pause()
         if self._pause is None:
-            self._own.notify(lambda peer: peer.set_paused(self._pause is not None))
+            self._local_peer.notify(lambda peer: peer.set_paused(self._pause is not None))
 
-    def _update(self) -> None:
+    def _update_pause(self) -> None:
         if not self._stalled:
             self._pause = None
             return

@@ -139,7 +139,7 @@ class HeadCounter:
         async with self.peers.channel(target).use_until_replaced(limit_s) as connection:
             request = probe_request(self.context, node)
             reply: pb.ProbeReply = await PeerStub(connection.channel).Probe(request)
-            connection.hear()
+            connection.mark_alive()
             return reply
 
     async def _diagnose(self, target: Target, limit_s: float) -> str:

@@ -64,7 +64,7 @@ def main() -> None:
     allow_more_files()
     _delete_abandoned(folder.parent)
     store, models_folder = Store(folder / "store"), default_models_folder(folder.name)
-    host = PeerHost(_listen(folder), store=store, save_models=models_folder, own_key=True)
+    host = PeerHost(_listen_address(folder), store=store, save_models=models_folder, own_key=True)
     with without_repeats(), host:
         write_atomic(folder / PORT, [host.address.rpartition(":")[2].encode()])
         write_atomic(folder / READY, [f"{stamp()} {host.local_address}".encode()])
@@ -106,7 +106,7 @@ def _unused_s(path: Path) -> float:
     return time.time() - path.stat().st_mtime
 
 
-def _listen(folder: Path) -> str:
+def _listen_address(folder: Path) -> str:
     """Return the previous peer's address, which a run may know, or port 0 if it is unusable."""
     with suppress(OSError, ValueError, OverflowError, PeerError):
         address = HostPort("127.0.0.1", int((folder / PORT).read_text("utf-8")))

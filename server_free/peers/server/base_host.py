@@ -31,9 +31,9 @@ class BaseHost:
 
     def put_initial(self, training: str, model: Model) -> None:
         """Store ``model`` as the initial arrays of a registered training."""
-        self.mailbox.put(training, INITIAL, self._stored(model))
+        self.mailbox.put(training, INITIAL, self._to_buffer(model))
 
-    def _stored(self, model: Model) -> ModelBuffer:
+    def _to_buffer(self, model: Model) -> ModelBuffer:
         """Return ``model`` in the form in which this host stores and serves it."""
         return encode(model)
 

@@ -41,7 +41,7 @@ class Served:
     chain: bytes
     roots: bytes
     certificate: str = ""
-    ends: float = 0.0
+    expires_at: float = 0.0
     authority: str = ""
 
 
@@ -108,7 +108,7 @@ class ServerCredentials:
                 if not is_checked:  # checking again would log the warnings twice
                     check_files(files, self._address)
                 expires_at = valid_until(files).timestamp()
-                served = Served(*content, ends=expires_at, authority=authority_of(files))
+                served = Served(*content, expires_at=expires_at, authority=authority_of(files))
             if read_files(files) == content:
                 return served
         except OSError as error:

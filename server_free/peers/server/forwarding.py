@@ -52,21 +52,21 @@ class RelayService(RelayServicer):
     def __init__(self, network: NetworkService, tls: ServerCredentials | None) -> None:
         self._network, self._tls = network, tls
         self._channels: dict[tuple[Target, Served | None], RedialingChannel] = {}
-        self._relayed = 0
+        self._num_relaying = 0
 
     async def Fetch(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> None:
         """Forward the answer of the holder's peer, frame by frame."""
         with self._network.monitor.watch(request) as event:
             relayed = _RelayedFetch(self._network, request, context)
             await relayed.wait_until_allowed()
-            if self._relayed >= MAX_RELAYED:
+            if self._num_relaying >= MAX_RELAYED:
                 reason = f"this peer already forwards {MAX_RELAYED} models"
                 raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
-            self._relayed += 1
+            self._num_relaying += 1
             try:
                 event.nbytes = await relayed.forward(self._channel)
             finally:
-                self._relayed -= 1
+                self._num_relaying -= 1
             event.outcome = "relayed"
 
     def _channel(self, target: Target) -> RedialingChannel:
@@ -88,7 +88,7 @@ class RelayService(RelayServicer):
 class _RelayedFetch(Admission):
     """One request for another peer's model, which this peer authorizes and then forwards."""
 
-    _waiting: asyncio.Timeout | None = None  # set while waiting for a heartbeat
+    _heartbeat_timer: asyncio.Timeout | None = None  # set while waiting for a heartbeat
 
     async def wait_until_allowed(self) -> None:
         """Send heartbeats until the run and the reader-holder pair are registered here."""
@@ -96,7 +96,7 @@ class _RelayedFetch(Admission):
             raise Refusal(
                 grpc.StatusCode.INVALID_ARGUMENT, "the request does not name the node that forwards"
             )
-        with self._changes() as changed:
+        with self._watch_changes() as changed:
             if not self._is_admitted():
                 await self._wait_for_registration(changed)
 
@@ -141,14 +141,14 @@ class _RelayedFetch(Admission):
                 async with asyncio.timeout(READ_TIMEOUT_S) as timer:
                     # Only a wait for a heartbeat may be interrupted, since a transfer may be merely
                     # slow. If the transfer is stuck, its reader retries.
-                    self._waiting = None if is_transfer else timer
+                    self._heartbeat_timer = None if is_transfer else timer
                     try:
                         frame = await call.read()
                     finally:
-                        self._waiting = None
+                        self._heartbeat_timer = None
                 if frame is grpc.aio.EOF:
                     return nbytes
-                channel.hear()
+                channel.mark_alive()
                 is_transfer = is_transfer or not _is_heartbeat(frame)
                 await self.write_to_member(frame)
                 nbytes += len(frame)
@@ -157,8 +157,8 @@ class _RelayedFetch(Admission):
 
     def _interrupt(self) -> None:
         """Stop waiting for a heartbeat, because the channel was replaced."""
-        if self._waiting is not None:
-            expire(self._waiting)
+        if self._heartbeat_timer is not None:
+            expire(self._heartbeat_timer)
 
     def _check_token(self, key: bytes) -> None:
         """Check that the reader has the key of the run.

@@ -147,22 +147,22 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         # parse outside the handler, where no error could be caught.
         streaming_flags = (handler.request_streaming, handler.response_streaming)
         kind = "_".join("stream" if streaming else "unary" for streaming in streaming_flags)
-        guarded = self._guarded(getattr(handler, kind), handler, details.method)
+        guarded = self._guard(getattr(handler, kind), handler, details.method)
         responses = "stream" if handler.response_streaming else "unary"
         make_handler = getattr(grpc, f"stream_{responses}_rpc_method_handler")
         wrapped = make_handler(guarded, response_serializer=handler.response_serializer)
         self._handlers[details.method] = wrapped
         return wrapped
 
-    def _guarded(self, behaviour: Behaviour, handler: Any, method: str) -> Behaviour:
+    def _guard(self, behaviour: Behaviour, handler: Any, method: str) -> Behaviour:
         parse = handler.request_deserializer or bytes
 
         # Do not use gRPC's message iterator: leaving it unfinished costs an asyncio task.
         async def guarded(_: AsyncIterator[bytes], context: Any) -> Any:
             try:
                 if handler.request_streaming:
-                    return await behaviour(self._all(context, parse), context)
-                return await behaviour(parse(await self._first(context)), context)
+                    return await behaviour(self._read_all(context, parse), context)
+                return await behaviour(parse(await self._read_first(context)), context)
             except (asyncio.CancelledError, grpc.aio.AbortError):  # the normal ways to end a call
                 raise
             except Refusal as refusal:
@@ -180,28 +180,28 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
         return guarded
 
-    async def _all(self, context: Any, parse: Any) -> AsyncIterator[Any]:
+    async def _read_all(self, context: Any, parse: Any) -> AsyncIterator[Any]:
         """Yield the parsed messages of a stream."""
         if self._message_timeout_s is not None:
-            yield parse(await self._first(context))
+            yield parse(await self._read_first(context))
         while (message := await context.read()) is not grpc.aio.EOF:
             yield parse(message)
             del message  # or a persistent stream would keep a model in memory until the next one
 
-    async def _first(self, context: Any) -> bytes:
+    async def _read_first(self, context: Any) -> bytes:
         """Return the first message of a request."""
         if self._message_timeout_s is None:
-            return await _next(context)
+            return await _read_next(context)
         try:
             async with self._silent.at_most(self._message_timeout_s):
-                return await _next(context)
+                return await _read_next(context)
         except TimeoutError:
             # Not INVALID_ARGUMENT: an honest client on a bad connection may try again.
             reason = "the message of the request did not arrive in time"
             raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason) from None
 
 
-async def _next(context: Any) -> bytes:
+async def _read_next(context: Any) -> bytes:
     message: bytes = await context.read()
     if message is grpc.aio.EOF:
         raise WireError("the request ended without a message")

@@ -61,11 +61,11 @@ class FetchEvent:
     reason: str = ""
     waited_s: float | None = None
     nbytes: int = 0
-    _began: float = field(default_factory=time.monotonic)
+    _started_at: float = field(default_factory=time.monotonic)
 
     def settle(self, answer: Ready | NotComing) -> None:
         """Record that the answer is known. A model only counts as served once it has been sent."""
-        self.waited_s = time.monotonic() - self._began
+        self.waited_s = time.monotonic() - self._started_at
         if isinstance(answer, NotComing):
             self.outcome, self.reason = answer.kind, answer.reason
 
@@ -148,8 +148,8 @@ class PeerMetrics:
             ) from None
         registry = self.registry = CollectorRegistry()
         counter = partial(Counter, registry=registry)
-        self._out = counter(f"{PREFIX}sent_bytes", "Bytes of models sent to other peers.")
-        self._in = counter(
+        self._sent_bytes = counter(f"{PREFIX}sent_bytes", "Bytes of models sent to other peers.")
+        self._published_bytes = counter(
             f"{PREFIX}published_bytes", "Bytes of models published by local clients."
         )
         fetches = counter(f"{PREFIX}fetches", "Requests by outcome.", ["outcome"])
@@ -173,13 +173,13 @@ class PeerMetrics:
         """Count the outcome of a request."""
         self._waiting.dec()
         self._fetches[event.outcome].inc()
-        self._out.inc(event.nbytes)
+        self._sent_bytes.inc(event.nbytes)
         if event.waited_s is not None:
             self._waits.observe(event.waited_s)
 
     def published(self, nbytes: int) -> None:
         """Count a published model."""
-        self._in.inc(nbytes)
+        self._published_bytes.inc(nbytes)
 
     # ----- the HTTP server
 

@@ -167,14 +167,14 @@ class PeerMemory:
         fit. With ``is_optional``, no other training loses models that it needs for a resume.
         """
         with self._lock:
-            reservation = self.hold(training, nbytes, round, is_optional=is_optional)
+            reservation = self.allocate(training, nbytes, round, is_optional=is_optional)
         try:
             yield reservation
         finally:
             with self._lock:
                 self.release(reservation)
 
-    def hold(
+    def allocate(
         self, training: str, nbytes: int, round: int, *, is_optional: bool = False
     ) -> Reservation:
         """Make room for ``nbytes`` and reserve them; the caller must :meth:`release` them."""
@@ -217,7 +217,7 @@ class PeerMemory:
             return
         for name, state in self._states.items():
             incoming = round if name == training else 0
-            self._disk.remove(name, state.drop_read(incoming, low_memory=True))
+            self._disk.remove(name, state.drop_unneeded(incoming, low_memory=True))
         # A run that has just finished may still evaluate its models, so it is evicted last.
         idle_since = time.monotonic() - IDLE_S
         evictable = [

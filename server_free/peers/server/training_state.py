@@ -101,13 +101,13 @@ class _Node:
     failed_reader: FailedClient | None = None  # if its latest client only read, and failed
     waiting: set[int] = field(default_factory=set)  # attachments whose clients wait for models
     paused: set[int] = field(default_factory=set)  # attachments whose clients have lost connections
-    last_heard: float = 0.0  # monotonic time of the last call by one of its clients
+    last_seen_at: float = 0.0  # monotonic time of the last call by one of its clients
 
     def state(self, known_missing: Mapping[int, str]) -> NotReady:
         """Return the status for the heartbeats of a reader that waits for this node."""
         started = bool(self.attachments)
         waiting = started and self.waiting >= self.attachments.keys()
-        working_s = time.monotonic() - self.last_heard if started and not waiting else 0.0
+        working_s = time.monotonic() - self.last_seen_at if started and not waiting else 0.0
         paused = bool(self.paused)
         return NotReady(started, self.newest, known_missing, waiting, working_s, paused=paused)
 
@@ -189,9 +189,9 @@ class TrainingState:
     _rounds: dict[int, dict[ModelId, _Entry]] = field(default_factory=dict)
     _pinned: dict[ModelId, _Entry] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
-    _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
+    _requested: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
     # Node -> the round of the all-reduce part that it last published or requested here.
-    _in_parts: dict[int, int] = field(default_factory=dict)
+    _part_rounds: dict[int, int] = field(default_factory=dict)
     _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
     _retries_until: float = 0.0  # monotonic time before which no retry window closes
 
@@ -220,7 +220,7 @@ class TrainingState:
         for round, entries in self._rounds.items():
             for entry in entries.values() if round > resumed else ():
                 entry.keep = True  # any reader may have died before it was done with the model
-        for entry in self._all():
+        for entry in self._all_entries():
             entry.of_this_run = False
             entry.readers.clear()
             entry.retry_until.clear()
@@ -231,8 +231,8 @@ class TrainingState:
             node.attachments.clear()
             node.waiting.clear()
             node.paused.clear()
-        self._asked.clear()
-        self._in_parts.clear()
+        self._requested.clear()
+        self._part_rounds.clear()
         self._only_reading.clear()
         self.missing = MissingReports()
         self.passed_over.clear()
@@ -264,7 +264,7 @@ class TrainingState:
             self._only_reading[attachment] = node
             return False
         state.attachments[attachment] = last
-        state.last_heard = time.monotonic()
+        state.last_seen_at = time.monotonic()
         state.segment = segment
         state.first = max(state.first, first)
         state.gone = None
@@ -277,7 +277,7 @@ class TrainingState:
         self.drop(lambda id: id.kind == Kind.INITIAL_PART)
         # Readers of segments before the last two have moved on or are dead. Without this, a dead
         # reader that nobody has reported would keep models here forever.
-        for entry in self._all():
+        for entry in self._all_entries():
             if entry.segment_no <= self.segment_no - KEPT_SEGMENTS:
                 entry.readers.clear()
                 entry.keep = False
@@ -307,7 +307,7 @@ class TrainingState:
         """
         state = self._nodes[node]
         if not for_network:
-            state.last_heard = time.monotonic()
+            state.last_seen_at = time.monotonic()
             state.waiting.discard(attachment)
             if waiting and attachment in state.attachments:
                 state.waiting.add(attachment)
@@ -328,7 +328,7 @@ class TrainingState:
         entry = self._find(id)
         return entry.model.nbytes if entry else 0
 
-    def is_news(self, id: ModelId, model: ModelBuffer) -> bool:
+    def is_new(self, id: ModelId, model: ModelBuffer) -> bool:
         """Return False if this exact model is already here, as after a repeated publication.
 
         Raises ``PeerError`` if this run has published ``id`` with other content. Some readers may
@@ -353,7 +353,7 @@ class TrainingState:
 
         ``segment_no`` is the segment for which it is kept, by default the current one.
         """
-        if not self.is_news(id, model):
+        if not self.is_new(id, model):
             return
         self.nbytes += model.nbytes - self.size(id)
         segment_no = self.segment_no if segment_no is None else segment_no
@@ -362,14 +362,14 @@ class TrainingState:
         pending_readers = set(() if keep else readers)
         self._rounds.setdefault(id.round, {})[id] = _Entry(model, pending_readers, segment_no, keep)
         node = self._nodes[id.node]
-        node.newest, node.last_heard = max(node.newest, id.round), time.monotonic()
+        node.newest, node.last_seen_at = max(node.newest, id.round), time.monotonic()
         self.missing.mark_reachable([id.node])
         self.announce(id)
 
     def announce(self, id: ModelId) -> None:
         """Record that a node has begun to publish ``id``, so that it needs no earlier parts."""
         if id.kind == Kind.PART:
-            self._in_parts[id.node] = id.round
+            self._part_rounds[id.node] = id.round
 
     def peek(
         self, id: ModelId, reader: int, segment: str, oldest: int = 0, first: int = 0
@@ -387,9 +387,9 @@ class TrainingState:
         reader's segment.
         """
         # A reader that asks for a round no longer needs older ones: see drop_unneeded.
-        self._asked[reader] = max(self._asked.get(reader, 0), id.round)
+        self._requested[reader] = max(self._requested.get(reader, 0), id.round)
         if id.kind == Kind.PART:
-            self._in_parts[reader] = id.round
+            self._part_rounds[reader] = id.round
         state = self._nodes.get(id.node) or _Node()
         if id.kind == Kind.INVENTORY:
             return Ready(encode(to_inventory(self.ids(), id.node)), state.state({}))
@@ -452,7 +452,7 @@ class TrainingState:
         # On a shared peer, faster nodes' rounds would evict the models before their own node has
         # read them.
         is_shared = any(state.newest for other, state in self._nodes.items() if other != node)
-        obsolete = {id for id in self.ids() if self._is_between(id, round)}
+        obsolete = {id for id in self.ids() if self._is_obsolete(id, round)}
         for id, entry in self._rounds.get(round, {}).items():
             # If the strategy discards the next round, the nodes again need the models to which the
             # ServerApp's orders refer.
@@ -462,7 +462,7 @@ class TrainingState:
                 entry.readers = set(readers) - {node}
         return self.drop(lambda id: id.node == node and id.round <= round and id in obsolete)
 
-    def _is_between(self, id: ModelId, last: int) -> bool:
+    def _is_obsolete(self, id: ModelId, last: int) -> bool:
         """Return whether a model has served its purpose when the segment after ``last`` begins."""
         is_kept = self._rounds[id.round][id].keep
         if id.kind in (Kind.MIXED, Kind.MEAN):
@@ -511,7 +511,7 @@ class TrainingState:
         self._rounds[id.round][id] = tombstone
         self.nbytes += tombstone.model.nbytes - entry.model.nbytes
 
-    def drop_read(self, incoming: int = 0, *, low_memory: bool = False) -> list[ModelId]:
+    def drop_unneeded(self, incoming: int = 0, *, low_memory: bool = False) -> list[ModelId]:
         """Drop the models that no reader needs, except in the newest two rounds; return their ids.
 
         Parts and their averages are dropped as soon as all nodes have reached the next round.
@@ -521,7 +521,7 @@ class TrainingState:
         is about to be stored; it counts as one of the newest two rounds.
         """
         has_only_newest = 0 in self._rounds and len(self._rounds) <= 1 + KEPT_ROUNDS
-        if has_only_newest and not (low_memory or incoming or self._in_parts):
+        if has_only_newest and not (low_memory or incoming or self._part_rounds):
             return []  # the fast path, which most reads and publications take
         # A sum does not begin a round here: it may arrive before other nodes finish the last round.
         begun = {
@@ -536,7 +536,7 @@ class TrainingState:
         old_rounds += [t for t in older if all(id.kind == Kind.MASKED for id in self._rounds[t])]
         # A node may need any part of a round until it publishes or requests a part of the next
         # round. The parts' average is stored under that next round.
-        finished = min(self._in_parts.values(), default=0)
+        finished = min(self._part_rounds.values(), default=0)
         # In a tree, nodes that have never fetched from here may need the parts too; see free.
         if any(id.kind == Kind.NEXT_STEP for id in self._rounds.get(finished, ())):
             finished -= 1
@@ -554,11 +554,11 @@ class TrainingState:
                 if entry.keep or (round in early_rounds and round > last_unneeded.get(id.kind, 0)):
                     continue
                 # A reader that has asked for a later round has gone on without this model.
-                readers = (r for r in entry.readers if self._asked.get(r, 0) <= round)
+                readers = (r for r in entry.readers if self._requested.get(r, 0) <= round)
                 if any(map(self.missing.may_still_read, readers)):
                     continue
                 may_retry = any(
-                    (until > now or extends_retries) and self._asked.get(reader, 0) <= round
+                    (until > now or extends_retries) and self._requested.get(reader, 0) <= round
                     for reader, until in entry.retry_until.items()
                     if reader != id.node  # its own client is on this machine, and has gone on
                 )
@@ -597,5 +597,5 @@ class TrainingState:
     def _find(self, id: ModelId) -> _Entry | None:
         return self._rounds.get(id.round, {}).get(id) or self._pinned.get(id)
 
-    def _all(self) -> list[_Entry]:
+    def _all_entries(self) -> list[_Entry]:
         return [entry for entries in self._rounds.values() for entry in entries.values()]

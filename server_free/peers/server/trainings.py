@@ -169,7 +169,7 @@ class Trainings:
             if all(id.kind in lasting_kinds or id == INITIAL for id in state.ids()):
                 dropped += state.drop(lambda id: id == INITIAL)
                 state.checkpoint = -1
-                self.disk.note(training, state)
+                self.disk.save_state(training, state)
         self.disk.remove(training, dropped)
         return_free_memory()
 

@@ -107,7 +107,7 @@ class Connection:
         """Let other sockets of this user have the same local port."""
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
-    def hear(self) -> None:
+    def mark_alive(self) -> None:
         """Record that bytes from this connection were forwarded."""
         self.last_seen_at = time.monotonic()
 
@@ -226,18 +226,18 @@ async def serve(
 
 
 async def forward(
-    first: Connection, second: Connection, idle_s: float = IDLE_S, ends_with_other: bool = False
+    first: Connection, second: Connection, idle_s: float = IDLE_S, ends_with_second: bool = False
 ) -> None:
     """Forward bytes both ways until both directions end, or are idle for ``idle_s`` seconds.
 
     With ``ends_with_second``, EOF from ``second`` alone ends the forwarding.
     """
-    first.hear()  # the time spent opening the connections is not idle time
+    first.mark_alive()  # the time spent opening the connections is not idle time
     both_ended = asyncio.Barrier(2)
 
     async def run(source: Connection, sink: Connection) -> None:
         await _Direction(source, sink).run()
-        if not (ends_with_other and source is second):
+        if not (ends_with_second and source is second):
             await both_ended.wait()
 
     async def wait_until_idle() -> None:
@@ -292,7 +292,7 @@ class _Direction:
                 if not size:
                     raise EOFError
                 batch_bytes += size
-                self._source.hear()
+                self._source.mark_alive()
         return batch_bytes
 
 

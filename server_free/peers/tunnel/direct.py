@@ -51,9 +51,9 @@ class DirectPath:
     _pause_s: float = 0.0
     _broke_at: float = -inf  # when a direct connection has stalled, or was reset
     _misled_at: float = -inf  # when the node was not found at the private address that it named
-    _found_at: str = ""  # the private host at which the node was last reached
+    _verified_host: str = ""  # the private host at which the node was last reached
     _num_attempts: int = 0
-    _reading: WeakSet[Connection] = field(default_factory=WeakSet)
+    _reader_connections: WeakSet[Connection] = field(default_factory=WeakSet)
 
     def is_worth_trying(self) -> bool:
         """Return whether another attempt may begin."""
@@ -74,7 +74,7 @@ class DirectPath:
         """
         now = time.monotonic()
         if is_reader:
-            self._note_stalls(now)
+            self._record_stalls(now)
         if not self.is_worth_trying():
             if is_reader:  # opening another tunnel is quicker than awaiting the holder's attempt
                 raise TunnelError("the pair takes the relay")
@@ -83,7 +83,7 @@ class DirectPath:
         # private address for a while, unless the node was last reached on that host.
         if (
             remote.local
-            and remote.local[0] != self._found_at
+            and remote.local[0] != self._verified_host
             and now < self._misled_at + REMEMBER_S
         ):
             remote = replace(remote, local=None)
@@ -100,35 +100,37 @@ class DirectPath:
             if direct:
                 reached = direct.other_address
                 if reached == remote.local:
-                    self._found_at = reached[0]
+                    self._verified_host = reached[0]
                 if now >= self._broke_at + REMEMBER_S:
                     self._pause_s /= 4
                 if is_reader:
-                    self._reading.add(direct)
+                    self._reader_connections.add(direct)
             return direct
         finally:  # hanging up in the middle must not earn a member further attempts
             self._num_attempts -= 1
             if reached is None:
-                self._note_failure()
+                self._back_off()
             if remote.local not in (None, reached):
                 self._misled_at = now
 
-    def note_end(self, remote: Connection, client: Connection) -> None:
+    def record_end(self, remote: Connection, client: Connection) -> None:
         """Count a reset of a reader's direct connection, unless the local ``client`` had left."""
-        if remote in self._reading and client.is_connected and not remote.is_connected:
+        if remote in self._reader_connections and client.is_connected and not remote.is_connected:
             self._broke_at = time.monotonic()
-            self._note_failure()
+            self._back_off()
 
-    def _note_stalls(self, now: float) -> None:
+    def _record_stalls(self, now: float) -> None:
         """Count stalled connections, once. The node itself is alive, since it has just answered."""
         cutoff = now - STALL_S
-        if stalled := {c for c in self._reading if c.is_connected and c.last_seen_at < cutoff}:
-            self._reading -= stalled
+        if stalled := {
+            c for c in self._reader_connections if c.is_connected and c.last_seen_at < cutoff
+        }:
+            self._reader_connections -= stalled
             if now < self._broke_at + REMEMBER_S:
-                self._note_failure()
+                self._back_off()
             self._broke_at = now
 
-    def _note_failure(self) -> None:
+    def _back_off(self) -> None:
         """Use the relay for a while. Failures within one pause count as one."""
         now = time.monotonic()
         if now >= self._retry_at:

@@ -30,7 +30,7 @@ class OpenPort:
     """Listens at ``listen`` for the peer at ``peer_address``. Use it from one event loop only."""
 
     def __init__(self, listen: HostPort, peer_address: HostPort, max_connections: int) -> None:
-        self._own = peer_address
+        self._peer_address = peer_address
         self._num_free = max_connections
         self._greeted: dict[bytes, Connection] = {}
         self._arrival = asyncio.Condition()
@@ -58,16 +58,16 @@ class OpenPort:
                 async with asyncio.timeout(FIRST_BYTES_S):
                     prefix = await connection.receive_exactly(GREETING_BYTES)
                 if prefix.startswith(_TLS_HANDSHAKE):
-                    await self._pass_on(connection, prefix)
+                    await self._forward_to_peer(connection, prefix)
                 elif prefix not in self._greeted:
                     await self._offer(connection, prefix)
         finally:
             self._num_free += 1
 
-    async def _pass_on(self, connection: Connection, prefix: bytes) -> None:
-        with closing(await Connection.open(self._own)) as local:
+    async def _forward_to_peer(self, connection: Connection, prefix: bytes) -> None:
+        with closing(await Connection.open(self._peer_address)) as local:
             await local.send(prefix)
-            await forward(connection, local, ends_with_other=True)  # so gRPC's time limits hold
+            await forward(connection, local, ends_with_second=True)  # so gRPC's time limits hold
 
     async def _offer(self, connection: Connection, greeting: bytes) -> None:
         self._greeted[greeting] = connection

@@ -98,7 +98,7 @@ class Site:
         self._open_port = open_port
         self._addresses = addresses
         loopback = "::1" if ":" in peer_address.host else "127.0.0.1"
-        self._own = (
+        self._peer_address = (
             HostPort(loopback, peer_address.port) if peer_address.is_wildcard else peer_address
         )
         self._runs: dict[str, _Run] = {}
@@ -113,7 +113,7 @@ class Site:
         name = tickets[0].run
         if name not in self._runs:
             addresses = partial(self._addresses, name)
-            self._runs[name] = _Run(self._own, self._direct, self._open_port, addresses)
+            self._runs[name] = _Run(self._peer_address, self._direct, self._open_port, addresses)
         run = self._runs[name]
         run.use(tickets)
         return run.url
@@ -170,17 +170,17 @@ class _Run:
         self.tickets: dict[str, Ticket] = {}  # by relay
         # The source ports from which direct connections are forwarded to the peer.
         self.direct_ports: set[str] = set()
-        self._own = peer_address
+        self._peer_address = peer_address
         self._direct = direct
         self._addresses = addresses
         self._paths: defaultdict[int, DirectPath] = defaultdict(lambda: DirectPath(open_port))
         self._warned: set[str] = set()  # the relays that cannot introduce this site
-        self._holding: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
+        self._registrations: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
         self._connected: set[str] = set()
         self._silent: set[str] = set()  # relays whose latest registration has timed out
         self._relays_changed = asyncio.Event()
         # relay -> node -> the start times of the pending tunnel requests
-        self._asked_at: defaultdict[str, dict[int, list[float]]] = defaultdict(dict)
+        self._requested_at: defaultdict[str, dict[int, list[float]]] = defaultdict(dict)
         self._tasks = Tasks()
         self._log = RateLimitedLog()
         # Any user of this machine can connect to a loopback port, hence the password.
@@ -211,10 +211,10 @@ class _Run:
         self.tickets = {ticket.relay: ticket for ticket in tickets}
         self._relays_changed.set()
         keys = {(t.relay, t.pin, t.node, t.removed) for t in tickets}
-        for key in self._holding.keys() - keys:
-            self._holding.pop(key).cancel()
-        for key in keys - self._holding.keys():
-            self._holding[key] = self._tasks.start(self._hold(key[0]))
+        for key in self._registrations.keys() - keys:
+            self._registrations.pop(key).cancel()
+        for key in keys - self._registrations.keys():
+            self._registrations[key] = self._tasks.start(self._stay_registered(key[0]))
 
     async def close(self) -> None:
         """Close the gateway and all connections."""
@@ -225,7 +225,7 @@ class _Run:
         self._silent.discard(relay)
         self._relays_changed.set()
 
-    async def _hold(self, relay: str) -> None:
+    async def _stay_registered(self, relay: str) -> None:
         """Stay registered at a relay, also if it restarts or a NAT forgets the connection.
 
         A silent connection may be merely slow, so it takes calls until a new one is registered.
@@ -256,7 +256,7 @@ class _Run:
                     is_lost = asyncio.Event()
                     listening = [self._listen(relay, connection, is_lost)]
                     self._connected.add(relay)
-                    self._asked_at.pop(relay, None)  # pending requests may have been lost too
+                    self._requested_at.pop(relay, None)  # pending requests may have been lost too
                     await is_lost.wait()
                     self._connected.discard(relay)
                     dialled_at = time.monotonic()
@@ -294,7 +294,7 @@ class _Run:
             remote, is_direct = await self._open(answer, self._direct)
             stack.callback(remote.close)
             # The peer is dialled last, since it allows only a short time for the TLS handshake.
-            local = stack.enter_context(closing(await Connection.open(self._own)))
+            local = stack.enter_context(closing(await Connection.open(self._peer_address)))
             if is_direct:
                 port = str(local.own_address[1])
                 self.direct_ports.add(port)
@@ -335,7 +335,7 @@ class _Run:
                     try:
                         await forward(client, remote)
                     except OSError:
-                        self._paths[int(match[1])].note_end(remote, client)
+                        self._paths[int(match[1])].record_end(remote, client)
 
     async def _reach(self, node: int, client: Connection) -> Connection | None:
         """Return a connection to ``node``; try the relays in turn for ``HOLDER_WAIT_S``."""
@@ -354,18 +354,18 @@ class _Run:
                         return None
                     for ticket in sorted(usable.values(), key=rank):
                         with suppress(*FAULTS):
-                            return await self._read(ticket, node)
+                            return await self._request_tunnel(ticket, node)
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         return None
 
-    async def _read(self, ticket: Ticket, node: int) -> Connection:
+    async def _request_tunnel(self, ticket: Ticket, node: int) -> Connection:
         """Return a new connection to ``node``; raises ``FAULTS``, also if an earlier one is slow.
 
         A client redials when it gets no answer. If the relay or a site is merely busy, those
         retries would make it slower still, until none succeeds.
         """
-        pending, now = self._asked_at[ticket.relay].setdefault(node, []), time.monotonic()
+        pending, now = self._requested_at[ticket.relay].setdefault(node, []), time.monotonic()
         slow_ages = [now - start for start in pending if now - start > SLOW_S]
         if slow_ages and (len(pending) > 1 or slow_ages[0] < LOST_S):
             raise TunnelError("an earlier request is still under way")

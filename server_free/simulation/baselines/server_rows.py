@@ -20,7 +20,7 @@ from flwr_gossip.server_free.flower_internals import (
     old_metrics_of,
 )
 from flwr_gossip.server_free.runs.devices import DeviceStates
-from flwr_gossip.server_free.runs.frames import Cells, own_cells
+from flwr_gossip.server_free.runs.frames import Cells, strategy_cells
 from flwr_gossip.server_free.runs.life_cycle import Ending, end_row
 from flwr_gossip.server_free.runs.rows import (
     EvaluationRow,
@@ -59,7 +59,7 @@ class _Round:
     """
 
     number: int = 0
-    asked: dict[str, set[int]] = field(default_factory=dict)
+    recipients: dict[str, set[int]] = field(default_factory=dict)
     metrics: dict[str, dict[int, Metrics]] = field(default_factory=dict)
     seconds: dict[str, float] = field(default_factory=dict)
     failures: dict[int, str] = field(default_factory=dict)
@@ -89,7 +89,7 @@ class ServerRows:
         self._steps: set[str] = set()  # the ids of the current round's _STEP messages
         self._nodes = {node_id: node for node, node_id in enumerate(nodes)}
         self._weighted_by_key = weighted_by_key
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._bytes = 0
         self._round = _Round()
         self._num_trained: list[int] = []  # for each round
@@ -108,7 +108,7 @@ class ServerRows:
                 self._steps.clear()
             if kind == _STEP:
                 self._steps.add(message.metadata.message_id)
-            self._round.asked.setdefault(kind, set()).add(node)
+            self._round.recipients.setdefault(kind, set()).add(node)
         self._bytes += content_bytes(message.content) if message.has_content() else 0
         return rows
 
@@ -137,7 +137,7 @@ class ServerRows:
 
     def returned(self, train: Mapping[int, Metrics], test: Mapping[int, Metrics]) -> None:
         """Note the metrics as the strategy has aggregated them, for the run's frame."""
-        self._cells = own_cells(train, test)
+        self._cells = strategy_cells(train, test)
 
     def mean_trained(self) -> int:
         """Return the mean number of nodes that were asked to train in a round."""
@@ -174,7 +174,7 @@ class ServerRows:
         return Ending(row, rows, config_changes={"num_slots": self.mean_trained()})
 
     def _seconds(self) -> float:
-        return round(time.monotonic() - self._began, 3)
+        return round(time.monotonic() - self._started_at, 3)
 
     def _number_of(self, message: Message, kind: str, node: int) -> int:
         """Return the round of a message, which Flower's strategies write into the config."""
@@ -184,7 +184,7 @@ class ServerRows:
             if isinstance(server_round := config.get("server-round"), int):
                 return server_round
         # A strategy of the user may not do so. Then a round ends when a node is to train again.
-        recipients = self._round.asked
+        recipients = self._round.recipients
         is_next = kind == MessageType.TRAIN and (
             not recipients
             or MessageType.EVALUATE in recipients
@@ -195,12 +195,12 @@ class ServerRows:
     def complete_round(self) -> list[Row]:
         """Return the rows of the current round, unless they were returned already."""
         ended, self._round = self._round, _Round(self._round.number)
-        if not ended.asked:
+        if not ended.recipients:
             return ended.on_server
         rows: list[Row] = []
         simulated = self._simulated()
         active = len(ended.metrics.get(MessageType.TRAIN, {}))
-        if trained := ended.asked.get(MessageType.TRAIN):
+        if trained := ended.recipients.get(MessageType.TRAIN):
             metrics = ended.metrics.get(MessageType.TRAIN, {})
             seconds = ended.seconds.get(MessageType.TRAIN, self._seconds())
             merged = aggregate([*metrics.values()], self._weighted_by_key)

@@ -136,7 +136,7 @@ class Network:
 
     def __post_init__(self) -> None:
         check_seed(self.seed)
-        check_int("overhead_bytes", self.overhead_bytes, least=0)
+        check_int("overhead_bytes", self.overhead_bytes, minimum=0)
         check_number("loss_probability", self.loss_probability, 0.0, 1.0)
         check_number("message_s", self.message_s)
         for name in ("server_bytes_per_s", "relay_bytes_per_s"):

@@ -31,7 +31,7 @@ class SlotBytes(NamedTuple):
 
     model: Sequence[int]
     """The model as it is sent."""
-    own: Sequence[int]
+    local_state: Sequence[int]
     """The arrays that only the slot's next holder fetches."""
     exact: Sequence[int]
     """The model without a codec."""
@@ -92,7 +92,9 @@ class PlannedAverages:
         """Like :meth:`add` for a secure run; ``sum_end`` is given if the sums ran already."""
         holders = {slot: job.node for slot, job in previous.jobs.items()}
         members = {
-            s: GroupMember(s, holders.get(s), round.jobs.get(s), sizes.model[s], sizes.own[s])
+            s: GroupMember(
+                s, holders.get(s), round.jobs.get(s), sizes.model[s], sizes.local_state[s]
+            )
             for s in sorted({*holders, *round.jobs})
         }
         messages = Messages(clock, previous.number, round.secure)
@@ -167,7 +169,9 @@ class PlannedAverages:
         sizes: SlotBytes,
     ) -> dict[int, TreeAverage]:
         members = [
-            GroupMember(s, previous.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.own[s])
+            GroupMember(
+                s, previous.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.local_state[s]
+            )
             for s in slots
         ]
         exact = max(sizes.exact[slot] for slot in slots)

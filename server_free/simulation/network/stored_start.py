@@ -65,7 +65,7 @@ class StoredStart:
         self, job: Job, source: int, size: int, then: Callable[[Transfer], None] | None = None
     ) -> None:
         clock, sender = self.clock, self.previous_jobs.jobs[source].node
-        size += self.sizes.own[source] * (source == job.slot) + clock.network.overhead_bytes
+        size += self.sizes.local_state[source] * (source == job.slot) + clock.network.overhead_bytes
         transfer = Transfer(sender, job.node, size, job, source, then=then)
         job.inputs.append(transfer)
         if sender is job.node:

@@ -226,8 +226,8 @@ class Timeline:
         segment_s: float = 0.0,
         max_staleness: int = 0,
     ) -> None:
-        check_int("model_bytes", model_bytes, least=0)
-        check_int("slot_bytes", slot_bytes, least=0)
+        check_int("model_bytes", model_bytes, minimum=0)
+        check_int("slot_bytes", slot_bytes, minimum=0)
         check_int("local_steps", local_steps)
         for name, seconds in (("timeout_s", timeout_s), ("segment_s", segment_s)):
             if not 0 <= seconds < inf:
@@ -252,8 +252,8 @@ class Timeline:
             replan_every = 1
         network.check(plan.num_nodes)
         self.network, self.model_bytes, self.slot_bytes = network, model_bytes, slot_bytes
-        self.max_staleness = check_int("max_staleness", max_staleness, least=0)
-        check_int("whole_bytes", whole_bytes, least=0)
+        self.max_staleness = check_int("max_staleness", max_staleness, minimum=0)
+        check_int("whole_bytes", whole_bytes, minimum=0)
         # Nodes that do not wait for each other cannot share the work.
         self._whole_bytes = 0 if max_staleness else whole_bytes
         self._candidates: Sequence[int] = range(plan.num_nodes)
@@ -428,7 +428,7 @@ class Timeline:
         num_slots = self._plan.num_slots
         return SlotBytes(
             model=[self.model_bytes] * num_slots,
-            own=[self.slot_bytes] * num_slots,
+            local_state=[self.slot_bytes] * num_slots,
             exact=[self._whole_bytes] * num_slots,
         )
 
@@ -472,7 +472,7 @@ class Timeline:
         """Add the transfers of the models that ``reader`` gets from the jobs of these slots."""
         for slot in slots:
             if (source := jobs.get(slot)) is not None:
-                size = sizes.model[slot] + sizes.own[slot] * (slot == reader.slot)
+                size = sizes.model[slot] + sizes.local_state[slot] * (slot == reader.slot)
                 size += self.network.overhead_bytes
                 transfer = Transfer(source.node, reader.node, size, reader, slot)
                 reader.inputs.append(transfer)

@@ -25,7 +25,7 @@ from .clock import Clock
 from .jobs import Job, Node, Transfer
 from .networks import Network, chances
 from .pairs import Average, Pair
-from .tree_steps import MODEL, NONE, MissingBySlot, TreeSteps, Work
+from .tree_steps import MODEL, NONE, MissingMembers, TreeSteps, Work
 
 DRAWS_PER_TRY, DRAWS_PER_STEP = 1 << 26, 1 << 20
 """Added to a round, so that repeated transfers and its other steps get other random numbers."""
@@ -110,8 +110,8 @@ class KnownSpeeds:
 class _Fetch:
     """The parts that a member fetches at once, and how many transfers it still waits for."""
 
-    place: int
-    answers: list[MissingBySlot | None]
+    member: int
+    answers: list[MissingMembers | None]
     pending: int
 
 
@@ -156,22 +156,22 @@ class TreeAverage:
         self._repeats = repeats
         # A member is identified by its index in this list.
         self._members = members = [*group.members, *group.guests]
-        self._places = {m.slot: i for i, m in enumerate(members)}
+        self._indices = {m.slot: i for i, m in enumerate(members)}
         self._holders = {i: m.holder for i, m in enumerate(members) if m.holder}
         self._readers = {i: m.reader for i, m in enumerate(members) if m.reader}
         self._steps = TreeSteps(top, self._holders, self._publish, self._note_repeat)
         self._repeated_at = inf
-        self._working: dict[int, Work[MissingBySlot]] = {}
-        self._ended: dict[int, MissingBySlot | None] = {}  # None if it has no average
+        self._working: dict[int, Work[MissingMembers]] = {}
+        self._ended: dict[int, MissingMembers | None] = {}  # None if it has no average
         self._ended_at: dict[int, float] = {}
-        self._present: dict[MissingBySlot, frozenset[int]] = {}  # the slots that an average has
+        self._present: dict[MissingMembers, frozenset[int]] = {}  # the slots that an average has
         self.direct: dict[Pair, float] = {}
         """When a reader had parts of a slot's own model, if it has fetched any."""
         self._trained: dict[int, bool] = {}
-        self._published: dict[tuple[int, int], dict[int, MissingBySlot]] = {}  # by member and step
+        self._published: dict[tuple[int, int], dict[int, MissingMembers]] = {}  # by member and step
         self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
         self._reasons = defaultdict[int, dict[int, str]](dict)  # by reader, or NOBODY, and source
-        self._missing: dict[MissingBySlot, dict[int, str]] = {}  # the reasons that readers share
+        self._missing: dict[MissingMembers, dict[int, str]] = {}  # the reasons that readers share
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
         self._timed: dict[tuple[int, int], speeds.TimedParts] = {}  # by reader and holder
         self._links = _Links(clock.network, round, is_repeated=repeats > 0)
@@ -180,13 +180,13 @@ class TreeAverage:
 
     def offer(self, slot: int, is_trained: bool) -> None:
         """Let the readers fetch the model of a slot, or notify them that there is none."""
-        index = self._places[slot]
+        index = self._indices[slot]
         self._trained[index] = is_trained
         self._serve_waiting(index, MODEL)
 
     def begin(self, slot: int) -> None:
         """Let the reader of a slot begin its work, unless it has begun already."""
-        index, members = self._places[slot], self._group.members
+        index, members = self._indices[slot], self._group.members
         if index in self._working or index in self._ended:
             return
         nearest = min(bisect_left(members, slot, key=lambda m: m.slot), len(members) - 1)
@@ -200,22 +200,22 @@ class TreeAverage:
 
     def watch(self, slot: int) -> None:
         """Let the timeout of a working reader run whenever it is offline, since others wait."""
-        index = self._places[slot]
+        index = self._indices[slot]
         if index in self._working and not self._readers[index].node.on_give_up:
             self._clock.nodes.watch(self._readers[index].node, partial(self._fail, index))
 
     def give_up(self, slot: int) -> None:
         """End the work of a reader whose job has ended, if it still has any."""
-        if self._places[slot] not in self._ended:
-            self._end(self._places[slot], None)
+        if self._indices[slot] not in self._ended:
+            self._end(self._indices[slot], None)
 
     def has_average(self, slot: int) -> bool:
         """Return whether the reader of a slot has done all its work."""
-        return self._ended.get(self._places[slot]) is not None
+        return self._ended.get(self._indices[slot]) is not None
 
-    def missing_models(self, slot: int) -> MissingBySlot:
+    def missing_models(self, slot: int) -> MissingMembers:
         """Return the indices of the members whose models are missing for the reader of a slot."""
-        index = self._places[slot]
+        index = self._indices[slot]
         if (missing := self._ended.get(index)) is not None:
             return missing
         node, holders = self._readers[index].node, self._holders
@@ -227,11 +227,11 @@ class TreeAverage:
         if missing not in self._present:  # one set for all readers
             indices = self._holders.keys() - missing
             self._present[missing] = frozenset(self._members[i].slot for i in indices)
-        return Average(self._ended_at[self._places[slot]], self._present[missing])
+        return Average(self._ended_at[self._indices[slot]], self._present[missing])
 
     def missing(self, slot: int) -> Mapping[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
-        missing, reasons = self.missing_models(slot), self._reasons[self._places[slot]]
+        missing, reasons = self.missing_models(slot), self._reasons[self._indices[slot]]
         if not self.has_average(slot):
             return self._explained(missing, reasons)
         if missing not in self._missing:
@@ -257,7 +257,7 @@ class TreeAverage:
             rates[reader][holder] = timed.rate
         return rates
 
-    def _explained(self, missing: MissingBySlot, reasons: Mapping[int, str]) -> dict[int, str]:
+    def _explained(self, missing: MissingMembers, reasons: Mapping[int, str]) -> dict[int, str]:
         by_slot = {}
         for source in sorted(missing):
             reason = "untrained" if self._trained.get(source) is False else reasons.get(source)
@@ -266,7 +266,7 @@ class TreeAverage:
 
     # --- the members on the clock ---------------------------------------------------------------
 
-    def _continue(self, member: int, answers: list[MissingBySlot | None] | None) -> None:
+    def _continue(self, member: int, answers: list[MissingMembers | None] | None) -> None:
         """Let a member work until it needs further parts, and ask for them."""
         if member in self._ended:
             return
@@ -295,21 +295,21 @@ class TreeAverage:
     def _settle(self, fetch: _Fetch) -> None:
         fetch.pending -= 1
         if not fetch.pending:  # as an event, since the member may be in the middle of a step
-            self._clock.at(self._clock.now, partial(self._continue, fetch.place), fetch.answers)
+            self._clock.at(self._clock.now, partial(self._continue, fetch.member), fetch.answers)
 
     def _is_decided(self, source: int, step: int) -> bool:
         if step == MODEL:
             return source in self._trained
         return source == NOBODY or source in self._ended or (source, step) in self._published
 
-    def _publish(self, index: int, step: int, parts: dict[int, MissingBySlot]) -> None:
+    def _publish(self, index: int, step: int, parts: dict[int, MissingMembers]) -> None:
         self._published[index, step] = parts
         self._serve_waiting(index, step)
 
     def _note_repeat(self) -> None:
         self._repeated_at = min(self._repeated_at, self._clock.now)
 
-    def _end(self, index: int, missing: MissingBySlot | None) -> None:
+    def _end(self, index: int, missing: MissingMembers | None) -> None:
         self._ended[index] = missing
         self._ended_at[index] = self._clock.now
         if self._working.pop(index, None):
@@ -328,11 +328,11 @@ class TreeAverage:
     def _serve(self, request: _Request, tries: int = 0) -> None:
         """Begin the transfer of the requested parts, as far as the source has them."""
         fetch, step, source, parts, _ = request
-        if fetch.place in self._ended:
+        if fetch.member in self._ended:
             return
         if step != MODEL:
             available = self._published.get((source, step), {})
-        elif self._trained[source] and source not in self._reasons[fetch.place]:
+        elif self._trained[source] and source not in self._reasons[fetch.member]:
             available = dict.fromkeys(parts, NONE)
         else:
             available = {}
@@ -340,7 +340,7 @@ class TreeAverage:
         if not sent:
             self._settle(fetch)
             return
-        reader, member = self._readers[fetch.place], self._members[source]
+        reader, member = self._readers[fetch.member], self._members[source]
         sender = self._holders[source] if step == MODEL else self._readers[source].node
         size = self._size(member, step, sent) + self._clock.network.overhead_bytes
         transfer = Transfer(sender, reader.node, size, reader, member.slot, is_part=True)
@@ -354,13 +354,13 @@ class TreeAverage:
         self._clock.fetch(transfer)
 
     def _ended_transfer(
-        self, request: _Request, sent: dict[int, MissingBySlot], tries: int, transfer: Transfer
+        self, request: _Request, sent: dict[int, MissingMembers], tries: int, transfer: Transfer
     ) -> None:
         fetch, step, source, parts, _ = request
-        if fetch.place in self._ended:
+        if fetch.member in self._ended:
             return
         if transfer.reason == "receiver offline":
-            self._fail(fetch.place)
+            self._fail(fetch.member)
             return
         if transfer.reason == "lost" and tries < self._repeats:
             self._serve(request, tries + 1)
@@ -369,13 +369,13 @@ class TreeAverage:
             for part, missing in sent.items():
                 fetch.answers[parts[part]] = missing
             if step == MODEL:
-                pair = (self._members[fetch.place].slot, transfer.slot)
+                pair = (self._members[fetch.member].slot, transfer.slot)
                 self.direct.setdefault(pair, self._clock.now)
             if not isnan(transfer.started_at):
                 self._times[step].append(transfer.arrived - transfer.started_at)
                 self._time_parts(request, len(sent), transfer)
         elif step == MODEL:
-            self._reasons[fetch.place][source] = self._reasons[NOBODY][source] = transfer.reason
+            self._reasons[fetch.member][source] = self._reasons[NOBODY][source] = transfer.reason
         self._settle(fetch)
 
     def _time_parts(self, request: _Request, count: int, transfer: Transfer) -> None:
@@ -389,7 +389,7 @@ class TreeAverage:
         timed = self._timed.get(pair, speeds.TimedParts())
         self._timed[pair] = timed.plus(transfer.size, since, transfer.arrived, count)
 
-    def _size(self, source: GroupMember, step: int, parts: dict[int, MissingBySlot]) -> int:
+    def _size(self, source: GroupMember, step: int, parts: dict[int, MissingMembers]) -> int:
         group = self._group
         total_bytes = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
         part_bytes = ceil((source.model_bytes if step == MODEL else total_bytes) / group.num_parts)

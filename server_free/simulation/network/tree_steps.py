@@ -34,15 +34,15 @@ MODEL = -1
 
 T = TypeVar("T")
 
-MissingBySlot = frozenset[int]
+MissingMembers = frozenset[int]
 """The members whose models a sum does not have."""
 
-NONE: MissingBySlot = frozenset()
+NONE: MissingMembers = frozenset()
 
 Ask = tuple[int, int, int]
 """(step, member, part): a part as that member has it after that step."""
 
-Work = Generator[list[Ask], list[MissingBySlot | None], T]
+Work = Generator[list[Ask], list[MissingMembers | None], T]
 """Yields what a member fetches at once, and gets the answers; None if one was not delivered."""
 
 
@@ -57,10 +57,10 @@ class TreeSteps:
 
     top: Subgroup
     included: Collection[int]
-    publish: Callable[[int, int, dict[int, MissingBySlot]], None]
+    publish: Callable[[int, int, dict[int, MissingMembers]], None]
     on_repeat: Callable[[], None]
-    _unions: dict[frozenset[MissingBySlot], MissingBySlot] = field(default_factory=dict)
-    _disputed: dict[frozenset[MissingBySlot], int] = field(default_factory=dict)
+    _unions: dict[frozenset[MissingMembers], MissingMembers] = field(default_factory=dict)
+    _disputed: dict[frozenset[MissingMembers], int] = field(default_factory=dict)
 
     @property
     def all(self) -> range:
@@ -75,7 +75,7 @@ class TreeSteps:
         """Return whether the result of a step is an average, and not a model or a partial sum."""
         return step != MODEL and step % (2 * self._depth) >= self.top.level
 
-    def of(self, member: int, nearest: int, extra: Sequence[Ask] = ()) -> Work[MissingBySlot]:
+    def of(self, member: int, nearest: int, extra: Sequence[Ask] = ()) -> Work[MissingMembers]:
         """Do all steps of a member, and return the models missing from its average.
 
         A member outside the trees fetches the averages in the subgroup of the member ``nearest``.
@@ -103,11 +103,11 @@ class TreeSteps:
         path: Sequence[Subgroup],
         first: int,
         parts: Sequence[int],
-        excluded: MissingBySlot,
+        excluded: MissingMembers,
         extra: Sequence[Ask] = (),
-    ) -> Work[dict[int, MissingBySlot]]:
+    ) -> Work[dict[int, MissingMembers]]:
         """Go up and down the trees from step ``first`` on; return part -> its missing models."""
-        done: dict[int, MissingBySlot] = {}
+        done: dict[int, MissingMembers] = {}
         for subgroup in path:
             owned = [part for part in parts if subgroup.owners[part] == member]
             done = yield from self._sums(first, subgroup, owned, excluded, extra)
@@ -130,14 +130,14 @@ class TreeSteps:
         first: int,
         subgroup: Subgroup,
         parts: Sequence[int],
-        excluded: MissingBySlot,
+        excluded: MissingMembers,
         extra: Sequence[Ask] = (),
-    ) -> Work[dict[int, MissingBySlot]]:
+    ) -> Work[dict[int, MissingMembers]]:
         """Add up parts in a subgroup, and return part -> the models missing from its sum."""
         missing = {part: [excluded] for part in parts}
         pending = [(subgroup, part) for part in parts]
         while pending or extra:
-            inputs = [pair for task in pending for pair in self._terms(first, *task, excluded)]
+            inputs = [pair for task in pending for pair in self._inputs(first, *task, excluded)]
             answers = yield [*(ask for ask, _ in inputs), *extra]
             pending, extra = [], ()
             for ((_, source, part), child), answer in zip(inputs, answers, strict=False):
@@ -149,8 +149,8 @@ class TreeSteps:
                     missing[part].append(answer)
         return {part: self._union(sets) for part, sets in missing.items()}
 
-    def _terms(
-        self, first: int, subgroup: Subgroup, part: int, excluded: MissingBySlot
+    def _inputs(
+        self, first: int, subgroup: Subgroup, part: int, excluded: MissingMembers
     ) -> list[tuple[Ask, Subgroup | None]]:
         """Return the inputs of a sum, each with its child subgroup if it is a partial sum."""
         if subgroup.children:
@@ -160,13 +160,13 @@ class TreeSteps:
 
     def _averages(
         self, first: int, ancestors: Sequence[Subgroup], parts: Sequence[int]
-    ) -> Work[dict[int, MissingBySlot]]:
+    ) -> Work[dict[int, MissingMembers]]:
         """Fetch averages, each from the lowest owner among the ``ancestors`` that delivers it."""
         # An owner has an average after the step for the highest level on which it owns that part.
         owners = {
             part: list({sub.owners[part]: sub.level for sub in ancestors}.items()) for part in parts
         }
-        averages: dict[int, MissingBySlot] = {}
+        averages: dict[int, MissingMembers] = {}
         while pending := [part for part in parts if owners[part] and part not in averages]:
             asks = [(part, *owners[part].pop(0)) for part in pending]
             answers = yield [(self._step_down(first, level), n, part) for part, n, level in asks]
@@ -175,8 +175,8 @@ class TreeSteps:
         return averages
 
     def _agree_alone(
-        self, member: int, parts: dict[int, MissingBySlot]
-    ) -> Work[dict[int, MissingBySlot]]:
+        self, member: int, parts: dict[int, MissingMembers]
+    ) -> Work[dict[int, MissingMembers]]:
         """In a single-level group, recompute parts locally until all average the same models."""
         owned = [missing for part, missing in parts.items() if self.top.owners[part] == member]
         most_common = mode(owned or parts.values())
@@ -190,7 +190,7 @@ class TreeSteps:
         """Return the step after which the owners on a level have their averages."""
         return first + 2 * self.top.level - level
 
-    def _num_disputed(self, sets: Iterable[MissingBySlot]) -> int:
+    def _num_disputed(self, sets: Iterable[MissingMembers]) -> int:
         """Return how many models only some of these averages lack."""
         key = frozenset(sets)
         if key not in self._disputed:
@@ -198,7 +198,7 @@ class TreeSteps:
             self._disputed[key] = len(union - union.intersection(*key))
         return self._disputed[key]
 
-    def _union(self, sets: Iterable[MissingBySlot]) -> MissingBySlot:
+    def _union(self, sets: Iterable[MissingMembers]) -> MissingMembers:
         """Return the union; as one object for all, or comparing would take quadratic time."""
         key = frozenset(sets)
         if key not in self._unions:

@@ -54,10 +54,10 @@ class TracedFunction:
         Maximum number of shapes to trace. For others the function itself is called.
     """
 
-    def __init__(self, function: Function, after: int = 150, most: int = 16) -> None:
+    def __init__(self, function: Function, after: int = 150, max_shapes: int = 16) -> None:
         self._function = function
         self._after = after
-        self._most = most
+        self._max_shapes = max_shapes
         self._calls: dict[Hashable, int] = {}
         self._untested: dict[Hashable, Function] = {}
         self._programs: dict[Hashable, Function] = {}
@@ -75,7 +75,7 @@ class TracedFunction:
             # used only if it also gives the right result for other values.
             same = _equal(program(*arguments), result)
             self._programs[key] = program if same else self._function
-        elif self._calls[key] >= self._after and len(self._programs) < self._most:
+        elif self._calls[key] >= self._after and len(self._programs) < self._max_shapes:
             self._untested[key] = _trace(self._function, arguments)
         return result
 

@@ -56,7 +56,7 @@ class RunRecord:
     def __init__(self, writer: RunWriter | None, show: Show) -> None:
         self.writer = writer
         self._show = show
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._last: Record = {"round": 0}
         self._result: SimulationResult | None = None
 
@@ -86,7 +86,7 @@ class RunRecord:
                 collection_s = _collection_s(timeline.network, plan, last, result.layout.num_bytes)
             if result.diverged_at is not None:
                 error = f"it diverged in round {result.diverged_at}"
-        seconds = round(time.monotonic() - self._began, 3)
+        seconds = round(time.monotonic() - self._started_at, 3)
         simulated_s = self._last.get("seconds")
         times = {"simulated_seconds": simulated_s, "collection_s": collection_s}
         row = end_row(last, seconds, error, verdict=verdict, **times)

@@ -70,12 +70,12 @@ class Applied:
 class Checked:
     """A planner with a fixed plan, whose options :func:`applied_options` has already checked."""
 
-    own_plan: Plan
+    fixed_plan: Plan
     options: Applied
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the plan, which is already for these nodes and rounds."""
-        return self.own_plan
+        return self.fixed_plan
 
 
 def changed_settings(strategy: object) -> ChosenOptions | None:

@@ -71,19 +71,19 @@ class Momenta:
 
     def __init__(self, num_owners: int, like: Tensor) -> None:
         self._rows = torch.zeros_like(like)
-        self._places = np.full(num_owners, -1, dtype=np.int64)
-        self._used = 0
+        self._row_indices = np.full(num_owners, -1, dtype=np.int64)
+        self._num_used = 0
 
     def rows(self, owners: Ints) -> AbstractContextManager[Tensor]:
         """Return the buffers of these slots or nodes, (c, width), as :func:`rows_of` does."""
-        fresh = owners[self._places[owners] < 0]
-        self._places[fresh] = np.arange(self._used, self._used + len(fresh))
-        self._used += len(fresh)
-        if self._used > len(self._rows):
-            capacity = min(len(self._places), max(self._used, 2 * len(self._rows)))
+        fresh = owners[self._row_indices[owners] < 0]
+        self._row_indices[fresh] = np.arange(self._num_used, self._num_used + len(fresh))
+        self._num_used += len(fresh)
+        if self._num_used > len(self._rows):
+            capacity = min(len(self._row_indices), max(self._num_used, 2 * len(self._rows)))
             more = self._rows.new_zeros(capacity - len(self._rows), self._rows.shape[-1])
             self._rows = torch.cat([self._rows, more])
-        return rows_of(self._rows, self._places[owners])
+        return rows_of(self._rows, self._row_indices[owners])
 
 
 @contextmanager

@@ -204,7 +204,7 @@ def simulate(
                           test_data=(test_inputs, test_labels))
         result.to_pandas().dropna().plot("round", "test_accuracy")
     """
-    num_rounds = check_int("num_rounds", num_rounds, least=0)
+    num_rounds = check_int("num_rounds", num_rounds, minimum=0)
     optimizer = SGD(learning_rate, momentum, weight_decay, momentum_travels)
     batched = BatchedModel(model, loss, device)
     node_data = data if isinstance(data, NodeData) else NodeData.from_pairs(data)
@@ -342,7 +342,7 @@ def simulate(
         warn_of_bias(plan.algorithm)
     settings = changed_settings(strategy)
     if timeline and diverged_at is None and settings is not None:
-        alternative = overlap_advice.switched(
+        alternative = overlap_advice.switched_plan(
             plan, settings, OptionScope.SIMULATE, OptionScope.NETWORK
         )
         times = [record["seconds"] for record in history]

@@ -52,7 +52,7 @@ class TrainedModels:
     refusals: Refusals
     sums: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
     """The symbolic sums that the project's code may still read, by ``id()``."""
-    _numbers: dict[object, dict[str, np.ndarray]] = field(default_factory=dict)
+    _cached_means: dict[object, dict[str, np.ndarray]] = field(default_factory=dict)
     _is_over: bool = False
 
     def tensors(self, index: int) -> list[SealedTensor]:
@@ -72,9 +72,9 @@ class TrainedModels:
     def array(self, weights: Weights, spec: Spec) -> np.ndarray:
         """Return one array of the mean with these weights."""
         key = shares_of(weights)
-        if key not in self._numbers:
-            self._numbers[key] = from_record(record_of(self.mean(weights)))
-        mean = self._numbers[key]
+        if key not in self._cached_means:
+            self._cached_means[key] = from_record(record_of(self.mean(weights)))
+        mean = self._cached_means[key]
         if any(len(self.forms[index][1]) != len(mean) for index in weights):
             self.stop("averages replies by hand that have other arrays than the model")
         if spec.name not in mean or mean[spec.name].shape != spec.shape:
@@ -85,7 +85,7 @@ class TrainedModels:
         """Compute the means that code has kept, since the nodes are about to drop the models."""
         for symbolic_sum in list(self.sums.values()):
             symbolic_sum.settle()
-        self._numbers, self._is_over = {}, True
+        self._cached_means, self._is_over = {}, True
 
     def stop(self, action: str = READS) -> NoReturn:
         """End the run, because the strategy's ``action`` needs a server."""

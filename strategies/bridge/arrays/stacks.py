@@ -39,11 +39,11 @@ class StackOfReplies(NDArrayOperatorsMixin):
 
     def sum(self, *args: Any, **kwargs: Any) -> Any:
         """See ``np.sum``."""
-        return self._reduced(np.sum, *args, **kwargs)
+        return self._reduce(np.sum, *args, **kwargs)
 
     def mean(self, *args: Any, **kwargs: Any) -> Any:
         """See ``np.mean``."""
-        return self._reduced(np.mean, *args, **kwargs)
+        return self._reduce(np.mean, *args, **kwargs)
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -65,7 +65,7 @@ class StackOfReplies(NDArrayOperatorsMixin):
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in REDUCTIONS and args and args[0] is self:
-            return self._reduced(function, *args[1:], **kwargs)
+            return self._reduce(function, *args[1:], **kwargs)
         if function is np.tensordot and len(args) >= 2 and args[1] is self:
             axes = args[2] if len(args) > 2 else kwargs.get("axes")
             if axes in _FIRST_AXES:
@@ -79,9 +79,9 @@ class StackOfReplies(NDArrayOperatorsMixin):
         if factors.shape != (len(self),) + (1,) * (self.ndim - 1):
             self._stop()
         dtype = np.result_type(self.dtype, factors.dtype)
-        return StackOfReplies(self._scaled(factors.ravel(), dtype), self._stop)
+        return StackOfReplies(self._scale_rows(factors.ravel(), dtype), self._stop)
 
-    def _reduced(self, function: Any, *args: Any, **kwargs: Any) -> Any:
+    def _reduce(self, function: Any, *args: Any, **kwargs: Any) -> Any:
         options = dict(zip(_POSITIONAL[function], args, strict=False)) | kwargs
         if len(args) > 2 or options.pop("axis", None) != 0:
             self._stop()
@@ -93,17 +93,17 @@ class StackOfReplies(NDArrayOperatorsMixin):
             weights = np.asarray(weights, dtype)
             if not weights.sum():
                 raise ZeroDivisionError("Weights sum to zero, can't be normalized")
-            return reduce(np.add, self._scaled(weights, dtype)) / weights.sum()
+            return reduce(np.add, self._scale_rows(weights, dtype)) / weights.sum()
         total = reduce(np.add, [row.astype(dtype) for row in self._rows], dtype.type(0))
         if function is not np.sum and dtype.kind not in "fc":
             self._stop()
         return total if function is np.sum else total / dtype.type(len(self))
 
     def _dot(self, factors: np.ndarray) -> Any:
-        total = reduce(np.add, self._scaled(factors, np.result_type(self.dtype, factors.dtype)))
+        total = reduce(np.add, self._scale_rows(factors, np.result_type(self.dtype, factors.dtype)))
         return total if self.ndim > 1 else np.asarray(total)  # no scalar, unlike a sum
 
-    def _scaled(self, factors: np.ndarray, dtype: np.dtype[Any]) -> list[Any]:
+    def _scale_rows(self, factors: np.ndarray, dtype: np.dtype[Any]) -> list[Any]:
         """Return each row times its factor."""
         if factors.shape != (len(self),):
             self._stop()

@@ -90,7 +90,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         if not _is_mean(self):
             self.models.stop()
         if self.weights or self.offset is None:
-            self.offset = _computed(self)
+            self.offset = _compute(self)
             self.weights = {}
         return self.offset[()] if self.is_scalar else self.offset
 
@@ -121,15 +121,17 @@ class SumOfReplies(NDArrayOperatorsMixin):
         if name.startswith("_") or not hasattr(np.ndarray, name):
             raise AttributeError(name)
         if name in ("reshape", "ravel", "squeeze", "flatten") and not _is_mean(self):
-            return partial(self._reshaped, getattr(np.ndarray, name))
+            return partial(self._reshape, getattr(np.ndarray, name))
         is_metadata = name in ("shape", "ndim", "size", "nbytes", "itemsize")
-        return getattr(_stand_in(self) if is_metadata else self.numbers(), name)
+        return getattr(_dummy_array(self) if is_metadata else self.numbers(), name)
 
-    def _reshaped(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> SumOfReplies:
+    def _reshape(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> SumOfReplies:
         """Return the sum in another shape, still symbolic; stop unless the order is "C"."""
         if any(isinstance(arg, str) and arg != "C" for arg in (*args, *kwargs.values())):
             self.models.stop()
-        offset = function(_stand_in(self) if self.offset is None else self.offset, *args, **kwargs)
+        offset = function(
+            _dummy_array(self) if self.offset is None else self.offset, *args, **kwargs
+        )
         reshaped = _like(self, self.weights, self.dtype, offset)
         reshaped.is_scalar = self.is_scalar and not offset.shape
         if function is not np.ndarray.flatten:
@@ -158,9 +160,9 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
-            return function(*_replaced(args, _stand_in), **kwargs)
+            return function(*_replace_sums(args, _dummy_array), **kwargs)
         if function in _RESHAPING and args and not _is_mean(self):
-            return self._reshaped(function, *args[1:], **kwargs)
+            return self._reshape(function, *args[1:], **kwargs)
         if function is np.zeros_like and len(args) == 1 and kwargs.keys() <= {"dtype"}:
             dtype = np.dtype(kwargs.get("dtype") or self.dtype)
             return SumOfReplies(self.models, self.spec._replace(shape=self.shape), {}, dtype)
@@ -184,7 +186,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return True
 
     def __len__(self) -> int:
-        return len(_stand_in(self))
+        return len(_dummy_array(self))
 
     __getitem__ = _on_numbers(operator.getitem)
     __setitem__ = _on_numbers(operator.setitem)
@@ -235,13 +237,13 @@ def _like(
     )
 
 
-def _stand_in(array: SumOfReplies) -> np.ndarray:
+def _dummy_array(array: SumOfReplies) -> np.ndarray:
     """Return an array of the same shape and dtype that takes no memory."""
     shape = array.spec.shape if array.offset is None else array.offset.shape
     return np.broadcast_to(np.zeros((), array.dtype), shape)
 
 
-def _computed(array: SumOfReplies) -> np.ndarray:
+def _compute(array: SumOfReplies) -> np.ndarray:
     """Return a new array with the numbers of a sum whose weights have the same sign."""
     value = np.zeros(array.spec.shape) if array.offset is None else array.offset
     weights = {index: abs(weight) for index, weight in array.weights.items() if weight}
@@ -351,15 +353,15 @@ def _without_numbers(operand: Any) -> Any:
 
 
 def _with_numbers(value: Any) -> Any:
-    return _replaced(value, SumOfReplies.numbers)
+    return _replace_sums(value, SumOfReplies.numbers)
 
 
-def _replaced(value: Any, replace: Callable[[SumOfReplies], np.ndarray]) -> Any:
+def _replace_sums(value: Any, replace: Callable[[SumOfReplies], np.ndarray]) -> Any:
     """Return arguments of a function with real arrays in place of the sums."""
     if type(value) is SumOfReplies:
         return replace(value)
     if type(value) is dict:
-        return {key: _replaced(element, replace) for key, element in value.items()}
+        return {key: _replace_sums(element, replace) for key, element in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(_replaced(element, replace) for element in value)
+        return type(value)(_replace_sums(element, replace) for element in value)
     return value

@@ -83,11 +83,11 @@ class Arbiter:
     """Tracks the pauses during one order, and decides which nodes to exclude."""
 
     # Node -> the nodes that it has been told to continue without.
-    _told: dict[int, Nodes] = field(default_factory=dict)
-    _named: Nodes = frozenset()  # last sent as ``Absences.unheard``
+    _given_up: dict[int, Nodes] = field(default_factory=dict)
+    _unheard: Nodes = frozenset()  # last sent as ``Absences.unheard``
     _failed: Nodes = frozenset()  # last sent as ``Absences.failed``
-    _name_at: float = 0.0
-    _left_out: dict[int, str] = field(default_factory=dict)  # with the reasons
+    _notify_at: float = 0.0
+    _excluded: dict[int, str] = field(default_factory=dict)  # with the reasons
     _chosen_at: dict[int, float] = field(default_factory=dict)  # for chosen nodes that still pause
     _hears: Mapping[int, Nodes] = field(default_factory=dict)
     _changed_at: float = 0.0
@@ -96,9 +96,9 @@ class Arbiter:
 
     def poll(self, now: float, order: OrderState, detector: FailureDetector) -> Ruling:
         """Choose a side if the pauses call for it, and return whom to exclude and to notify."""
-        if not (order.pauses or self._paused_at < math.inf or self._left_out):
-            return Ruling({}, {}, {}, self._name_absent(now, order, detector))
-        live = order.live.difference(self._left_out)
+        if not (order.pauses or self._paused_at < math.inf or self._excluded):
+            return Ruling({}, {}, {}, self._announce_absences(now, order, detector))
+        live = order.live.difference(self._excluded)
         pauses = {node: pause for node, pause in order.pauses.items() if node in live}
         self._paused_at = min(self._paused_at, now) if pauses else math.inf
         voters = (live | order.numbers(detector.in_doubt())) & order.voters
@@ -117,12 +117,14 @@ class Arbiter:
             dismissed |= dict.fromkeys(
                 outsiders, f"it has lost its connection to {node_list(side)}"
             )
-        self._left_out |= dismissed
-        leaving = order.live.intersection(self._left_out)
+        self._excluded |= dismissed
+        leaving = order.live.intersection(self._excluded)
         if leaving.isdisjoint(order.awaited):
             actions += self._tell_to_go_on(order, order.live - leaving, pauses, side is not None)
-        absent = {node: self._left_out[node] for node in sorted(leaving - order.awaited)}
-        return Ruling(pauses, dismissed, absent, actions + self._name_absent(now, order, detector))
+        absent = {node: self._excluded[node] for node in sorted(leaving - order.awaited)}
+        return Ruling(
+            pauses, dismissed, absent, actions + self._announce_absences(now, order, detector)
+        )
 
     def _standstill(
         self,
@@ -160,34 +162,34 @@ class Arbiter:
         absent = frozenset(range(len(order.node_ids))) - live
         notices = []
         for node in sorted(pauses.keys() & live):
-            pause, given_up = pauses[node], self._told.get(node, frozenset())
+            pause, given_up = pauses[node], self._given_up.get(node, frozenset())
             # Even within the chosen side, individual pairs may be disconnected.
             without = absent | (pause.awaited - pause.heard) if is_chosen else absent
             if not without <= given_up:
-                self._told[node] = given_up | without
-                notices.append(self._note(order, node))
+                self._given_up[node] = given_up | without
+                notices.append(self._notice(order, node))
         return notices
 
-    def _name_absent(
+    def _announce_absences(
         self, now: float, order: OrderState, detector: FailureDetector
     ) -> list[Action]:
         """Tell the nodes who has failed and who is unheard, so that they do not wait in vain."""
-        if now < self._name_at:
+        if now < self._notify_at:
             return []
-        self._name_at = now + 0.5
+        self._notify_at = now + 0.5
         unheard = order.numbers(detector.quiet(max(QUIET_S, order.silence_s)))
         if not (order.has_turns and has_majority(order.voters, order.voters - unheard)):
             unheard = frozenset()
         failed = order.recipients - order.live
-        if unheard == self._named and failed == self._failed:
+        if unheard == self._unheard and failed == self._failed:
             return []
-        self._named = unheard
+        self._unheard = unheard
         self._failed = failed
-        return [self._note(order, node) for node in order.awaited]
+        return [self._notice(order, node) for node in order.awaited]
 
-    def _note(self, order: OrderState, node: int) -> Action:
-        given_up = self._told.get(node, frozenset())
-        return Tell(order.node_ids[node], Absences(given_up, self._named, self._failed))
+    def _notice(self, order: OrderState, node: int) -> Action:
+        given_up = self._given_up.get(node, frozenset())
+        return Tell(order.node_ids[node], Absences(given_up, self._unheard, self._failed))
 
 
 def _outside(side: Nodes, voters: Nodes, pauses: Mapping[int, PauseState]) -> Nodes:

@@ -88,15 +88,15 @@ class Control:
     def __init__(self, config: LeaseConfig, random: Random) -> None:
         self.now = 0.0
         self.detector = FailureDetector(config.call_s)
-        self._terms = config
+        self._config = config
         self._random = random
         self._actions: deque[Action] = deque()
         self._leases: dict[int, Lease] = {}
         self._calls: defaultdict[int, Calls] = defaultdict(Calls)
         self._numbers = count(1)
-        self._held: set[int] = set()  # the sites of the latest call of ``hold``
+        self._held_sites: set[int] = set()  # the sites of the latest call of ``hold``
         self._invited: dict[int, float] = {}  # node -> time of its invitation
-        self._asked_who: dict[int, float] = {}  # for the leases that may be lost
+        self._probed_at: dict[int, float] = {}  # for the leases that may be lost
         self._crashed: set[int] = set()
         self._warned: dict[str, set[str]] = {}  # warning -> the sites that it has named
         self._gate: Gate | None = None
@@ -126,7 +126,7 @@ class Control:
         Other nodes keep a lease that has begun, unless they are ``removed`` or replaced: a site
         that was only disconnected returns over its old lease.
         """
-        self._held = set(sites)
+        self._held_sites = set(sites)
         self.detector.expect({node_id: site.name for node_id, site in sites.items()})
         self._invited = {id: at for id, at in self._invited.items() if id not in sites}
         for node_id in self._leases.keys() - sites.keys() - self._entering():
@@ -169,7 +169,7 @@ class Control:
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
         """Count the next rounds, after renewing the leases if due; only ``sites`` get new ones."""
-        has_too_many = self._num_rounds + num_rounds > (self._terms.num_rounds or math.inf)
+        has_too_many = self._num_rounds + num_rounds > (self._config.num_rounds or math.inf)
         is_due = has_too_many or self.now >= self._due_at
         if is_due and self._num_rounds:  # new leases serve at least one segment
             self._log(DEBUG, "The leases end, and new ones are asked for.")
@@ -183,7 +183,7 @@ class Control:
         The leases are never due later than new leases would be. So another run that arrives after
         this call waits no longer for its turn, and no segment gets longer.
         """
-        extended = min(self._latest_due_at, self.now + self._terms.lease_s)
+        extended = min(self._latest_due_at, self.now + self._config.lease_s)
         self._due_at = max(self._usual_due_at, extended if is_allowed else 0.0)
 
     def keep(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
@@ -195,7 +195,7 @@ class Control:
         if self.now >= self._due_at:
             self._expire_all()
         # Not on every call, or an offline site would be asked for a lease again and again.
-        if self._needs_gate or sites.keys() != self._held:
+        if self._needs_gate or sites.keys() != self._held_sites:
             self.hold(sites, removed)
 
     def accept(self, node_id: int) -> bool:
@@ -258,7 +258,7 @@ class Control:
         running = [lease.running for lease in self._leases.values() if lease.running]
         if any(m.id in self._open and not m.is_of_project for m in running):
             self._used_at = self.now
-        elif self.now >= max(self._due_at, self._used_at + self._terms.unused_s):
+        elif self.now >= max(self._due_at, self._used_at + self._config.unused_s):
             self._log(DEBUG, "The leases end, since the run has no order for its nodes.")
             self._expire_all()
         for lease in self._leases.values():
@@ -337,7 +337,7 @@ class Control:
             self._log(INFO, f"The ClientApp of {lease.site.name} has ended early: {why}")
             calls.is_cut |= not lease.waiting
             self._remove(node_id, None)
-        elif calls.retries(self.now, had_outage, self._terms.lease_s):
+        elif calls.retries(self.now, had_outage, self._config.lease_s):
             self._remove(node_id, lease.replacement(self.now), is_unreached=True)
         else:
             calls.uncalled = lease.site.peer
@@ -389,7 +389,7 @@ class Control:
     @property
     def remaining_s(self) -> float:
         """Seconds until the leases are due for renewal."""
-        return min(self._terms.lease_s, max(0.0, self._due_at - self.now))
+        return min(self._config.lease_s, max(0.0, self._due_at - self.now))
 
     def missing(self) -> dict[int, LeaseSite]:
         """Return the sites whose leases the gate is still waiting for."""
@@ -403,7 +403,7 @@ class Control:
         """
         missing = self.missing()
         have_others_begun = len(missing) < len(self._awaited())
-        is_conclusive = self._num_rounds and have_others_begun and not self._terms.has_relays
+        is_conclusive = self._num_rounds and have_others_begun and not self._config.has_relays
         return missing if is_conclusive else {}
 
     def leased(self, only_idle: bool = False) -> set[int]:
@@ -458,10 +458,10 @@ class Control:
             for id, lease in self._leases.items()
             if self._may_be_lost(id, lease, overdue_s)
         }
-        self._asked_who = {id: at for id, at in self._asked_who.items() if id in suspects}
+        self._probed_at = {id: at for id, at in self._probed_at.items() if id in suspects}
         for node_id, lease in suspects.items():
-            if self.now >= self._asked_who.get(node_id, -math.inf) + REPEAT_S:
-                self._asked_who[node_id] = self.now
+            if self.now >= self._probed_at.get(node_id, -math.inf) + REPEAT_S:
+                self._probed_at[node_id] = self.now
                 self._actions.append(AskWho(node_id, lease.number))
 
     def _may_be_lost(self, node_id: int, lease: Lease, overdue_s: float) -> bool:
@@ -509,7 +509,7 @@ class Control:
 
         A lease that ended before its node is let in would have to start again, perhaps forever.
         """
-        since = self.now - self._terms.longest_wait_s
+        since = self.now - self._config.longest_wait_s
         return {id for id, at in self._invited.items() if at > since and id in self._leases}
 
     def _expire_all(self, new: Collection[int] = ()) -> None:
@@ -520,7 +520,7 @@ class Control:
             if not is_new and not self.detector.is_lost(node_id):
                 lease.expire(None)
         for calls in self._calls.values():
-            if self.now - calls.uncalled_at >= self._terms.lease_s:
+            if self.now - calls.uncalled_at >= self._config.lease_s:
                 calls.uncalled = None
         self._needs_gate = True
         self._due_at = self._usual_due_at = math.inf
@@ -529,8 +529,8 @@ class Control:
     def _gate_for(self, sites: Mapping[int, LeaseSite]) -> Gate:
         initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
         transfer_s = sum(len(array.data) for array in initial.values()) / SLOW_BYTES_PER_S
-        deadline = self.now - self.detector.stood_s(self.now) + self._terms.turn_s
-        return Gate(set(sites), self._terms.longest_wait_s, deadline, self._random, transfer_s)
+        deadline = self.now - self.detector.stood_s(self.now) + self._config.turn_s
+        return Gate(set(sites), self._config.longest_wait_s, deadline, self._random, transfer_s)
 
     def _start_s(self, node_ids: Iterable[int]) -> float:
         """Return the seconds that the slowest of these nodes needs to start; 0 if none is known."""
@@ -570,7 +570,7 @@ class Control:
                 text = f"The run begins its next round without waiting for {format_list(missing)}."
                 self._log(INFO, text)
             self._gate = None
-            self._due_at = self._usual_due_at = self.now + self._terms.lease_s
+            self._due_at = self._usual_due_at = self.now + self._config.lease_s
             self._latest_due_at = self.now + min(LEASE_PER_START * start_s, LONGEST_LEASE_S)
 
     def _advance_one(self, node_id: int, lease: Lease) -> None:

@@ -84,7 +84,7 @@ class Presence:
     status: MemberStatus = MemberStatus.AWAITED
     dismissal: str = ""  # the reason for a dismissal, until the next poll
     connection: ConnectionState | None = None
-    word_at: float = -math.inf  # its client's last sign of life, on a connection or in a reply
+    last_seen_at: float = -math.inf  # its client's last sign of life, on a connection or in a reply
     silent_at: float = -math.inf  # when its connection was last silent
     excused_at: float = -math.inf  # when its connection was last quiet together with most others
     offline_at: float | None = None
@@ -97,7 +97,7 @@ class Presence:
         """Record the observations of one health check."""
         self.connection = connection
         if connection:
-            self.word_at = max(self.word_at, connection.last_seen_at)
+            self.last_seen_at = max(self.last_seen_at, connection.last_seen_at)
             self.is_unreached = connection.is_silent
             self.silent_at = now if connection.is_silent else self.silent_at
         if is_online:
@@ -107,8 +107,8 @@ class Presence:
             self.offline_at = now
             # After a gap, the lease's connection may be back sooner than the SuperNode's.
             had_gap = now - self.silent_at < LATEST_S
-            self.has_said_goodbye = now - self.word_at < EARLIEST_S - _MARGIN_S and not had_gap
-        elif self.word_at > self.offline_at + _MARGIN_S:
+            self.has_said_goodbye = now - self.last_seen_at < EARLIEST_S - _MARGIN_S and not had_gap
+        elif self.last_seen_at > self.offline_at + _MARGIN_S:
             # The client is still heard, so this was no sign-off, which would have ended it.
             self.has_said_goodbye = False
 
@@ -152,7 +152,7 @@ class Presence:
         return self.connection.is_silent if self.connection else self.offline_at is not None
 
     @property
-    def line_at(self) -> float:
+    def heartbeat_at(self) -> float:
         """The time of the last sign of life on its connection; infinity without a connection."""
         return self.connection.last_seen_at if self.connection else math.inf
 
@@ -179,15 +179,19 @@ class Presence:
             return f"the ServerApp has lost its connection to it ({self.connection.problem})"
         return "the node is offline" if self.offline_at is not None else "its peer does not answer"
 
-    def surely_heard_at(self, now: float) -> float:
+    def surely_reachable_at(self, now: float) -> float:
         """Return a time at which its network still worked."""
-        return self.word_at if self.offline_at is not None else max(self.word_at, now - LATEST_S)
+        return (
+            self.last_seen_at
+            if self.offline_at is not None
+            else max(self.last_seen_at, now - LATEST_S)
+        )
 
     def surely_silent_at(self, silence_s: float) -> float:
         """Return a time after which no node hit by the same network failure was heard."""
         if self.connection is None and self.offline_at is not None:
             return self.offline_at - EARLIEST_S
-        return self.word_at + silence_s / 2
+        return self.last_seen_at + silence_s / 2
 
 
 class FailureDetector:
@@ -203,9 +207,9 @@ class FailureDetector:
         self.outage: Outage | None = None
         self._silence_s = silence_s
         self._nodes: dict[int, Presence] = {}
-        self._has_had_lines = False
-        self._looked_at = -math.inf
-        self._heard_at = math.inf  # the time up to which half of the members responded
+        self._has_had_connections = False
+        self._polled_at = -math.inf
+        self._half_seen_at = math.inf  # the time up to which half of the members responded
         self._calm_since = -math.inf  # the end of the latest outage
         self._stood_s = 0.0  # the total duration of finished outages
         self._order: list[int] = []  # the last result of ``offered``
@@ -231,7 +235,7 @@ class FailureDetector:
     def add_reply(self, now: float, node_id: int) -> None:
         """Record a node's reply through Flower as a sign of life."""
         if node := self._nodes.get(node_id):
-            node.word_at = now
+            node.last_seen_at = now
             node.has_crashed = False
 
     def dismiss(self, node_id: int, reason: str) -> None:
@@ -252,13 +256,13 @@ class FailureDetector:
         The ``busy`` nodes still work on an abandoned order. Raises ``NoNodesLeft`` if an outage has
         lasted too long.
         """
-        self._looked_at = now
-        self._has_had_lines |= bool(health.connections)
+        self._polled_at = now
+        self._has_had_connections |= bool(health.connections)
         for node_id, node in self._nodes.items():
             node.see(now, node_id in health.online, health.connections.get(node_id))
             node.review(node_id in busy)
         available = [node for _, node in sorted(self._nodes.items()) if node.is_available]
-        self._heard_at = _by_half([node.line_at for node in available])
+        self._half_seen_at = _by_half([node.heartbeat_at for node in available])
         actions = self._follow_outage(now, available, health)
         for node in self._in_common_gap(now, available, health.lacks_relay):
             node.excused_at = now
@@ -299,13 +303,15 @@ class FailureDetector:
     def _begin_outage(
         self, now: float, available: Sequence[Presence], wall_time: float
     ) -> list[Action]:
-        started_at = min(now, max(self._heard_at, self._calm_since))
+        started_at = min(now, max(self._half_seen_at, self._calm_since))
         # Include the connections that are about to count as silent too.
         quiet_at = now - self._silence_s / 2
-        affected = [n for n in available if not n.is_responsive or n.line_at < quiet_at]
+        affected = [n for n in available if not n.is_responsive or n.heartbeat_at < quiet_at]
         reasons = {n.name: "" if n.is_responsive else n.reason for n in affected}
         cause = f"the ServerApp hears {len(available) - len(affected)} of {len(available)} nodes"
-        self.outage = Outage(started_at, wall_time - (now - started_at), cause, self._has_had_lines)
+        self.outage = Outage(
+            started_at, wall_time - (now - started_at), cause, self._has_had_connections
+        )
         return self.outage.announcement(reasons)
 
     def _in_common_gap(
@@ -317,7 +323,7 @@ class FailureDetector:
         gap. This applies to gaps of at least a quarter of the timeout. Outside an outage, a
         connection that is already silent is excused only while no relay answers.
         """
-        quiet = [node for node in available if node.line_at < now - self._silence_s / 4]
+        quiet = [node for node in available if node.heartbeat_at < now - self._silence_s / 4]
         num_active = len(available) - len(quiet)
         if len(quiet) < num_active or (len(quiet) == num_active and not lacks_relay):
             return []
@@ -327,7 +333,7 @@ class FailureDetector:
     def _lose_overdue(self, now: float, available: Sequence[Presence]) -> None:
         # In an outage, connections do not all fall silent in the same second. So lose a node only
         # if half of the nodes were still reachable after its network had failed.
-        reachable_at = _by_half([node.surely_heard_at(now) for node in available])
+        reachable_at = _by_half([node.surely_reachable_at(now) for node in available])
         for node in available:
             is_excused = node.excused_at > now - self._silence_s
             if not is_excused and reachable_at > node.surely_silent_at(self._silence_s):
@@ -345,7 +351,7 @@ class FailureDetector:
 
     def last_seen_at(self, now: float) -> float:
         """Return the time up to which it is known that there was no new outage."""
-        return -math.inf if self.outage else min(self._heard_at, now)
+        return -math.inf if self.outage else min(self._half_seen_at, now)
 
     def is_lost(self, node_id: int) -> bool:
         """Return whether the run does not wait for a node."""
@@ -361,11 +367,11 @@ class FailureDetector:
 
     def quiet(self, seconds: float) -> set[int]:
         """Return the live nodes that are lost, or whose connections were quiet for ``seconds``."""
-        since = self._looked_at - seconds
+        since = self._polled_at - seconds
         return {
             id
             for id, node in self._nodes.items()
-            if node.is_member and (node.is_lost or max(node.line_at, node.excused_at) < since)
+            if node.is_member and (node.is_lost or max(node.heartbeat_at, node.excused_at) < since)
         }
 
     def in_doubt(self) -> set[int]:
@@ -399,15 +405,15 @@ class FailureDetector:
         node = self._nodes[node_id]
         # After an outage, the SuperNode first delivers the reply that it has kept.
         settled_at = now - _MARGIN_S if self.outage else now
-        is_back = node.word_at < node.online_at <= settled_at
-        is_overdue = max(node.word_at, node.online_at) < now - LATEST_S - _MARGIN_S
+        is_back = node.last_seen_at < node.online_at <= settled_at
+        is_overdue = max(node.last_seen_at, node.online_at) < now - LATEST_S - _MARGIN_S
         return node.offline_at is None and (is_back or is_overdue)
 
     def may_go_offline(self, now: float) -> set[int]:
         """Return the nodes that Flower will soon list as offline, if they are fully cut off."""
         first, last = now - LATEST_S - _MARGIN_S, now - EARLIEST_S + _MARGIN_S
         nodes = self._nodes.items()
-        return {id for id, node in nodes if first < node.line_at < last and not node.has_ended}
+        return {id for id, node in nodes if first < node.heartbeat_at < last and not node.has_ended}
 
 
 def _by_half(times: Sequence[float]) -> float:

@@ -37,18 +37,22 @@ class _Training:
 class LateAnswers:
     """The late trainings of one run, and their held-back replies."""
 
-    _turns: dict[int, _Training] = field(default_factory=dict)  # running, or with a report to take
+    _trainings: dict[int, _Training] = field(
+        default_factory=dict
+    )  # running, or with a report to take
     _count: ReadyCount | None = None
-    _held: Answers = field(default_factory=Answers)
+    _held_answers: Answers = field(default_factory=Answers)
     _working: StillWorking = field(default_factory=StillWorking)
-    _wanted: frozenset[int] = frozenset()  # the held replies that count for the latest order
+    _accepted_nodes: frozenset[int] = (
+        frozenset()
+    )  # the held replies that count for the latest order
 
     @property
     def at_work(self) -> StillWorking:
         """The nodes that are busy during any order other than a training."""
         return StillWorking(training=self._working.training)
 
-    def play(
+    def simulate(
         self,
         answers: Answers,
         cutoff: EarlyCutoff,
@@ -60,10 +64,10 @@ class LateAnswers:
 
         ``is_briefed`` means that the order came with the order to average, and has no latency.
         """
-        clock, trainings = order.clock, self._turns
-        self._wanted = cutoff.earlier or frozenset()
+        clock, trainings = order.clock, self._trainings
+        self._accepted_nodes = cutoff.earlier or frozenset()
         for node, training in trainings.items():
-            training.is_wanted &= node in self._wanted
+            training.is_wanted &= node in self._accepted_nodes
         ongoing = [node for node, training in trainings.items() if training.is_wanted]
         deadline = clock.now + timeout_s
         count = self._count = ReadyCount(cutoff.share, order.turns, ongoing, clock.now)
@@ -79,7 +83,7 @@ class LateAnswers:
             training = started[node]
             training.failure = failure
             # It may end during a later order, which has a count of its own.
-            if self._count and training.is_wanted and self._turns.get(node) is training:
+            if self._count and training.is_wanted and self._trainings.get(node) is training:
                 self._count.add(node, training.is_ready, clock.now)
 
         order.begin(is_briefed, on_end)
@@ -88,18 +92,24 @@ class LateAnswers:
 
         ended = {node: t for node, t in trainings.items() if t.failure is not None}
         overdue = {n for n, t in trainings.items() if n not in ended and t.deadline <= clock.now}
-        self._turns = {n: t for n, t in trainings.items() if n not in ended and n not in overdue}
+        self._trainings = {
+            n: t for n, t in trainings.items() if n not in ended and n not in overdue
+        }
         failures = {n: t.failure for n, t in ended.items() if t.failure and t.is_wanted}
-        late = frozenset(node for node, t in self._turns.items() if t.is_wanted)
-        self._working = StillWorking(late, frozenset(self._turns))
+        late = frozenset(node for node, t in self._trainings.items() if t.is_wanted)
+        self._working = StillWorking(late, frozenset(self._trainings))
         return order.end()._replace(failures=failures, late=frozenset(overdue))
 
     def arrived(self, answers: Answers) -> Answers:
         """Return the answers to this and earlier orders that have arrived by the cutoff."""
-        delayed, late = self._held, self._working.late
-        replies = {n: r for n, r in delayed.replies.items() if n in self._wanted} | answers.replies
-        reports = {n: r for n, r in delayed.reports.items() if n in self._wanted} | answers.reports
-        self._held = Answers(
+        delayed, late = self._held_answers, self._working.late
+        replies = {
+            n: r for n, r in delayed.replies.items() if n in self._accepted_nodes
+        } | answers.replies
+        reports = {
+            n: r for n, r in delayed.reports.items() if n in self._accepted_nodes
+        } | answers.reports
+        self._held_answers = Answers(
             replies={node: reply for node, reply in replies.items() if node in late},
             reports={node: report for node, report in reports.items() if node in late},
         )

@@ -170,7 +170,7 @@ def without_server(share=0.75, **options):
 
 
 def test_an_order_closes_a_quarter_after_its_share_is_ready():
-    count = ReadyCount(0.8, range(8), (), began=10.0)
+    count = ReadyCount(0.8, range(8), (), started_at=10.0)
     for node in range(5):
         count.add(node, True, 12.0)
     assert count.closes_at == np.inf
@@ -183,7 +183,7 @@ def test_an_order_closes_a_quarter_after_its_share_is_ready():
 
 
 def test_nodes_at_earlier_orders_count_but_get_no_grace_and_cannot_close_a_round_alone():
-    count = ReadyCount(0.25, [0], [1, 2, 3], began=0.0)
+    count = ReadyCount(0.25, [0], [1, 2, 3], started_at=0.0)
     count.add(1, True, 1.0)
     assert count.closes_at == np.inf
     count.add(0, True, 2.0)
@@ -191,7 +191,7 @@ def test_nodes_at_earlier_orders_count_but_get_no_grace_and_cannot_close_a_round
 
 
 def test_failed_nodes_are_not_ready():
-    count = ReadyCount(0.5, range(6), (), began=0.0)
+    count = ReadyCount(0.5, range(6), (), started_at=0.0)
     for node in range(4):
         count.add(node, False, 1.0)
     assert count.closes_at == np.inf
@@ -585,7 +585,7 @@ class Slow:
             trains = wait.early_cutoff.earlier is not None
             at_work = {n for n, one in wait.orders.items() if trains or not one.is_training}
             held = {self.node} if self.reached < self.wanted else set()
-            return is_closed(wait) and at_work | wait._held.keys() <= held
+            return is_closed(wait) and at_work | wait._unsent.keys() <= held
 
         return patch.object(LateOrders, "is_closed", property(patiently))
 

@@ -129,7 +129,7 @@ def ends_of(members, deliver):
                     message = sent.to_all or (sent.to_each or {}).get(reader, PASS)
                     if arrived := deliver(sender, reader, step, message):
                         heard[sender] = arrived
-                turns[reader] = members[reader].hear(heard)
+                turns[reader] = members[reader].receive(heard)
     assert all(isinstance(end, Opened | Skipped) for end in turns)
     return turns
 
@@ -176,7 +176,7 @@ def test_a_copy_of_another_members_key_does_not_cancel_its_mask(monkeypatch):
 
     monkeypatch.setattr(masks, "masked", masked)
     middle.begin()
-    assert middle.hear({0: copied, 2: copied}).step == Step.PARTS
+    assert middle.receive({0: copied, 2: copied}).step == Step.PARTS
     assert list(streams.values()) == [1, 1, 1]
 
 
@@ -410,7 +410,7 @@ def test_statements_cannot_make_a_member_without_metrics_build_a_huge_head():
     entries = [[None, str(n), MAX_NUMBERS] for n in range(20)]
     huge = msgspec.msgpack.encode([True, [[], entries, []]])
     heads = heads_of([*inputs_with([1, 1, 1]), NO_MODEL], dict.fromkeys(range(3), huge))
-    assert len(heads.head(NO_MODEL)) < notes.MOST_WORDS
+    assert len(heads.head(NO_MODEL)) < notes.MAX_WORDS
 
 
 @pytest.mark.slow

@@ -450,7 +450,7 @@ def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypat
     class Discarding(FedAvg):
         def aggregate_train(self, server_round, replies):
             if server_round == 4:
-                monkeypatch.setattr(DirectedExchange, "_fetched", lambda *_, **__: None)
+                monkeypatch.setattr(DirectedExchange, "_fetch_from_any", lambda *_, **__: None)
             return super().aggregate_train(server_round, replies if server_round == 1 else [])
 
     with pytest.raises(GossipError, match="round 5: no node has delivered the model"):

@@ -26,7 +26,7 @@ def gossip(
             row = {s: 0.0} | topology.weights(s, t)
             seen = {r: coder.decode(r, t, written[r].message) for r in row if r != s}
             seen[s] = written[s].decoded
-            z = coder.corrected(mix(seen, row, own=s), written[s].residual, seen[s], BY_NAME)
+            z = coder.corrected(mix(seen, row, local_slot=s), written[s].residual, seen[s], BY_NAME)
             mixed.append(z["w"])
         h = np.stack(mixed)
     return h

@@ -20,7 +20,7 @@ def test_only_addresses_of_this_machine_are_private_and_they_stay_so():
 def test_an_automatic_peer_takes_another_port_if_its_own_is_in_use(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as other:
         (tmp_path / auto_process.PORT).write_text(str(other.getsockname()[1]))
-        assert auto_process._listen(tmp_path) == "127.0.0.1:0"
+        assert auto_process._listen_address(tmp_path) == "127.0.0.1:0"
 
 
 def test_a_peer_does_not_listen_twice():

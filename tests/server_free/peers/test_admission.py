@@ -192,7 +192,7 @@ async def test_a_reader_that_stops_or_leaves_is_cut_off_and_its_model_stays(peer
         await peer.Fetch(request(peer), gone)
     assert not await is_served(peer, request(peer, room=1))
     peer.mailbox.put("t", SECOND, MODEL)
-    assert peer.mailbox.trainings.state("t").drop_read(3, low_memory=True) == []
+    assert peer.mailbox.trainings.state("t").drop_unneeded(3, low_memory=True) == []
 
 
 @pytest.mark.parametrize("method", ["Fetch", "Ask"])
@@ -309,7 +309,7 @@ async def test_a_reader_is_told_at_once_that_the_line_was_replaced(peer, third, 
 
 @skipping_time
 async def test_nothing_more_is_forwarded_after_a_removal(peer, third, line):
-    line.hear = lambda: remove(peer, 1)
+    line.mark_alive = lambda: remove(peer, 1)
     assert "removed" in await refusal(third, request(peer, via=2))
 
 

@@ -8,7 +8,7 @@ from flwr_gossip.server_free.peers.server.network_service import MAX_CHUNKS, Chu
 def sizes(times):
     batcher, found = ChunkBatcher(), []
     for seconds in times:
-        batcher.took(seconds)
+        batcher.record_send(seconds)
         found.append(batcher.chunks)
     return found
 
@@ -25,8 +25,8 @@ def test_a_fast_line_gets_large_messages_until_one_is_slow():
 
 def test_a_connection_that_was_fast_begins_with_large_messages_but_must_prove_it_again():
     batcher = ChunkBatcher(was_fast=True)
-    batcher.took(0.001)  # into the socket's buffer
+    batcher.record_send(0.001)  # into the socket's buffer
     assert (batcher.chunks, batcher.is_fast) == (MAX_CHUNKS, False)
     for seconds in (10.0, 0.001, 0.001):
-        batcher.took(seconds)
+        batcher.record_send(seconds)
         assert (batcher.chunks, batcher.is_fast) == (1, False)

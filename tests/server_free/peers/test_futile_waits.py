@@ -70,7 +70,7 @@ async def test_a_silent_connection_gives_way_to_one_with_a_slow_handshake():
 
 
 def test_hanging_up_after_the_handshake_is_a_refusal_of_the_certificate(monkeypatch):
-    monkeypatch.setattr(probe, "_connected", MagicMock())
+    monkeypatch.setattr(probe, "_open_socket", MagicMock())
     monkeypatch.setattr(probe, "_client_context", context := MagicMock())
     for answer, kind in ((b"", "certificate"), (b"x", "failed")):
         context().wrap_socket().__enter__().recv.return_value = answer
@@ -101,8 +101,8 @@ def test_an_inbox_closes_although_its_report_does_not_get_through(monkeypatch):
 
 
 def test_stripes_are_joined_in_their_order_once_all_have_arrived(monkeypatch):
-    first = Mock(_next_parcel=Mock(side_effect=[None, Mock(data=b"a")]))
-    second = Mock(_next_parcel=Mock(side_effect=[Mock(data=b"b")]))
+    first = Mock(_next_message=Mock(side_effect=[None, Mock(data=b"a")]))
+    second = Mock(_next_message=Mock(side_effect=[Mock(data=b"b")]))
     monkeypatch.setattr(inbox, "OrderInbox", Mock(side_effect=[first, second]))
     monkeypatch.setattr(inbox, "time", SimpleNamespace(monotonic=iter(range(99)).__next__))
     parcel = StreamMessage(Content.STRIPED, 5, encode_stripes([INVITATION.encode()] * 2))

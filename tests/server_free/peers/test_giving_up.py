@@ -114,7 +114,7 @@ class Site:
     async def pause(self, work: Any = None, seconds: float = 24) -> asyncio.Task[Any]:
         task = asyncio.create_task(work or self.fetch())
         await asyncio.sleep(seconds)
-        self.client.tell_caller()
+        self.client.notify_caller()
         assert self.is_paused and not task.done()
         return task
 
@@ -275,11 +275,11 @@ async def test_a_report_does_not_end_a_transfer_that_queues_behind_another(site:
 
 @skipping_time
 async def test_a_chunk_does_not_revive_a_request_that_has_just_timed_out() -> None:
-    fetch = Mock(_ends=1e9, deadline=Mock(timeouts=TIMEOUTS))
+    fetch = Mock(_transfer_ends_at=1e9, deadline=Mock(timeouts=TIMEOUTS))
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1) as timer:
             await asyncio.sleep(2)
-    Fetch._hear_chunk(fetch, fetch._line, timer)
+    Fetch._on_chunk(fetch, fetch._connection, timer)
     assert not fetch.deadline.restart_silence.called
 
 
@@ -421,7 +421,7 @@ async def test_a_probe_waits_a_limited_time_for_a_relay(site: Site) -> None:
 def test_a_failed_handshake_is_no_sign_of_life(
     monkeypatch: pytest.MonkeyPatch, error: Exception, kind: str, text: str
 ) -> None:
-    monkeypatch.setattr(probe, "_connected", MagicMock())
+    monkeypatch.setattr(probe, "_open_socket", MagicMock())
     monkeypatch.setattr(probe, "name_of", str)
     monkeypatch.setattr(
         ssl, "create_default_context", lambda **_: Mock(wrap_socket=Mock(side_effect=error))
@@ -442,7 +442,7 @@ async def test_a_starting_site_gets_time_to_reach_its_relay(
     site: Site, failed: set[int], seconds: int
 ) -> None:
     site.start([], relays=relays(1, starting=[1]))
-    site.client.routes._began = asyncio.get_running_loop().time()
+    site.client.routes._started_at = asyncio.get_running_loop().time()
     site.relay_problem = "it has not registered"
     site.missing.note_failed(failed)
     site.tunnel.methods["Fetch"] = in_turn(MODEL)
@@ -454,7 +454,7 @@ async def test_a_starting_site_gets_time_to_reach_its_relay(
 async def test_a_site_at_the_relay_is_not_awaited_if_its_tunnel_never_opens(site, state, seconds):
     site.tunnel.state = grpc.ChannelConnectivity[state]
     site.start([], relays=relays(1, starting=[1]))
-    site.client.routes._began = asyncio.get_running_loop().time()
+    site.client.routes._started_at = asyncio.get_running_loop().time()
     site.tunnel.methods["Fetch"] = in_turn(MODEL)
     assert await site.fetch() == ("model", pytest.approx(seconds, abs=0.6))
 
@@ -470,7 +470,7 @@ async def test_a_silence_in_a_tunnel_names_the_problem_of_the_relay(site: Site) 
 
 
 def test_a_closed_port_is_told_from_a_broken_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probe, "_connected", Mock(side_effect=ConnectionRefusedError))
+    monkeypatch.setattr(probe, "_open_socket", Mock(side_effect=ConnectionRefusedError))
     assert probe.diagnose(ADDRESSES[0], None, 1)[0] == "refused"
 
 
@@ -495,7 +495,7 @@ async def test_half_of_the_nodes_pause_and_that_time_is_held_against_nobody(site
     assert (site.pauses[0].awaited, site.pauses[0].heard) == ({1}, {0, 2})
     site.others[1].methods["Fetch"] = in_turn(heartbeats(15, started=True) + MODEL)
     await asyncio.sleep(10)
-    site.client.tell_caller()
+    site.client.notify_caller()
     assert site.pauses[-1] is None and not site.is_paused
     assert (await fetch)[0] == "model"
 

@@ -175,7 +175,7 @@ def test_readers_found_alive_are_waited_for_again(box: Mailbox) -> None:
     assert box.stored_ids("t") == (at(3), at(4))
     box.mark_alive("t", 7)
     assert box.known_missing("t", "s") == {8: "silent"}
-    box.report_missing("t", "s", {}, found=[8])
+    box.report_missing("t", "s", {}, alive=[8])
     assert box.known_missing("t", "s") == {}
     box.delivered("t", at(3), 8)
     for round in range(5, 8):

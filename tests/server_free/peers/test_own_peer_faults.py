@@ -284,7 +284,7 @@ def test_an_order_that_lacks_a_stripe_blocks_nothing_and_leaves_nothing_open(
 ) -> None:
     monkeypatch.setattr(inbox, "open_channel", lambda address: peer)
     peer.methods.update(Sit=in_turn([pb.Envelope()]), Leave=in_turn([pb.LeaveReply()]))
-    stripe = Mock(_next_parcel=Mock(side_effect=[None] * 9))
+    stripe = Mock(_next_message=Mock(side_effect=[None] * 9))
     stripes = Mock(side_effect=[stripe, stripe if opens else MailboxFull("no room")])
     with inbox.OrderInbox("127.0.0.1:1", INVITATION, timeout_s=120) as opened:
         monkeypatch.setattr(inbox, "OrderInbox", stripes)

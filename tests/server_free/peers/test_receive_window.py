@@ -92,7 +92,7 @@ def test_of_many_sources_three_are_held_at_most_and_the_mix_is_that_of_all(
     weights = {
         source.slot: source.weight for source in exchange(links[0], PATIENT).fetcher.plan.row(0, 1)
     }
-    expected = mix(everyone, weights, own=0)
+    expected = mix(everyone, weights, local_slot=0)
     assert all(mixed[name].tobytes() == expected[name].tobytes() for name in expected)
     assert most_held() <= MOST_HELD
 
@@ -105,7 +105,9 @@ def test_a_source_that_never_comes_keeps_the_others_from_nothing(
     publish(links, there)
     gathering = exchange(links[0], HASTY)
     mixed = gathering.mix(0, 1).model
-    expected = mix({n: model_of(n) for n in there}, dict.fromkeys(there, 1 / NUM_NODES), own=0)
+    expected = mix(
+        {n: model_of(n) for n in there}, dict.fromkeys(there, 1 / NUM_NODES), local_slot=0
+    )
     assert mixed["w"].tobytes() == expected["w"].tobytes()
     assert [(one.holder, one.used) for one in gathering.missing] == [
         (1, "the slot's own model"),

@@ -282,9 +282,9 @@ def test_a_slow_transfer_is_not_begun_anew(sites: Any) -> None:
 @pytest.mark.parametrize("has_begun", [False, True])
 def test_a_request_that_was_moved_still_hears_the_transfer_it_waits_for(has_begun: bool) -> None:
     async def hear() -> None:
-        Fetch._hear_chunk(fetch, "the old line", timer)
+        Fetch._on_chunk(fetch, "the old line", timer)
 
-    fetch = Mock(_line="the new line", _ends=1e18 if has_begun else math.inf)
+    fetch = Mock(_connection="the new line", _transfer_ends_at=1e18 if has_begun else math.inf)
     fetch.deadline.timeouts.silence_s = 10.0
     fetch.shared.missing.reason.return_value = None
     timer = Mock(when=lambda: 0.0, expired=lambda: False)

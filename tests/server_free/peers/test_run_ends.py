@@ -219,7 +219,7 @@ def test_of_two_publications_that_overlap_the_first_counts():
     with pytest.raises(PeerError, match="other content"):
         state.put(FIRST, OTHER, (), keep=True)
     state.put(ModelId(2, 0, 0), MODEL, (), keep=False)
-    assert state.drop_read(3) == []
+    assert state.drop_unneeded(3) == []
 
 
 def test_a_secure_sum_waits_for_an_evaluation_until_that_fails():

@@ -356,7 +356,7 @@ async def test_a_reset_sends_a_pair_to_the_relay_for_growing_but_bounded_pauses(
     outer.is_connected = False
     for pause_s in (60, 240, 900, 900):
         await path.connect(Scripted(), other, True, now())
-        path.note_end(outer, Scripted())
+        path.record_end(outer, Scripted())
         await asyncio.sleep(pause_s - 1)
         with pytest.raises(TunnelError, match="takes the relay"):
             await path.connect(Scripted(), other, True, now())
@@ -369,7 +369,7 @@ async def test_a_gateway_reports_a_reset(monkeypatch):
         return Scripted(), None
 
     monkeypatch.setattr(site, "forward", AsyncMock(side_effect=ConnectionResetError))
-    monkeypatch.setattr(direct.DirectPath, "note_end", note_end := Mock())
+    monkeypatch.setattr(direct.DirectPath, "record_end", note_end := Mock())
     async with joined(monkeypatch, dial) as (own, _):
         run = own._runs["run"]
         text = b"CONNECT node-1.relay.invalid:443 HTTP/1.0\r\nProxy-Authorization: %s\r\n\r\n"

@@ -52,7 +52,7 @@ def test_a_shape_is_traced_once_it_recurs() -> None:
         calls.append(len(x))
         return x + 1
 
-    traced = TracedFunction(function, after=3, most=1)
+    traced = TracedFunction(function, after=3, max_shapes=1)
     for _ in range(7):
         assert traced(2, torch.zeros(2)).tolist() == [1.0, 1.0]
     assert calls == [2] * 5  # the third call is traced too, and the fourth is compared

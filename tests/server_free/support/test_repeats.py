@@ -11,7 +11,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.server_free.support import repeats
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.repeats import SHOWN, without_repeats
+from flwr_gossip.server_free.support.repeats import MAX_REPEATS, without_repeats
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import over_grpc, peers, play, quadratic_app
 
@@ -55,7 +55,7 @@ def test_an_error_is_news_again_after_a_quiet_time(caplog, monkeypatch):
         for now in [*range(5), 5 + repeats.QUIET_S]:
             monkeypatch.setattr(repeats, "time", SimpleNamespace(monotonic=lambda now=now: now))
             log(logging.WARNING, "no connection")
-    assert caplog.messages[SHOWN:] == ["no connection"]
+    assert caplog.messages[MAX_REPEATS:] == ["no connection"]
 
 
 def test_progress_and_the_users_own_warnings_in_a_run_are_all_logged(caplog):
@@ -82,14 +82,16 @@ def test_a_run_with_a_node_that_fails_in_each_round(is_deployed, caplog):
         grid = over_grpc(hosts) if hosts else None
         play(strategy, app, 2, 9, grid=grid, evaluate_fn=lambda round, arrays: None)
     assert caplog.text.count("Received 1 results and 1 failures") == 8
-    assert caplog.text.count("Received error in reply") == SHOWN  # Flower's own line
-    assert caplog.text.count("the train function raised") == SHOWN * is_deployed  # at the site
+    assert caplog.text.count("Received error in reply") == MAX_REPEATS  # Flower's own line
+    assert (
+        caplog.text.count("the train function raised") == MAX_REPEATS * is_deployed
+    )  # at the site
 
 
 def test_only_so_many_errors_are_remembered_and_a_wrong_format_passes(monkeypatch):
-    monkeypatch.setattr(repeats, "_MOST_KINDS", 1)
+    monkeypatch.setattr(repeats, "_MAX_KINDS", 1)
     seen = repeats.RepeatFilter()
-    for text in [*["first %s"] * SHOWN, "second %s", "first %s", "%d"]:
+    for text in [*["first %s"] * MAX_REPEATS, "second %s", "first %s", "%d"]:
         assert seen.filter(
             LOGGER.makeRecord("flwr", logging.ERROR, repeats.__file__, 0, text, ("a",), None)
         )

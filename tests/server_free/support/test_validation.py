@@ -29,9 +29,9 @@ def test_anything_else_is_refused(value: Any) -> None:
     with pytest.raises(
         PlanError, match=r"^rounds must be an integer between 1 and 5 \(a week\), got .*\.$"
     ):
-        check_int("rounds", value, most=5, advice=" (a week)")
+        check_int("rounds", value, maximum=5, advice=" (a week)")
     with pytest.raises(PlanError, match="rounds must be an integer of at least 0, got -1"):
-        check_int("rounds", -1, least=0)
+        check_int("rounds", -1, minimum=0)
 
 
 @pytest.mark.parametrize("spec", sorted(topologies.SPECS))

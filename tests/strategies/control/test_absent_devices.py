@@ -41,8 +41,10 @@ def test_a_site_enters_again_only_once_its_client_runs(monkeypatch):
         return 3 in rounds and invite(leases, node_id, site)
 
     def hold_and_look(leases, sites, *more, **options):
-        if leases._held:
-            entering.extend(leases._leases[one].has_begun for one in sites.keys() - leases._held)
+        if leases._held_sites:
+            entering.extend(
+                leases._leases[one].has_begun for one in sites.keys() - leases._held_sites
+            )
         hold(leases, sites, *more, **options)
 
     def crash_once(node, round):

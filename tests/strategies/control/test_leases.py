@@ -624,7 +624,7 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
 @pytest.mark.usefixtures("patient_fetches")
 def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog) -> None:
     """Flower has not noticed it yet, so the node is online and never replies."""
-    monkeypatch.setattr("flwr_gossip.strategies.control.leases._LOOK_S", 0.05)
+    monkeypatch.setattr("flwr_gossip.strategies.control.leases._POLL_S", 0.05)
     monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
 
     class Dying(Flower):
@@ -859,18 +859,18 @@ def test_known_nodes_join_through_flower_if_time_could_run_out() -> None:
 @pytest.mark.parametrize("is_large", [False, True])
 def test_known_nodes_get_a_large_model_before_their_first_order(is_large, monkeypatch) -> None:
     """Within that order, the neighbours' deadlines would run during the download."""
-    sent, packed = [], leases._packed
+    sent, packed = [], leases._pack_message
 
     def noting(message: Message) -> Any:
         sent.append((message.content[RECORD]["kind"], INITIAL_RECORD in message.content))
         return packed(message)
 
     if is_large:
-        monkeypatch.setattr(runtime, "_POOR_LINE_BYTES_PER_S", 0.1)
+        monkeypatch.setattr(runtime, "_SLOW_LINK_BYTES_PER_S", 0.1)
     with deployment(quadratic_app()) as grid:
         train(grid)
         carried_since(grid)
-        monkeypatch.setattr(leases, "_packed", noting)
+        monkeypatch.setattr(leases, "_pack_message", noting)
         assert_exact(train(grid))
     assert grid.carried == [{LEASE: 1}] * 2
     assert sent.count((InitialRequest.KIND, False)) == (2 if is_large else 0)

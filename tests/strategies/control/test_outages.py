@@ -327,7 +327,7 @@ def test_the_wait_for_the_minimum_stands_still_in_an_outage(monkeypatch: Any) ->
 def test_sites_that_are_back_under_new_node_ids_end_an_outage(monkeypatch: Any) -> None:
     """Two of three sites restart together. The spare nodes of the grid are their new SuperNodes."""
     monkeypatch.setattr(leases, "_END_S", 0.1)
-    monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals._LOOK_S", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals._POLL_S", 0.1)
 
     def restart() -> None:
         if grid.nodes[3].has_left:

@@ -223,7 +223,7 @@ def test_sites_with_issued_certificates_stop_too(
 def test_the_segment_goes_on_if_a_peer_takes_no_order(
     stopped: StoppedRun, start: Any, monkeypatch, caplog
 ) -> None:
-    hosts, tell = [start() for _ in range(3)], SegmentStop.tell
+    hosts, tell = [start() for _ in range(3)], SegmentStop.send
     why = "node 1 did not take the request"
 
     async def fail_to_hold(self, node, caller, within_s, hold_s, last):
@@ -231,7 +231,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
             return why
         return await tell(self, node, caller, within_s, hold_s, last)
 
-    monkeypatch.setattr(SegmentStop, "tell", fail_to_hold)
+    monkeypatch.setattr(SegmentStop, "send", fail_to_hold)
     assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), ROUNDS)
     assert caplog.text.count(f"stops only after round {ROUNDS}") == 1
     assert why in caplog.text
@@ -240,7 +240,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
 def test_a_stop_is_repeated_if_a_peer_was_silent_at_first(
     stopped: StoppedRun, start: Any, monkeypatch, caplog
 ) -> None:
-    hosts, tell, silences = [start() for _ in range(3)], SegmentStop.tell, ["no answer"]
+    hosts, tell, silences = [start() for _ in range(3)], SegmentStop.send, ["no answer"]
     is_repeated, before_train = Event(), stopped.before_train
 
     async def silent_once(self, node, caller, within_s, hold_s, last):
@@ -255,7 +255,7 @@ def test_a_stop_is_repeated_if_a_peer_was_silent_at_first(
         before_train(node, round)
         assert round < STOP_IN or is_repeated.wait(100.0)
 
-    monkeypatch.setattr(SegmentStop, "tell", silent_once)
+    monkeypatch.setattr(SegmentStop, "send", silent_once)
     monkeypatch.setattr("flwr_gossip.strategies.planning.early_end.AGAIN_S", 0.0)
     monkeypatch.setattr(stopped, "before_train", wait_for_the_order)
     assert_is_reference(stopped.play(Gossip, hosts, topology="complete"), STOP_IN + 1)

@@ -17,8 +17,8 @@ from flwr_gossip.strategies.nodes.joining import (
     Member,
     assemble,
     join_request,
-    ordered,
     read_join_reply,
+    sort_members,
 )
 from support.apps import quadratic_app
 
@@ -44,11 +44,11 @@ def ids(members: Iterable[Member]) -> list[int]:
 
 
 def test_partition_ids_order_the_nodes_whatever_the_order_of_arrival() -> None:
-    assert ids(ordered([member(7, 2), member(8, 0), member(9, 1)])) == [8, 9, 7]
+    assert ids(sort_members([member(7, 2), member(8, 0), member(9, 1)])) == [8, 9, 7]
 
 
 def test_names_order_the_nodes_and_come_before_partition_ids() -> None:
-    assert ids(ordered([member(7, 0, "b"), member(8, 1, "a")])) == [8, 7]
+    assert ids(sort_members([member(7, 0, "b"), member(8, 1, "a")])) == [8, 7]
 
 
 def test_an_identity_is_the_name_or_the_partition_id() -> None:
@@ -74,7 +74,7 @@ def test_an_identity_is_the_name_or_the_partition_id() -> None:
 )
 def test_identities_that_do_not_fit(members: list[Member], match: str) -> None:
     with pytest.raises(RosterError, match=match):
-        ordered(members)
+        sort_members(members)
 
 
 class Joining(InProcessGrid):

@@ -131,7 +131,7 @@ def test_newcomers_change_no_earlier_round(spec):
 @pytest.mark.usefixtures("no_charts")
 def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
     # With spare nodes, Teleportation would first start their ClientApps, which takes rounds.
-    monkeypatch.setattr(Arrivals, "_waits", lambda self: True)
+    monkeypatch.setattr(Arrivals, "_live_nodes_wait", lambda self: True)
     with sites(6, {3: 1, 4: 3, 5: 4}, own_key=make is not Gossip) as grid:
         result = make(folder=tmp_path / "run", **ADMIT_SOON).start(grid, X0, 8, timeout=60)
     assert result.plan.joined == (3, 5, 5)

@@ -54,7 +54,7 @@ def test_a_silent_node_is_absent_after_the_timeout(nodes):
 
 
 def test_a_node_that_misses_only_the_strategys_timeout_stays(nodes):
-    exchange(nodes, {3: None}, own_timeout_s=2)
+    exchange(nodes, {3: None}, strategy_timeout_s=2)
     assert nodes.roster.failures == {3: ["no reply within timeout=2 s"]}
     assert nodes.roster.is_complete and nodes.now < 3
 

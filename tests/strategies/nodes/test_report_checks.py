@@ -10,7 +10,7 @@ from flwr_gossip.server_free.arrays.sketches import sent_buckets
 from flwr_gossip.server_free.errors import ModError, PlanError
 from flwr_gossip.server_free.messages import StaleModel
 from flwr_gossip.server_free.messages.requests import Mix
-from flwr_gossip.strategies.nodes.replies import asked_in, per_round, read_reply
+from flwr_gossip.strategies.nodes.replies import allowed_keys_of, per_round, read_reply
 from support.apps import SIZE, initial, to_record
 from support.scripted_nodes import NODES, ROUNDS, report, request_to
 
@@ -55,7 +55,7 @@ def test_an_impossible_field_is_refused(field, value, reason):
 @pytest.mark.parametrize("summed", [{"members": [NODES]}, {}, {"members": [1], "skipped": "late"}])
 def test_a_sum_has_either_members_of_the_run_or_a_reason(summed):
     request = request_to(1)
-    asked = {**asked_in(request), "secure_sums": [1]}
+    asked = {**allowed_keys_of(request), "secure_sums": [1]}
     read_reply(request, report(secure_sums={1: {"members": [0, 1]}}), asked)
     with pytest.raises(PlanError, match="secure_sums"):
         read_reply(request, report(secure_sums={1: summed}), asked)

@@ -107,7 +107,7 @@ class Nodes(Channel):
             body = RecordDict({RECORD: ConfigRecord(body.to_values())})
         return Message(body, reply_to=self._sent[node])
 
-    def order(self, last, leased=NODES, cut_to=None, own_timeout_s=None):
+    def order(self, last, leased=NODES, cut_to=None, strategy_timeout_s=None):
         """Order the rounds from 11 to ``last``, and return the time at which the wait ends."""
         fields = {"run": RUN, "segment": "s", "first": 11, "last": last, "digest": ""}
         requests = {node: SegmentRequest(node=node, **fields) for node in NODES}
@@ -120,7 +120,7 @@ class Nodes(Channel):
             return cut_to
 
         sender = messenger.Messenger(self.roster, TIMEOUT_S, set())
-        sender.exchange(outgoing, last, reports, 0.0, meanwhile, own_timeout_s)
+        sender.exchange(outgoing, last, reports, 0.0, meanwhile, strategy_timeout_s)
         return self.now
 
 
@@ -219,7 +219,7 @@ def test_a_node_that_goes_offline_is_not_waited_for(nodes):
 
 @pytest.mark.parametrize("own_s", [30, 130])
 def test_a_node_that_misses_the_timeout_of_a_project_s_strategy_stays_live(nodes, own_s):
-    assert nodes.order(11, own_timeout_s=own_s) == own_s
+    assert nodes.order(11, strategy_timeout_s=own_s) == own_s
     assert nodes.roster.live == set(NODES)
     assert nodes.roster.failures[0] == [f"no reply within timeout={own_s} s"]
 

@@ -193,7 +193,7 @@ def test_a_resume_does_not_wait_for_a_refusing_site(record, caplog):
     with OneRefusing(quadratic_app(), 3, **NAMED) as grid:
         found, failed = reassemble(grid, roster, range(3), 1e6, waits_on=lambda found: True)
     assert list(found) == [0, 2] and failed.refusing == {1001} and grid.num_refusals == 1
-    assert "nord-OST refuses this run" in failed.text() and "asked again" not in caplog.text
+    assert "nord-OST refuses this run" in failed.error_suffix() and "asked again" not in caplog.text
 
 
 @pytest.mark.parametrize("refusing", [{1000}, {1000, 1001}, {1000, 1001, 1002}])

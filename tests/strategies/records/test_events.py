@@ -8,7 +8,7 @@ import pytest
 
 from flwr_gossip.server_free.flower_internals.error_replies import unavailable
 from flwr_gossip.server_free.runs import read_run
-from flwr_gossip.server_free.runs.events import Event, settled, still_absent
+from flwr_gossip.server_free.runs.events import Event, latest_versions, still_absent
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.story import story_of
@@ -39,7 +39,7 @@ class Dying(Gossip):
 
 def test_the_end_of_an_event_replaces_its_beginning():
     pause, outage = Event.now("pause", 3, {2, 1}, since_s=5.0), Event.now("outage", 3)
-    first, second = settled([pause, outage, pause.over()])
+    first, second = latest_versions([pause, outage, pause.over()])
     assert (first.nodes, second) == ((1, 2), outage)
     assert first.ended >= first.began + 5.0
 

@@ -80,12 +80,12 @@ def test_there_is_no_line_if_little_is_repeated(after_s, compute_s, caplog):
 def test_real_nodes_report_it_and_a_single_one_is_not_believed(
     repeating, num_lines, monkeypatch, caplog
 ):
-    def agreed(walk, on_repeat, agreed=average.agreed):
+    def agreed(walk, on_repeat, agreed=average.reduce_until_agreed):
         if walk.reducer.peer_client.context.node in repeating:
             on_repeat()
         return agreed(walk, on_repeat)
 
-    monkeypatch.setattr(average, "agreed", agreed)
+    monkeypatch.setattr(average, "reduce_until_agreed", agreed)
     monkeypatch.setattr(average, "time", Mock(monotonic=count(step=1e6).__next__))
     with peers(3) as hosts:
         run(fedavg(), over_grpc(hosts), nodes=3)

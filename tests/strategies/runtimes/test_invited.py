@@ -105,7 +105,7 @@ def test_a_site_that_has_stayed_offline_is_awaited_briefly(
         run()
         if between == "it was online":
             line = "[Fleet.ActivateNode] Activated node_id=1004"
-            Coordinator(*[None] * 4, echo=list)._note(logging.NullHandler(), tmp_path, line)
+            Coordinator(*[None] * 4, echo=list)._on_line(logging.NullHandler(), tmp_path, line)
         elif between == "it took part":
             offline.clear()
             run()

@@ -258,7 +258,9 @@ def test_a_peer_that_restarts_registers_again(
 @pytest.mark.usefixtures("whole_segments")
 def test_a_closed_site_joins_a_run(relay: TappedRelay, start: Start, monkeypatch: Any) -> None:
     # Or this short run would be over before the site's ClientApp has started.
-    monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals.Arrivals._waits", lambda _: True)
+    monkeypatch.setattr(
+        "flwr_gossip.strategies.nodes.arrivals.Arrivals._live_nodes_wait", lambda _: True
+    )
     calls, hosts = Calls(), sites(start, 0, 3)
 
     class Growing(InProcessGrid):

@@ -36,7 +36,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import saved_models
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
 from flwr_gossip.server_free.simulation import in_process
-from flwr_gossip.server_free.support.repeats import SHOWN
+from flwr_gossip.server_free.support.repeats import MAX_REPEATS
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.app import app as cli
@@ -278,7 +278,7 @@ def test_a_full_disk_is_a_warning(
     assert not result.failures
     assert result.evaluate_metrics_clientapp[ROUNDS]
     # These sites share one log, in which the same line is not repeated.
-    assert caplog.text.count("gossip: the final model could not be saved: ") == SHOWN
+    assert caplog.text.count("gossip: the final model could not be saved: ") == MAX_REPEATS
     for node in range(5):  # in the ServerApp's log
         said = f"(partition-id {node}): the final model could not be saved there: No space left"
         assert caplog.text.count(said) == 1

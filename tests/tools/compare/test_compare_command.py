@@ -472,7 +472,7 @@ def test_the_baseline_of_scripts_is_the_line_that_their_author_wrote(tmp_path, i
 
 def test_without_the_right_to_link_large_files_are_copied(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "symlink_to", Mock(side_effect=OSError))
-    monkeypatch.setattr("flwr_gossip.tools.compare.project._MOST_COPIED", 0)
+    monkeypatch.setattr("flwr_gossip.tools.compare.project._MAX_COPIED", 0)
     project = Path(__file__).parents[2] / "platforms/app"
     flags = AppFlags(4, [], [], None, [])
     copy = copy_project(project, tmp_path, flags, NetworkFlags("home"), tmp_path)

@@ -611,7 +611,7 @@ def zipped(files, method=zipfile.ZIP_DEFLATED):
     ids=["empty", "no files", "bzip2", "too large", "no table", "too deep", "list"],
 )
 def test_a_bad_bundle_is_refused_and_ends_nothing(node, monkeypatch, bundle):
-    monkeypatch.setattr(app_content, "_MOST_BYTES", 50_000)
+    monkeypatch.setattr(app_content, "_MAX_BYTES", 50_000)
     node.approve()
     assert node.offer(bundle, {"valid_license": "Valid", "site": "no JSON"}) is None
     assert "its bundle cannot be read" in node.log[0]

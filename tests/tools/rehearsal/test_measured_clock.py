@@ -24,21 +24,21 @@ def orders_s(
 ) -> list[float]:
     """Return the seconds of the orders that end with these rounds."""
     timeline = MeasuredTimeline(plan, speed)
-    return [sum(timeline.play_order(last, every).rounds_s) for last in lasts]
+    return [sum(timeline.simulate_order(last, every).rounds_s) for last in lasts]
 
 
 def test_a_slow_node_delays_its_neighbours_by_one_round_and_theirs_by_two() -> None:
     speed = MeasuredSpeed([1.0] * 5 + [3.0], [1.0] * 5 + [3.0], [0.0] * 6)
-    played = [MeasuredTimeline(gossip("ring", 6), speed).play_order(last) for last in (3, 4)]
+    played = [MeasuredTimeline(gossip("ring", 6), speed).simulate_order(last) for last in (3, 4)]
     assert played == [([3, 3, 3], 3), ([3, 3, 3, 3], 6)]
 
 
 def test_transfers_start_when_both_nodes_have_finished_their_round() -> None:
     speed = MeasuredSpeed([1.0, 2.0], [1.0, 2.0], [0.0, 0.0], {(0, 1): 10.0, (1, 0): 20.0})
     timeline = MeasuredTimeline(gossip("ring", 2), speed)
-    assert timeline.play_order(2) == ([2, 20 + 2], 2 + 10 + 1)
+    assert timeline.simulate_order(2) == ([2, 20 + 2], 2 + 10 + 1)
     # In a later order, the models of the round before it are there at once.
-    assert timeline.play_order(3) == ([22], 11)
+    assert timeline.simulate_order(3) == ([22], 11)
 
 
 def test_the_first_round_of_an_order_and_evaluations_take_longer() -> None:
@@ -60,7 +60,7 @@ def test_only_with_private_layers_does_the_next_holder_wait_for_an_idle_node() -
 def test_overlap_hides_a_training_behind_a_transfer_but_no_evaluation() -> None:
     plan = Gossip(overlap=True).plan(2, 9)
     speed = MeasuredSpeed([1.0] * 2, [1.0] * 2, [2.0] * 2, {(0, 1): 10.0, (1, 0): 10.0})
-    assert MeasuredTimeline(plan, speed).play_order(4, 2).rounds_s == [1, 10, 12, 10]
+    assert MeasuredTimeline(plan, speed).simulate_order(4, 2).rounds_s == [1, 10, 12, 10]
 
 
 def test_one_node_after_another_takes_the_sum() -> None:
@@ -89,7 +89,7 @@ def test_the_times_are_those_of_the_dense_matrices(spec: str) -> None:
         arrivals = np.maximum(finish[:, None], finish[None, :]) + transfer
         finish = np.where(reads, arrivals, 0.0).max(axis=1) + work
     speed = MeasuredSpeed(work, work, [0.0] * nodes, links)
-    rounds_s, earliest_s = MeasuredTimeline(plan, speed).play_order(rounds)
+    rounds_s, earliest_s = MeasuredTimeline(plan, speed).simulate_order(rounds)
     assert (earliest_s, sum(rounds_s)) == pytest.approx((finish.min(), finish.max()))
 
 
@@ -99,7 +99,7 @@ def test_the_times_are_those_of_the_dense_matrices(spec: str) -> None:
 def test_rounds_that_are_not_played_take_as_long_as_those_of_their_kind(
     strategy: Gossip | Teleportation, every: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(measured_clock, "_MOST_PLAYED", 30)
+    monkeypatch.setattr(measured_clock, "_MAX_SIMULATED", 30)
     plan, lasts = strategy.plan(4, 120), range(10, 121, 10)
     links = {(node, (node + 1) % 4): 1.0 for node in range(4)}
     speed = MeasuredSpeed([9.0] * 4, [2.0] * 4, [50.0] * 4, links)
@@ -109,7 +109,7 @@ def test_rounds_that_are_not_played_take_as_long_as_those_of_their_kind(
 
 
 def test_the_slow_first_turns_of_idle_nodes_are_not_charged_to_all_later_rounds(monkeypatch):
-    monkeypatch.setattr(measured_clock, "_MOST_PLAYED", 8)
+    monkeypatch.setattr(measured_clock, "_MAX_SIMULATED", 8)
     plan = Teleportation(4, "complete").plan(20, 100)
     speed = MeasuredSpeed([5.0] * 20, [2.0] * 20, [0.0] * 20)
     (played,) = orders_s(plan, speed, 100)

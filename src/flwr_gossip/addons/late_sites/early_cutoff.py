@@ -33,30 +33,30 @@ class ReadyCount:
     """
 
     def __init__(
-        self, share: float, fresh: Collection[int], ongoing: Collection[int], began: float
+        self, share: float, fresh: Collection[int], ongoing: Collection[int], started_at: float
     ) -> None:
         self._share = share
         self._fresh = set(fresh)
-        self._earlier = set(ongoing)
-        self._began = began
+        self._ongoing = set(ongoing)
+        self._started_at = started_at
         self._num_ready = 0
         self._has_fresh = False
-        self.closes_at = inf if fresh or ongoing else began
+        self.closes_at = inf if fresh or ongoing else started_at
         """The time at which the order ends; infinite until enough nodes are ready."""
 
     def add(self, node: int, is_ready: bool, now: float) -> None:
         """Count a node's reply or failure, and update ``closes_at``."""
-        if node not in self._fresh and node not in self._earlier:
+        if node not in self._fresh and node not in self._ongoing:
             return
         self._has_fresh |= is_ready and node in self._fresh
         self._num_ready += is_ready
         self._fresh.discard(node)
-        self._earlier.discard(node)
-        awaited = len(self._fresh) + len(self._earlier)
+        self._ongoing.discard(node)
+        awaited = len(self._fresh) + len(self._ongoing)
         needed = num_needed(self._share, self._num_ready + awaited)
         # A round needs one training of its own model: only that has its statistics.
         is_enough = self._num_ready >= needed and (self._has_fresh or not self._fresh)
         if is_enough or not awaited:
             # The grace is for nodes that may be about as fast as the others.
-            grace = GRACE * (now - self._began) if self._fresh else 0.0
+            grace = GRACE * (now - self._started_at) if self._fresh else 0.0
             self.closes_at = min(self.closes_at, now + grace)

@@ -52,7 +52,7 @@ class AttemptKeys:
 
     def openers(self) -> dict[int, bytes]:
         """Return each other member -> the opener of that pair."""
-        return self._of_pairs("opener")
+        return self._derive_for_pairs("opener")
 
     def own_mask(self, token: bytes, openers: Mapping[int, bytes]) -> bytes:
         """Return the key of any member's own mask, from its token and the openers of its pairs."""
@@ -61,7 +61,7 @@ class AttemptKeys:
 
     def masked(self, vector: Vector) -> Vector:
         """Return ``vector`` with the self-mask and the pairs' masks; its body changes in place."""
-        keys = self._of_pairs("mask")
+        keys = self._derive_for_pairs("mask")
         own_key = self.own_mask(self.token, self.openers())
         return masks.masked(
             vector,
@@ -69,7 +69,7 @@ class AttemptKeys:
             subtracted=[key for other, key in keys.items() if other < self.node],
         )
 
-    def _of_pairs(self, purpose: str) -> dict[int, bytes]:
+    def _derive_for_pairs(self, purpose: str) -> dict[int, bytes]:
         return {
             node: masks.derive(pair, purpose, self.context) for node, pair in self.pairs.items()
         }

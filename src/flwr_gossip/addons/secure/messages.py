@@ -18,11 +18,11 @@ from flwr_gossip.server_free.support.logs import sanitize
 
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 
-MOST_WORDS = 1 << 15
+MAX_WORDS = 1 << 15
 """The largest length of a vector's head."""
 MOST_ABOUT_BYTES = 1 << 16
 
-_MOST_NOTE_BYTES = WORD_BYTES * MOST_WORDS + 1024
+_MAX_NOTE_BYTES = WORD_BYTES * MAX_WORDS + 1024
 _NOTE = "note"
 _RINGS = frozenset(map(np.dtype, ("u1", "u2", "u4", "u8")))
 
@@ -105,9 +105,9 @@ def from_model(model: Model) -> SumMessage:
     for name, array in model.items():
         if array.ndim != 1 or array.dtype not in _RINGS:
             raise WireError(f"its array {name!r} is not a vector of unsigned integers")
-    if model[_NOTE].nbytes > _MOST_NOTE_BYTES:
+    if model[_NOTE].nbytes > _MAX_NOTE_BYTES:
         raise WireError(
-            f"its note has {model[_NOTE].nbytes} bytes, above the limit of {_MOST_NOTE_BYTES}"
+            f"its note has {model[_NOTE].nbytes} bytes, above the limit of {_MAX_NOTE_BYTES}"
         )
     try:
         note = _DECODER.decode(model[_NOTE].tobytes())

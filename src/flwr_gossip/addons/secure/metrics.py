@@ -26,14 +26,14 @@ import msgspec
 from flwr_gossip.server_free.messages import OLD_RESULT, PlainRecords
 
 from .masks import MODULUS, signed
-from .messages import MOST_ABOUT_BYTES, MOST_WORDS
+from .messages import MAX_WORDS, MOST_ABOUT_BYTES
 from .updates import LARGEST, ONE
 
-MAX_NUMBERS = MOST_WORDS // 2 - 8
+MAX_NUMBERS = MAX_WORDS // 2 - 8
 """The limit on summed numbers, which take two words each. Further metrics stay at their node."""
 
 _SCALAR = -1
-_MOST_TEXT = MOST_ABOUT_BYTES // 4
+_MAX_TEXT = MOST_ABOUT_BYTES // 4
 """The bytes for the names of a layout's records. Its entries get twice as many."""
 _EXACT = 2**53
 """Larger means stay floats: their last digits are unknown, and Flower's integers have 64 bits."""
@@ -93,7 +93,7 @@ class MetricLayout(msgspec.Struct, frozen=True, array_like=True):
             entry = Entry(record, name, len(value) if isinstance(value, list) else _SCALAR)
             full_name = f"{record}{name}"
             length = 2 * len(full_name.encode(errors="ignore")) + 32
-            fits = num_numbers + entry.size <= MAX_NUMBERS and name_bytes + length <= 2 * _MOST_TEXT
+            fits = num_numbers + entry.size <= MAX_NUMBERS and name_bytes + length <= 2 * _MAX_TEXT
             if fits and full_name.isprintable():
                 num_numbers += entry.size
                 name_bytes += length
@@ -199,7 +199,7 @@ def _records(reply: Reply) -> Iterator[tuple[str, Literal["metrics", "config"]]]
     name_bytes = 0
     for key, (kind, _) in reply.records.items():
         length = len(key.encode(errors="ignore")) + 16
-        if kind != "arrays" and key.isprintable() and name_bytes + length <= _MOST_TEXT:
+        if kind != "arrays" and key.isprintable() and name_bytes + length <= _MAX_TEXT:
             name_bytes += length
             yield key, kind
 

@@ -80,7 +80,7 @@ DELTA = 1e-5
 TAIL = 9.5
 """No result of :func:`gaussians` is larger: sqrt(-2 ln 2^-65) is 9.493."""
 
-_LEAST_MULTIPLIER = 0.01
+_MIN_MULTIPLIER = 0.01
 
 _MARGIN = 1 - 2.0**-30  # for the rounding errors of a norm
 
@@ -160,7 +160,7 @@ def gaussians(stream: CipherContext, count: int) -> Floats:
 
 def multipliers(noise: SharedNoise) -> dict[Mechanism, float]:
     """Return relation -> the deviation of the noise in a sum, divided by its sensitivity."""
-    multiplier = noise.multiplier if noise.multiplier >= _LEAST_MULTIPLIER else 0.0
+    multiplier = noise.multiplier if noise.multiplier >= _MIN_MULTIPLIER else 0.0
     return {ADD_OR_REMOVE: multiplier, REPLACE: multiplier / 2}
 
 

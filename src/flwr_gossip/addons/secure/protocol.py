@@ -220,7 +220,7 @@ class Member:
     _hellos: Mapping[int, Hello] = field(default_factory=dict)  # of the latest roster
     _keys: AttemptKeys = field(default_factory=AttemptKeys)
     _partition: Partition = field(default_factory=Partition)
-    _held: Vector = field(default=Vector(()), repr=False)  # its part, its sum, then all sums
+    _accumulator: Vector = field(default=Vector(()), repr=False)  # its part, its sum, then all sums
     _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
 
     def begin(self) -> Next:
@@ -229,7 +229,7 @@ class Member:
         self._candidates = planned if bound_to is None else planned & bound_to
         return self._hello()
 
-    def hear(self, received: ReceivedMessages) -> Next:
+    def receive(self, received: ReceivedMessages) -> Next:
         """Process the others' messages of the latest step; return the next step or the result."""
         return {
             Step.HELLO: self._after_hellos,
@@ -245,7 +245,7 @@ class Member:
     def _hello(self) -> Next:
         if skipped := self._objection(self._candidates, hiding=self._candidates):
             return skipped
-        return self._turn(Step.HELLO, self._candidates, self._own_hello())
+        return self._enter_step(Step.HELLO, self._candidates, self._own_hello())
 
     def _after_hellos(self, received: ReceivedMessages) -> Next:
         hellos = {self.node: self._own_hello()}
@@ -275,13 +275,15 @@ class Member:
         vector = self._keys.masked(Vector((1, *unmasked.head), unmasked.body))
         self._partition = Partition.of(vector.body, group.members)
         parts = {node: self._partition.part(vector.body, node) for node in group.members}
-        self._held = Vector(vector.head, tuple(array.copy() for array in parts.pop(self.node)))
+        self._accumulator = Vector(
+            vector.head, tuple(array.copy() for array in parts.pop(self.node))
+        )
         note = Part(self._keys.context, masks.head_bytes(vector.head))
         to_each = {node: SumMessage(note, part) for node, part in parts.items()}
-        return self._turn(Step.PARTS, group.members)._replace(to_each=to_each)
+        return self._enter_step(Step.PARTS, group.members)._replace(to_each=to_each)
 
     def _after_parts(self, received: ReceivedMessages) -> Next:
-        head_bytes = masks.WORD_BYTES * len(self._held.head)
+        head_bytes = masks.WORD_BYTES * len(self._accumulator.head)
         parts = [
             Vector(masks.head_from(note.head), received[node].body)
             for node, note in self._notes(Part, received).items()
@@ -290,29 +292,31 @@ class Member:
         ]
         if len(parts) < len(self._keys.pairs):
             return self._retry(received)
-        self._held = masks.added_up([self._held, *parts])
-        if not self._held.body:
+        self._accumulator = masks.added_up([self._accumulator, *parts])
+        if not self._accumulator.body:
             return self._ack()
-        return self._turn(Step.SUMS, self._hellos, Sum(self._keys.context), self._held.body)
+        return self._enter_step(
+            Step.SUMS, self._hellos, Sum(self._keys.context), self._accumulator.body
+        )
 
     def _after_sums(self, received: ReceivedMessages) -> Next:
         bodies = {node: received[node].body for node in self._notes(Sum, received)}
         sums = {node: body for node, body in bodies.items() if self._partition.is_part(body, node)}
         if len(sums) < len(self._keys.pairs):
             return self._retry(received)
-        sums[self.node] = self._held.body
+        sums[self.node] = self._accumulator.body
         columns = zip(*(sums[node] for node in self._hellos), strict=True)
-        self._held = Vector(self._held.head, tuple(map(np.concatenate, columns)))
+        self._accumulator = Vector(self._accumulator.head, tuple(map(np.concatenate, columns)))
         return self._ack()
 
     def _ack(self) -> StepMessages:
         self.exposed_with = self._group().hiding
-        return self._turn(Step.ACK, self._hellos, Ack(self._keys.context, self._keys.token))
+        return self._enter_step(Step.ACK, self._hellos, Ack(self._keys.context, self._keys.token))
 
     def _after_acks(self, received: ReceivedMessages) -> Next:
         tokens = {node: note.token for node, note in self._notes(Ack, received).items()}
         if len(tokens) < len(self._keys.pairs):
-            return self._turn(Step.RELEASE, self._hellos)
+            return self._enter_step(Step.RELEASE, self._hellos)
         return self._release(Step.RELEASE, {**tokens, self.node: self._keys.token}, self._hellos)
 
     def _after_releases(self, received: ReceivedMessages) -> Next:
@@ -323,7 +327,11 @@ class Member:
         # Members that have sent a pass may have just received a release, too.
         undecided = (self._hellos.keys() & received.keys()) - self._releases.keys()
         if has_released:
-            return self._turn(Step.LATE_RELEASE, undecided) if self._lacks_two() else self._open()
+            return (
+                self._enter_step(Step.LATE_RELEASE, undecided)
+                if self._lacks_two()
+                else self._open()
+            )
         tokens = next(iter(self._releases.values())).tokens
         return self._release(Step.LATE_RELEASE, tokens, undecided)
 
@@ -332,7 +340,7 @@ class Member:
     ) -> StepMessages:
         note = Release(self._keys.context, tokens, self._keys.openers())
         self._releases = {**self._releases, self.node: note}
-        return self._turn(step, senders, note)
+        return self._enter_step(step, senders, note)
 
     def _after_late_releases(self, received: ReceivedMessages) -> Next:
         self._add_releases(received)
@@ -350,7 +358,7 @@ class Member:
             else:
                 openers = {other: release.openers[node] for other, release in releases.items()}
             keys.append(self._keys.own_mask(tokens[node], openers))
-        total = masks.masked(self._held, added=(), subtracted=keys)
+        total = masks.masked(self._accumulator, added=(), subtracted=keys)
         if total.head[0] != len(self._hellos):
             return Skipped("the masks did not cancel, so a member has sent a false message")
         return Opened(self._group(), Vector(total.head[1:], total.body))
@@ -358,7 +366,7 @@ class Member:
     def _retry(self, received: ReceivedMessages) -> Next:
         """Give up an attempt that this member has not released, and never will."""
         self._candidates &= {self.node, *received}
-        self._held = Vector(())  # it may be as large as a model
+        self._accumulator = Vector(())  # it may be as large as a model
         if self.attempt + 1 == ATTEMPTS:
             return Skipped(f"messages were missing in all {ATTEMPTS} attempts")
         self.attempt += 1
@@ -394,7 +402,7 @@ class Member:
 
     # ----- messages
 
-    def _turn(
+    def _enter_step(
         self,
         step: Step,
         senders: Iterable[int],

@@ -65,7 +65,7 @@ _FINE_NUMBERS = 8192
 _FINE_SHARE = 0.01
 _MODERATE = 1e15  # beside such a number, FINE still resolves 1e-18
 
-_LEAST_STEPS = 1000
+_MIN_STEPS = 1000
 USUAL_CHANGE = 10.0
 """Up to this change nothing counts as lost, since unused weights of a network decay toward zero."""
 
@@ -200,7 +200,7 @@ class StartModel:
         for name, array in trained.items():
             steps = _FINE_STEPS * _SUBSTEPS if widths[name] == FINE else 2 ** (WIDE - 1)
             smallest = _smallest_changed(array, self.model[name])
-            limits[name] = max(USUAL_CHANGE, smallest * steps / _LEAST_STEPS)
+            limits[name] = max(USUAL_CHANGE, smallest * steps / _MIN_STEPS)
         return limits
 
     def scale(self, survey: Sequence[int], size: int, update_bits: int, roles: Roles) -> Scale:
@@ -259,7 +259,7 @@ class StartModel:
             origin = self._origin(name, from_zero)
             try:
                 with np.errstate(over="raise", invalid="raise"):
-                    updated = _moved(origin, rings[bits][slices[name]], step / weight)
+                    updated = _add_steps(origin, rings[bits][slices[name]], step / weight)
             except FloatingPointError:
                 dtype = self.model[name].dtype
                 raise ModelError(f"the mean of {name!r} is too large for {dtype}") from None
@@ -358,7 +358,7 @@ def changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, 
         yield span, block
 
 
-def _moved(base: NDArray[Any], integers: NDArray[Any], unit: float) -> NDArray[Any]:
+def _add_steps(base: NDArray[Any], integers: NDArray[Any], unit: float) -> NDArray[Any]:
     """Return ``base + unit * integers`` in the dtype of ``base``."""
     old = _flat(base)
     new = np.empty_like(old)

@@ -143,17 +143,17 @@ class NetworkFlags:
 
     def grid_options(self) -> dict[str, Any]:
         """Return the arguments for a grid, and log the assumptions; raise ``PlanError``."""
-        if not self._given():
+        if not self._provided():
             return {}
         network = self.build()
         log(INFO, "%s", self.assumptions())
         return {"network": network, "max_seconds": self.max_seconds}
 
-    def _given(self) -> dict[str, Any]:
+    def _provided(self) -> dict[str, Any]:
         return {name: value for name, value in asdict(self).items() if value is not None}
 
     def _check(self) -> None:
-        provided = self._given()
+        provided = self._provided()
         if self.network is None:
             needing = _flag(next(iter(provided))) if provided else "simulated time"
             raise PlanError(f"{needing} needs --network, such as --network lan.")
@@ -163,13 +163,13 @@ class NetworkFlags:
             if name in ("max_seconds", "server_mbits", "relay_mbits"):
                 check_number(_flag(name), value, above=0.0, infinite=True)
             elif name == "network_seed":
-                check_int(_flag(name), value, least=0)
+                check_int(_flag(name), value, minimum=0)
             elif isinstance(value, float):
-                check_number(_flag(name), value, most=1.0 if name == "drop_probability" else inf)
+                check_number(_flag(name), value, maximum=1.0 if name == "drop_probability" else inf)
 
     def _training(self) -> tuple[float, str]:
         """Return the factor on the devices' ``compute_s``, and the value of ``compute_per``."""
-        provided = self._given()
+        provided = self._provided()
         time_flags = [name for name in _TRAINING if name in provided] or ["train_seconds"]
         if len(time_flags) > 1:
             raise PlanError(

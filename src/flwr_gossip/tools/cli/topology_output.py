@@ -37,7 +37,7 @@ from flwr_gossip.server_free.topologies import Topology
 EXAMPLE = '{"complete": {"2": 0.52, "4": 0.40, "8": 0.33}, "topologies": {"ring": 0.37}}'
 """An example of a JSON file of losses, for error messages."""
 
-MOST_BYTES = 1 << 20
+MAX_BYTES = 1 << 20
 _HEADER = ["topology", "num_nodes", "loss"]
 
 
@@ -51,7 +51,7 @@ def read_losses(path: Path, num_nodes: int) -> tuple[dict[int, float], dict[str,
     Returns the losses of complete graphs by their size, and those of other topologies by their
     name. Raises ``PlanError`` naming the file and the entry.
     """
-    text = read_saved_text(path, MOST_BYTES)
+    text = read_saved_text(path, MAX_BYTES)
     rows = _json_rows(path, text) if text.lstrip().startswith("{") else _csv_rows(path, text)
     runs: dict[tuple[str, int], list[float]] = {}
     for where, name, nodes, loss in rows:

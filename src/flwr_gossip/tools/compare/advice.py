@@ -97,7 +97,7 @@ def _reason_to_keep(leaderboard: Leaderboard) -> str:
 def _switch(
     leaderboard: Leaderboard, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
 ) -> StrategyAdvice:
-    goal, strategy, winner = leaderboard.goal, leaderboard.forecast.strategy, runs[0].trial.entrant
+    goal, strategy, winner = leaderboard.goal, leaderboard.predictor.strategy, runs[0].trial.entrant
     new, old = _cost(runs, goal), _cost(baseline_runs, goal)
     over = "" if all(run.result.arrival(goal) for run in baseline_runs) else "over "
     reason = (
@@ -120,7 +120,7 @@ def _switch(
     num_rounds = max(leaderboard.rounds(winner))
     # The trials have had lower minimums if the project's own are never reached.
     as_tried = structs.replace(winner, least=winner.least or leaderboard.setup.least)
-    code = code_of(as_tried, strategy, leaderboard.forecast.num_nodes, num_rounds)
+    code = code_of(as_tried, strategy, leaderboard.predictor.num_nodes, num_rounds)
     return StrategyAdvice(
         SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code
     )

@@ -191,12 +191,12 @@ def _skipped_row(leaderboard: Leaderboard, candidate: Candidate) -> CandidateRow
         has_server=candidate.has_server,
         settings=candidate,
         status="skipped",
-        predicted_seconds=leaderboard.forecast.seconds(candidate),
+        predicted_seconds=leaderboard.predictor.seconds(candidate),
     )
 
 
 def _warnings(leaderboard: Leaderboard, winner: Candidate | None) -> list[str]:
-    strategy = leaderboard.forecast.strategy
+    strategy = leaderboard.predictor.strategy
     failed: dict[str, list[str]] = {}  # error -> names
     for candidate in leaderboard.results:
         if failure := leaderboard.failure(candidate):
@@ -218,14 +218,14 @@ def _warnings(leaderboard: Leaderboard, winner: Candidate | None) -> list[str]:
             f"The budget has ended {strategy.name} after {min(cut)} of its {strategy.num_rounds} "
             "rounds, so the target is an early one. For a later one, raise --budget-seconds."
         )
-    elif leaderboard.forecast.own_rounds <= _TOO_FEW_ROUNDS:
+    elif leaderboard.predictor.own_rounds <= _TOO_FEW_ROUNDS:
         warnings.append(
             f"{strategy.name} reaches the target within {_TOO_FEW_ROUNDS} rounds, which says "
             "little about a longer run. Give the app more rounds, or choose a harder --target."
         )
     if winner is None:
         return warnings
-    if winner.has_server and not leaderboard.forecast.message_s:
+    if winner.has_server and not leaderboard.predictor.message_s:
         warnings.append(
             "Flower's messages count as free here, which favours a server: real ones take seconds, "
             "and it needs one in each round. Give their cost with --message-seconds."
@@ -237,7 +237,7 @@ def _warnings(leaderboard: Leaderboard, winner: Candidate | None) -> list[str]:
 
 
 def _assumptions(leaderboard: Leaderboard) -> list[str]:
-    strategy = leaderboard.forecast.strategy
+    strategy = leaderboard.predictor.strategy
     evaluation = leaderboard.results[OWN][0].result.judge
     assumptions = [
         f"Each round's global model is judged by {evaluation}, at no cost. A run has arrived when "
@@ -249,7 +249,7 @@ def _assumptions(leaderboard: Leaderboard) -> list[str]:
         assumptions.append(
             f"Rows with momentum do not count, since your {strategy.name} cannot have it too."
         )
-    if leaderboard.forecast.has_outages:
+    if leaderboard.predictor.has_outages:
         assumptions.append(f"Gossip and Teleportation give up a device after {PEER_TIMEOUT_S:g} s.")
     if any(c.least for c in leaderboard.results) and not leaderboard.setup.least:
         assumptions.append(

@@ -33,7 +33,7 @@ class Leaderboard:
     """
 
     goal: Goal
-    forecast: Predictor
+    predictor: Predictor
     horizon_s: float
     results: dict[Candidate, list[FinishedTrial]] = field(default_factory=dict)
     fresh: dict[Candidate, list[FinishedTrial]] = field(default_factory=dict)
@@ -53,7 +53,7 @@ class Leaderboard:
     @property
     def baseline(self) -> Candidate:
         """The candidate that the project currently uses."""
-        return CONVERTED if self.forecast.strategy.written else OWN
+        return CONVERTED if self.predictor.strategy.written else OWN
 
     def best_s(self) -> float:
         """Return the best time in the first draw among the candidates that could be advised."""
@@ -61,7 +61,7 @@ class Leaderboard:
 
     def objection(self, candidate: Candidate) -> str:
         """Return a clause on why a candidate is never advised, or "" if it may be."""
-        strategy = self.forecast.strategy
+        strategy = self.predictor.strategy
         if candidate.deadline_s:
             return "its deadline fits the simulated devices, and may let no real one reply"
         protections = [name for name in _PROTECTING if strategy.kept.get(name)]
@@ -83,7 +83,7 @@ class Leaderboard:
 
     def name(self, candidate: Candidate) -> str:
         """Return the name of a candidate."""
-        return name_of(candidate, self.forecast.strategy, self.forecast.num_nodes)
+        return name_of(candidate, self.predictor.strategy, self.predictor.num_nodes)
 
     def competitor(self, candidate: Candidate, num_draws: int = NUM_DRAWS) -> Competitor[Finish]:
         """Return a candidate's first draws in the form that the report's judge takes."""
@@ -93,12 +93,12 @@ class Leaderboard:
 
     def mixing(self, candidate: Candidate) -> Mixing:
         """Return the momentum and the evaluations of any candidate."""
-        mixing = self.forecast.strategy.converted if candidate.is_converted else candidate.mixing
+        mixing = self.predictor.strategy.converted if candidate.is_converted else candidate.mixing
         return mixing or PLAIN
 
     def counts(self, candidate: Candidate) -> bool:
         """Return False for a candidate with momentum that the server cannot get."""
-        return self.forecast.strategy.can_add_momentum or not self.mixing(candidate).momentum
+        return self.predictor.strategy.can_add_momentum or not self.mixing(candidate).momentum
 
     def ranked(self, num_draws: int) -> list[Candidate]:
         """Return the candidates that count and have ``num_draws`` draws, by their time in these."""

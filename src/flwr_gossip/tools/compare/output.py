@@ -31,9 +31,9 @@ class ProgressLine:
 
     def __init__(self, num_workers: int, budget_s: float | None) -> None:
         self._console = Console(stderr=True, highlight=False)
-        self._width = num_workers
+        self._num_workers = num_workers
         self._budget_s = budget_s
-        self._began = self._printed = self._last_end = time.monotonic()
+        self._started_at = self._printed = self._last_end = time.monotonic()
         self._finished: list[FinishedTrial] = []
         self._num_later = 0
         self._status = self._console.status("") if self._console.is_terminal else None
@@ -66,7 +66,7 @@ class ProgressLine:
         """Update the line."""
         now = time.monotonic()
         total = len(self._finished) + num_open + self._num_later
-        text = f"{len(self._finished)} of about {total} runs in {time_text(now - self._began)}"
+        text = f"{len(self._finished)} of about {total} runs in {time_text(now - self._started_at)}"
         if self._finished:
             text += f", about {time_text(self._left_s(num_open, now))} left"
         if self._status:
@@ -78,9 +78,9 @@ class ProgressLine:
     def _left_s(self, num_open: int, now: float) -> float:
         trial_s = fmean(run.result.wall_s for run in self._finished)
         # No stage has more than four trials, and each waits for its slowest.
-        num_batches = (num_open + self._num_later) / min(self._width, 4) * 1.2
+        num_batches = (num_open + self._num_later) / min(self._num_workers, 4) * 1.2
         left_s = max(1.0, num_batches * trial_s - min(trial_s, now - self._last_end))
-        return round(min(left_s, self._began + (self._budget_s or 1e18) - now))
+        return round(min(left_s, self._started_at + (self._budget_s or 1e18) - now))
 
 
 def print_answer(answer: Answer) -> None:

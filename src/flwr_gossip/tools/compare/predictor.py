@@ -61,8 +61,8 @@ class Predictor:
         self._leaving_per_s = _leaving_per_s(network, num_nodes)
         self._network = _without_chance(network, num_nodes, work)
         self._noise_ratio, self._learning_rate = _fit_theory(work, strategy.num_active, rounds)
-        self._reply_times = cache(self._played_replies)
-        self._pace_s = cache(self._played_pace_s)
+        self._reply_times = cache(self._simulate_replies)
+        self._pace_s = cache(self._simulate_pace_s)
         self.seconds = cache(self._predicted_s)
 
     def _predicted_s(self, candidate: Candidate) -> float:
@@ -127,7 +127,7 @@ class Predictor:
         times = self._reply_times(self.active(candidate), self.server_bytes_per_s)
         return float((times <= (candidate.deadline_s or inf)).mean())
 
-    def _played_replies(self, active: int, bytes_per_s: float) -> np.ndarray:
+    def _simulate_replies(self, active: int, bytes_per_s: float) -> np.ndarray:
         """Return the times of the replies to a server, with a row for each of a few rounds."""
         network = replace(self._network, server_bytes_per_s=bytes_per_s)
         schedule = Teleport(self.num_nodes, active)
@@ -145,7 +145,7 @@ class Predictor:
             clock.run_until(inf, lambda total=number * active: len(times) == total)  # type: ignore[misc]
         return np.reshape(times, (num_rounds, active))
 
-    def _played_pace_s(self, spec: str, active: int, codec: str, overlap: bool) -> float:
+    def _simulate_pace_s(self, spec: str, active: int, codec: str, overlap: bool) -> float:
         algorithm = Overlap(0.0) if overlap else DSGD()
         count, work = self.num_nodes, self._work
         schedule = AllActive(count) if active == count else Teleport(count, active)

@@ -30,7 +30,7 @@ from flwr_gossip.tools.convert.scripts.script_project import has_scripts
 
 from .values import Setup
 
-_MOST_COPIED = 1 << 30
+_MAX_COPIED = 1 << 30
 """The limit on copied bytes. The largest files beyond it are linked, as they are usually data."""
 
 _INPUTS = "flwr-gossip-inputs"
@@ -175,7 +175,7 @@ def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
         total += original.stat().st_size
         if original.is_dir() and not original.is_symlink():
             copy.mkdir()
-        elif (original.is_dir() or total > _MOST_COPIED) and _link(copy, original):
+        elif (original.is_dir() or total > _MAX_COPIED) and _link(copy, original):
             linked.append(str(file))
         elif original.is_dir():
             shutil.copytree(original, copy)
@@ -185,7 +185,7 @@ def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
         return []
     return [
         f"The trials run in a copy of the project, but share its linked folders and its files "
-        f"beyond {size_text(_MOST_COPIED)}, which the app could change: {format_list(linked)}."
+        f"beyond {size_text(_MAX_COPIED)}, which the app could change: {format_list(linked)}."
     ]
 
 

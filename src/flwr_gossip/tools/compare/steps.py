@@ -59,7 +59,7 @@ class CompareFlags:
 
     def check(self) -> None:
         """Raise ``PlanError`` for an invalid flag."""
-        check_size("--nodes", check_int("--nodes", self.app.nodes, least=2))
+        check_size("--nodes", check_int("--nodes", self.app.nodes, minimum=2))
         if self.network.network is None:
             raise PlanError("--network is missing; give lan, sites, home, mobile or a file.")
         if self.budget_s is not None:

@@ -74,7 +74,7 @@ class Tournament:
     def play(self) -> Leaderboard:
         """Return the final leaderboard; raise ``RunError`` if the project's own strategy fails."""
         leaderboard = self._own_runs()
-        others = [c for c in first_candidates(leaderboard.forecast) if c != OWN]
+        others = [c for c in first_candidates(leaderboard.predictor) if c != OWN]
         # The first stage sets the limits of the second, so it has each side's favourite.
         favourites = {c.has_server: c for c in reversed(others) if c != CONVERTED}
         # However far behind these are, their times tell which slower link would favour them.
@@ -169,7 +169,7 @@ class Tournament:
             self._trial(leaderboard, candidate, 0, limit_s)
             for candidate in candidates
             if leaderboard.mixing(candidate).average_every
-            or leaderboard.forecast.hopeful_seconds(candidate) < limit_s
+            or leaderboard.predictor.hopeful_seconds(candidate) < limit_s
         ]
 
     def _confirmations(self, leaderboard: Leaderboard) -> list[Trial]:
@@ -189,7 +189,7 @@ class Tournament:
         """Return variations of the leaders that are in the running, if the budget allows them."""
         limit_s = _BEHIND**2 * leaderboard.best_s()
         leaders = [c for c in leaderboard.leaders(1) if leaderboard.score(c, 1) <= limit_s]
-        variants = (variation(leaderboard.forecast, c, leaderboard.results) for c in leaders)
+        variants = (variation(leaderboard.predictor, c, leaderboard.results) for c in leaders)
         trials = self._challenges(leaderboard, filter(None, variants))
         no_deadline = structs.replace(leaderboard.leaders(1)[0], deadline_s=None)
         trial_s = fmean(run.result.wall_s for run in leaderboard.runs)

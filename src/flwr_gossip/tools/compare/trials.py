@@ -133,7 +133,7 @@ class Trials:
     def stored(self, trial: Trial) -> FinishedTrial | None:
         """Return the cached result, if any. Failures are retried, as they may have been fixed."""
         for was_cut in (False, True):
-            folder = self._place(trial, was_cut)
+            folder = self._folder_of(trial, was_cut)
             with suppress(OSError, msgspec.MsgspecError):
                 result = _read(folder)
                 cached = FinishedTrial(trial, result, folder, is_reused=True)
@@ -145,12 +145,12 @@ class Trials:
         unfinished = Path(tempfile.mkdtemp(prefix=_UNFINISHED, dir=self._folder))
         failure = self._runner.run(trial, unfinished)
         result = TrialResult(error=failure, cause="lost") if failure else _read(unfinished)
-        folder = self._place(trial, result.was_cut)
+        folder = self._folder_of(trial, result.was_cut)
         shutil.rmtree(folder, ignore_errors=True)
         unfinished.rename(folder)
         return FinishedTrial(trial, result, folder)
 
-    def _place(self, trial: Trial, was_cut: bool) -> Path:
+    def _folder_of(self, trial: Trial, was_cut: bool) -> Path:
         """Return a trial's folder. The budget matters only if it has ended the run."""
         described = trial if was_cut else msgspec.structs.replace(trial, budget_s=None)
         name = hashlib.sha256(self._digest.encode() + msgspec.json.encode(described)).hexdigest()

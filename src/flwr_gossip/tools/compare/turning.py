@@ -28,7 +28,7 @@ def turning_mbits(leaderboard: Leaderboard) -> float | None:
 
 def switching_mbits(leaderboard: Leaderboard) -> float | None:
     """Return the Mbit/s below which an advisable candidate would clearly beat the baseline."""
-    current_mbits = min(leaderboard.forecast.server_bytes_per_s / BYTES_PER_MBIT, _FASTEST_MBITS)
+    current_mbits = min(leaderboard.predictor.server_bytes_per_s / BYTES_PER_MBIT, _FASTEST_MBITS)
     # Only the first network seed has all candidates.
     return _threshold(
         leaderboard, leaderboard.baseline, leaderboard.advisable(1), 1, MARGIN, current_mbits
@@ -63,7 +63,7 @@ def _threshold(
 
 def _added_s(leaderboard: Leaderboard, candidate: Candidate, mbits: float) -> float:
     """Return the time that a candidate loses if the server's bandwidth is ``mbits``."""
-    predictor = leaderboard.forecast
+    predictor = leaderboard.predictor
     old_rate, new_rate = predictor.server_bytes_per_s, mbits * BYTES_PER_MBIT
     if candidate.has_server:
         round_s = predictor.server_round_s(candidate, new_rate) - predictor.server_round_s(

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from .conversion import Conversion
-from .obstacles import SCRIPTS, strategy_places, uses
+from .obstacles import SCRIPTS, find_strategy_calls, uses
 from .secagg import SecAgg, find_secagg
 from .source.modules import argument_of, unpacks
 from .source.project_code import Code, is_none
@@ -42,13 +42,13 @@ def app_modules(texts: Mapping[Path, bytes]) -> list[Path]:
 
 def change_apps(code: Code, conversion: Conversion, server: str, client: str) -> None:
     """Plan the edits of both apps. ``server`` and ``client`` are their names in messages."""
-    detected = find_secagg(code, strategy_places(code), is_app=True)
+    detected = find_secagg(code, find_strategy_calls(code), is_app=True)
     secagg = detected if isinstance(detected, SecAgg) else None
     if not uses(code, r"flwr_gossip\.strategies\..*"):
         scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
-        strategy_calls = [pair for pair in strategy_places(code) if pair[0] not in scripts]
+        strategy_calls = [pair for pair in find_strategy_calls(code) if pair[0] not in scripts]
         if not strategy_calls and not conversion.obstacles:
-            loops = [code.place(loop) for loop in _custom_loops(code)]
+            loops = [code.location(loop) for loop in _custom_loops(code)]
             conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
         for call, strategy in strategy_calls:
             _wrap_strategy(code, call, strategy, ", secure=True" if secagg else "", conversion)
@@ -77,7 +77,7 @@ def _custom_loops(code: Code) -> list[ast.AST]:
 def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:
     """Return True, and add an obstacle, if ``*`` or ``**`` may pass the argument ``name``."""
     if is_hidden := unpacks(call):
-        conversion.obstacles[_HIDDEN.format(name)].append(code.place(call))
+        conversion.obstacles[_HIDDEN.format(name)].append(code.location(call))
     return is_hidden
 
 

@@ -86,12 +86,12 @@ class Conversion:
             module = code.module[target]
             module.replace(*module.span(target), text)
             kind = self.warnings if advice == _RENAMED else self.notes
-            kind[advice].append(code.place(target))
+            kind[advice].append(code.location(target))
         for call, arguments in missing_fields(code):
             module = code.module[call]
             module.add_argument(call, arguments)
             module.add_import("import flwr.common", call)
-            self.notes[_COMPLETED].append(code.place(call))
+            self.notes[_COMPLETED].append(code.location(call))
         for module in dict.fromkeys(code.module.values()):
             text = module.edited()
             if text != module.text:

@@ -117,7 +117,7 @@ def documented_counts(folder: Path) -> list[Count]:
 def _setting_counts(code: ConfiguredCode, is_wanted: Callable[[str], object]) -> list[Count]:
     """Return the settings that are positive integers and whose names pass ``is_wanted``."""
     return [
-        Count(setting.value, f"{setting.name} in {setting.place}")
+        Count(setting.value, f"{setting.name} in {setting.location}")
         for key, setting in code.settings.items()
         if is_wanted(_last_word(key)) and _is_count(setting.value)
     ]
@@ -167,8 +167,8 @@ def _count(code: ConfiguredCode, node: ast.expr, name: str) -> Count | None:
     if not _is_count(number):
         return None
     if constant.sources and constant.sources[0].value == number:
-        return Count(number, f"{constant.sources[0].name} in {constant.sources[0].place}")
-    return Count(number, f"{name} in {code.place(node)}")
+        return Count(number, f"{constant.sources[0].name} in {constant.sources[0].location}")
+    return Count(number, f"{name} in {code.location(node)}")
 
 
 def _counts_nodes(name: str) -> bool:

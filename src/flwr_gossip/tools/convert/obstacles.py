@@ -28,7 +28,7 @@ from flwr_gossip.server_free.options.needs_server import (
 
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
-from .secagg import Doubt, Places, find_secagg
+from .secagg import Doubt, StrategyCalls, find_secagg
 from .single_models import ADVICE, single_model_uses
 from .source.configured_code import ConfiguredCode
 from .source.modules import Module, argument_of, arguments_of, is_flower
@@ -86,29 +86,29 @@ def judge(
         if is_flower(directory / "flwr"):
             conversion.obstacles[_OWN_FLOWER].append(conversion.name(directory / "flwr"))
     for node, advice in [*removed(code), *refused_arguments(code)]:
-        conversion.warnings[advice].append(code.place(node))
-        conversion.outdated.append(code.place(node))
+        conversion.warnings[advice].append(code.location(node))
+        conversion.outdated.append(code.location(node))
     for node, advice in old_calls(code):
-        conversion.warnings[advice].append(code.place(node))
+        conversion.warnings[advice].append(code.location(node))
     for node in uses(code, rf"flwr\.(\w+\.)*{_MOD}"):
         if isinstance(getattr(node, "ctx", None), ast.Store):  # as after a failed import
             continue
         advice = why_unsupported(_MOD)
         # gossip_mod sees the mods that the app really has, so a doubt can be left to the run.
         if _is_optional(configured, node):
-            conversion.warnings[f"{_OPTIONAL_MOD} {advice}"].append(code.place(node))
+            conversion.warnings[f"{_OPTIONAL_MOD} {advice}"].append(code.location(node))
         else:
-            conversion.obstacles[advice].append(code.place(node))
+            conversion.obstacles[advice].append(code.location(node))
     judge_workflows(code, configured, conversion)
-    secagg = find_secagg(code, strategy_places(code), is_app)
+    secagg = find_secagg(code, find_strategy_calls(code), is_app)
     conversion.is_secure = secagg is not None or _has_secure_strategy(configured)
     if isinstance(secagg, Doubt):
         for node, advice in secagg.advice():
-            conversion.obstacles[advice].append(code.place(node))
+            conversion.obstacles[advice].append(code.location(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation(Search)?)"):
         return code  # it was converted by hand, or by an earlier version
-    for node in single_model_uses(code, _server_classes(configured, strategy_places(code))):
-        conversion.warnings[ADVICE].append(code.place(node))
+    for node in single_model_uses(code, _server_classes(configured, find_strategy_calls(code))):
+        conversion.warnings[ADVICE].append(code.location(node))
     _judge_strategies(code, configured, conversion, base_advice)
     return code
 
@@ -130,9 +130,9 @@ def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
         return base_advice(base, is_extended)
 
     _judge_strategies(code.plain, code, conversion, why_not)
-    for cls in _server_classes(code, strategy_places(code)):
+    for cls in _server_classes(code, find_strategy_calls(code)):
         if _methods(cls, "(aggregate|configure)_(fit|train)"):
-            location = code.place(cls)
+            location = code.location(cls)
             conversion.warnings[_OWN_METHODS.format(name)].append(location)
 
 
@@ -141,23 +141,23 @@ def _judge_strategies(
 ) -> None:
     """Add obstacles if the project's default strategy is refused, and warnings if others are."""
 
-    strategy_calls = strategy_places(code)
+    strategy_calls = find_strategy_calls(code)
     possible = _verdict(code, strategy_calls, why_not)
     default = _verdict(configured, strategy_calls, why_not)
     for call in default.unknown:
-        conversion.notes[_UNKNOWN].append(code.place(call))
+        conversion.notes[_UNKNOWN].append(code.location(call))
     if possible.is_refused:
         for node, advice in possible.refused:
-            conversion.obstacles[advice].append(code.place(node))
+            conversion.obstacles[advice].append(code.location(node))
     elif default.is_refused:
         way_out = _other_default(configured, strategy_calls, why_not)
         for node, advice in default.refused:
             text = f"The project chooses this strategy by default. {advice} {way_out}"
-            conversion.obstacles[text].append(code.place(node))
+            conversion.obstacles[text].append(code.location(node))
     else:
         for node, advice in possible.refused:
             text = f"This choice of strategy is not supported. {advice}"
-            conversion.warnings[text].append(code.place(node))
+            conversion.warnings[text].append(code.location(node))
 
 
 def _has_secure_strategy(code: Code) -> bool:
@@ -190,7 +190,7 @@ class _Verdict:
         return bool(self.refused) and not self.has_choice
 
 
-def _verdict(code: Code, strategy_calls: Places, why_not: Advice) -> _Verdict:
+def _verdict(code: Code, strategy_calls: StrategyCalls, why_not: Advice) -> _Verdict:
     refused: list[tuple[ast.AST, str]] = []
     unknown = []
     has_choice = False
@@ -213,7 +213,7 @@ def _verdict(code: Code, strategy_calls: Places, why_not: Advice) -> _Verdict:
     return _Verdict(list(dict.fromkeys(refused)), unknown, has_choice)
 
 
-def _other_default(code: ConfiguredCode, strategy_calls: Places, why_not: Advice) -> str:
+def _other_default(code: ConfiguredCode, strategy_calls: StrategyCalls, why_not: Advice) -> str:
     """Return advice on the setting that chooses a strategy which needs no server."""
     for key, value in islice(dict.fromkeys(code.alternatives()), _MAX_TRIALS):
         setting = replace(code.settings[key], value=value)
@@ -222,10 +222,10 @@ def _other_default(code: ConfiguredCode, strategy_calls: Places, why_not: Advice
         )
         if verdict.has_choice and not verdict.refused and not verdict.unknown:
             if setting.name.startswith("-") and not isinstance(value, bool):
-                script = setting.place if setting.place.endswith(".py") else "SCRIPT"
+                script = setting.location if setting.location.endswith(".py") else "SCRIPT"
                 flag = f'--server "{script} {setting.name} {value}"'
                 return f"Another choice needs no server: {flag}."
-            change = f"set {setting.name} to {json.dumps(value, default=str)} in {setting.place}"
+            change = f"set {setting.name} to {json.dumps(value, default=str)} in {setting.location}"
             return f"Another choice needs no server: {change}."
     return "To convert the project, choose another strategy in its code or its configuration."
 
@@ -235,7 +235,7 @@ def uses(code: Code, pattern: str) -> list[ast.AST]:
     return [n for n in code.live if re.fullmatch(pattern, code.full_name(n))]
 
 
-def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
+def find_strategy_calls(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
     """Return the calls that run a strategy, each with its expression, or None for FedAvg."""
     pairs: list[tuple[ast.Call, ast.expr | None]] = []
     for call in code.live:
@@ -371,7 +371,7 @@ def _objections(lineage: list[Value], node: ast.AST, why_not: Advice) -> list[tu
     return []
 
 
-def _server_classes(code: ConfiguredCode, strategy_calls: Places) -> list[ast.ClassDef]:
+def _server_classes(code: ConfiguredCode, strategy_calls: StrategyCalls) -> list[ast.ClassDef]:
     """Return the used classes that get replies: strategies, mixins, wrappers and servers."""
     # Hydra's config may name a class that no code mentions.
     strategies = [value for _, arg in strategy_calls if arg for value in code.values(arg)]

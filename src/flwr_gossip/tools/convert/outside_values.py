@@ -50,7 +50,7 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
     lookups = [read for read in _lookups(code, r"(.*\.)?node_config") if read.key not in _SIMULATED]
     if not lookups:
         return []
-    locations = [code.place(read.node) for read in lookups]
+    locations = [code.location(read.node) for read in lookups]
     required = list(dict.fromkeys(read.key for read in lookups if read.is_required))
     keys = list(dict.fromkeys(read.key for read in lookups))
     text = f"The code reads {', '.join(keys)} from the node config, which no simulation sets."
@@ -76,7 +76,7 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
     return values
 
 
-def note_environment(code: Code, conversion: Conversion, provided: Collection[str] = ()) -> None:
+def warn_of_environment(code: Code, conversion: Conversion, provided: Collection[str] = ()) -> None:
     """Warn of the environment variables that the code reads, and no command of the app sets."""
     lookups = [
         lookup
@@ -96,7 +96,7 @@ def note_environment(code: Code, conversion: Conversion, provided: Collection[st
             cause = f"The code needs the environment variable {lookup.key}."
         else:
             continue
-        location = code.place(lookup.node)
+        location = code.location(lookup.node)
         conversion.warnings[f"{cause} Export it before you start the app."].append(location)
 
 

@@ -35,7 +35,7 @@ from .components import component_files, defined_apps, is_stale, settle_componen
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
 from .obstacles import judge
-from .outside_values import note_environment, settle_node_config
+from .outside_values import settle_node_config, warn_of_environment
 from .packaging.dependency import table_at, table_in
 from .scripts.script_apps import plan_scripts, plan_stored
 from .scripts.script_project import APP, plan_repair
@@ -203,7 +203,7 @@ def _plan_app(file: Path, declared: dict[str, Any]) -> Conversion:
     code = judge(modules, conversion, settings, is_imported=True, is_app=True)
     counts = [*federation_counts(folder), *documented_counts(folder)]
     configured = ConfiguredCode(code, settings)
-    note_environment(configured, conversion)
+    warn_of_environment(configured, conversion)
     conversion.node_configs = settle_node_config(configured, conversion)
     if len(conversion.node_configs) > 1:
         conversion.num_nodes = len(conversion.node_configs)

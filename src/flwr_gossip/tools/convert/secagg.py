@@ -20,7 +20,7 @@ from .source.modules import Module, argument_of, arguments_of
 from .source.project_code import Code, is_none
 from .workflows import CONTEXT, SECAGG_WORKFLOW, WORKFLOW, constructions, is_exactly
 
-Places = Sequence[tuple[ast.Call, ast.expr | None]]
+StrategyCalls = Sequence[tuple[ast.Call, ast.expr | None]]
 """The calls that run a strategy, each with the strategy's expression, or None for FedAvg."""
 
 _MOD = r"flwr\.(\w+\.)+secagg(plus)?_mod"
@@ -84,13 +84,13 @@ class Doubt:
     reason: str
     workflows: Sequence[ast.AST]
     mods: Sequence[ast.AST]
-    places: Places
+    strategy_calls: StrategyCalls
 
     def advice(self) -> Iterator[tuple[ast.AST, str]]:
         """Yield the reason, and the lines to change by hand."""
         text = "The project uses secure aggregation, which must not get lost"
         yield self.node, f"{text}, but {self.reason}. Change the following by hand."
-        yield from ((call, _EDIT_STRATEGY) for call, _ in self.places)
+        yield from ((call, _EDIT_STRATEGY) for call, _ in self.strategy_calls)
         yield from ((node, _EDIT_WORKFLOW) for node in self.workflows)
         yield from ((node, _EDIT_MOD) for node in self.mods)
 
@@ -115,7 +115,7 @@ class SecAgg:
         module.replace(start, end, "()")
         if self.assignment:
             module.remove_statement(self.assignment)
-        conversion.warnings[f"{_REPLACED}{_dropped(self.step)}"].append(code.place(self.step))
+        conversion.warnings[f"{_REPLACED}{_dropped(self.step)}"].append(code.location(self.step))
         for mod_list, mod in self.mods.items():
             _replace_mod(code.module[mod], mod_list, mod)
         removed = [self.assignment or self.step, *self.mods.values()]
@@ -130,7 +130,7 @@ class _Uncertain(Exception):
         self.reason = reason
 
 
-def find_secagg(code: Code, strategy_calls: Places, is_app: bool) -> SecAgg | Doubt | None:
+def find_secagg(code: Code, strategy_calls: StrategyCalls, is_app: bool) -> SecAgg | Doubt | None:
     """Return the project's secure aggregation if any, as a ``Doubt`` if it is not convertible."""
     workflows = _mentions(code, _WORKFLOW_NAME)
     mods = _mentions(code, _MOD_NAME)
@@ -138,7 +138,7 @@ def find_secagg(code: Code, strategy_calls: Places, is_app: bool) -> SecAgg | Do
         return None
     workflow_nodes = [*workflows, *constructions(code, SECAGG_WORKFLOW)]
     if not is_app:
-        return Doubt([*workflows, *mods][0], _SCRIPTS, workflow_nodes, mods, places=())
+        return Doubt([*workflows, *mods][0], _SCRIPTS, workflow_nodes, mods, strategy_calls=())
     try:
         if not workflows:
             raise _Uncertain(mods[0], "its ServerApp has no workflow for this mod")
@@ -201,7 +201,7 @@ def _workflow(
     return workflow, step, assignment
 
 
-def _check_strategy(code: Code, workflow: ast.Call, strategy_calls: Places) -> None:
+def _check_strategy(code: Code, workflow: ast.Call, strategy_calls: StrategyCalls) -> None:
     """Raise unless the project's only strategy is in the context with which the workflow runs."""
     for node in code.live:
         if code.full_name(node).startswith("flwr_gossip."):

@@ -35,7 +35,7 @@ def judge_workflows(code: Code, configured: ConfiguredCode, conversion: Conversi
     for call in constructions(code, WORKFLOW):
         if has_context and _has_known_steps(code, call):
             continue
-        location = code.place(call)
+        location = code.location(call)
         if configured.is_skipped(call):
             conversion.warnings[_UNUSED].append(location)
         else:

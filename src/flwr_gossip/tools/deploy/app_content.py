@@ -43,7 +43,7 @@ _OUTPUTS = (
 
 _HEAD_BYTES = 4096
 
-_MOST_BYTES = 1 << 28
+_MAX_BYTES = 1 << 28
 """The limit on the files in a bundle that arrives; Flower's 10 MB are those after compression."""
 
 
@@ -114,7 +114,7 @@ class AppContent:
     @staticmethod
     def of(bundle: bytes) -> AppContent:
         """Return the content of a bundle, which another machine may have made."""
-        app = approvable(App(files_in(bundle, _MOST_BYTES)))
+        app = approvable(App(files_in(bundle, _MAX_BYTES)))
         project = app.project()
         table = project["tool"]["flwr"]["app"]
         table["components"].pop("serverapp", None)  # flwr-gossip run replaces it

@@ -79,9 +79,9 @@ def run_coordinator(
         f"{_same_flower()}\n"
         "To see them: flwr-gossip sites. To train: flwr-gossip run APP."
     )
-    coordinator = Coordinator(address, relay_address, invited, Path.cwd(), _say)
+    coordinator = Coordinator(address, relay_address, invited, Path.cwd(), _echo)
     with flower_variables(), _until_signal() as stop:
-        coordinator.serve(stop, partial(_say, ready))
+        coordinator.serve(stop, partial(_echo, ready))
 
 
 def join_coordinator(
@@ -157,7 +157,7 @@ def join_coordinator(
         record = f"Each approval and refusal is added to {site_folder(invitation) / RECORD}."
         for line in filter(None, [approval.describe(), approval.describe_uncovered(), record]):
             print(printable(line), file=sys.stderr)
-    site = Site(invitation, address, values, max_memory, _say, _say, direct, approval)
+    site = Site(invitation, address, values, max_memory, _echo, _echo, direct, approval)
     route = "through the relay, since there is neither --direct nor --advertise"
     if direct and find_proxy(parse_host_port(invitation.relay, "relay")):
         print("--direct has no effect here: a site never bypasses its proxy.", file=sys.stderr)
@@ -180,7 +180,7 @@ def join_coordinator(
         route = f"from {address}"
     online = f"{invitation.name} is online. The other sites fetch its models {route}."
     with flower_variables(), _until_signal() as stop:
-        site.serve(stop, partial(_say, online))
+        site.serve(stop, partial(_echo, online))
 
 
 def show_sites(
@@ -198,17 +198,17 @@ def show_sites(
     folder = sites.running_coordinator()
     with flower_variables():
         if names:
-            _say(sites.describe(sites.invite(folder, names, Path.cwd())))
-            _say(_same_flower())
+            _echo(sites.describe(sites.invite(folder, names, Path.cwd())))
+            _echo(_same_flower())
         else:
-            _say(sites.site_table(folder))
+            _echo(sites.site_table(folder))
 
 
 def revoke_site(name: str) -> None:
     """Do the work of ``flwr-gossip remove NAME --revoke``."""
     with flower_variables():
         sites.revoke(sites.running_coordinator(), name)
-    _say(f"The invitation of {name} is revoked. The site leaves all runs, and cannot join again.")
+    _echo(f"The invitation of {name} is revoked. The site leaves all runs, and cannot join again.")
 
 
 def _same_flower() -> str:
@@ -235,7 +235,7 @@ def _until_signal() -> Iterator[threading.Event]:
         yield stop
 
 
-def _say(text: str) -> None:
+def _echo(text: str) -> None:
     with suppress(OSError):  # a closed terminal must not keep the programs from being ended
         sys.stdout.write(printable(text, "\n\t") + os.linesep)
         sys.stdout.flush()

@@ -179,11 +179,13 @@ class Coordinator:
         variables = {RECORD_VARIABLE: str(folder / sites.RECORD)}
         # The others stay in the operator's folder, so that the runs are written there.
         cwd = owner if server.name == "nginx" else None
-        program = Program(server.command, owner, variables, partial(self._note, log, folder), cwd)
+        program = Program(
+            server.command, owner, variables, partial(self._on_line, log, folder), cwd
+        )
         Watchdog(server.name, program, partial(server.probe, server.address), self.echo)
         return program
 
-    def _note(self, log: logging.Handler, folder: Path, line: str) -> None:
+    def _on_line(self, log: logging.Handler, folder: Path, line: str) -> None:
         """Write a program's line to its log, and tell the operator of sites that come and go."""
         log.handle(logging.makeLogRecord({"msg": line}))
         if match := _ACTIVATION.search(line):

@@ -32,7 +32,7 @@ SCRIPT_KEYS = (
 )
 """The keys of the run config with which a project of scripts selects them."""
 
-_MOST_NAMED = 20
+_MAX_NAMED = 20
 _UPDATE = " To approve a new version, update that folder and restart join."
 _EXCLUDE = (
     " If a file is no part of the app, add it to fab-exclude = [...] under [tool.flwr.app] in "
@@ -70,7 +70,7 @@ class Decision:
             "digest": digest,
             "offered": self.offered,
             "changes": {key: _json_value(value) for key, value in self.changes.items()},
-            "unused": [sanitize(name, 200) for name in self.unused[:_MOST_NAMED]],
+            "unused": [sanitize(name, 200) for name in self.unused[:_MAX_NAMED]],
             "reasons": self.objections,
         }
         with file.open("ab") as record:
@@ -145,7 +145,7 @@ def _differences(
 
 
 def _named(names: Set[str]) -> str:
-    return format_list([sanitize(name, 200) for name in sorted(names)], _MOST_NAMED)
+    return format_list([sanitize(name, 200) for name in sorted(names)], _MAX_NAMED)
 
 
 def _json_value(value: object) -> object:

@@ -31,7 +31,7 @@ from flwr_gossip.server_free.support.logs import sanitize
 _NAME = re.compile(r"[^\W_][\w.-]{0,39}")
 _HOST_NAME = re.compile(r"(?=.{1,253}$)([A-Za-z0-9][\w-]*\.)*(?!\d+$)[A-Za-z0-9][\w-]*", re.ASCII)
 _MARKED = re.compile(r"BEGIN\W+FLWR\W+GOSSIP\W+INVITATION(.*?)END\W+FLWR\W+GOSSIP", re.DOTALL)
-_MOST_BYTES = 1 << 16
+_MAX_BYTES = 1 << 16
 
 _TEXT = """\
 KEEP THIS FILE SECRET. Whoever has it can train as its site, and read the
@@ -133,7 +133,7 @@ def read_invitation(path: Path) -> Invitation:
     """Return the invitation in a file; raise ``RunError``, which never shows the content."""
     advice = "Ask the coordinator for the file NAME.invite."
     try:
-        text = read_saved_text(path, _MOST_BYTES)
+        text = read_saved_text(path, _MAX_BYTES)
     except PlanError as error:
         reason = error if not path.is_file() else f"{path} is no invitation, or cannot be read."
         raise RunError(f"{reason} {advice}") from None

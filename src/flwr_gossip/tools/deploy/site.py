@@ -86,7 +86,7 @@ class _Output:
     peer_address: str = ""
     is_late: bool = False
     has_run_long: bool = False  # so it may be online, if Flower has reworded its line
-    held: deque[str] = field(default_factory=lambda: deque(maxlen=1000))
+    buffered: deque[str] = field(default_factory=lambda: deque(maxlen=1000))
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def add(self, line: str) -> None:
@@ -98,28 +98,28 @@ class _Output:
             if self.marker:
                 _, is_decision, decision = line.partition(self.marker)
                 line = decision if is_decision else f"| {line}"
-            self.held.append(line)
+            self.buffered.append(line)
             if self.is_late:
                 self.show(line)
             elif self.is_online:
-                for buffered_line in self.held:
+                for buffered_line in self.buffered:
                     self.show(buffered_line)
             if self.is_online:
-                self.held.clear()
+                self.buffered.clear()
 
     def reminder(self) -> str:
         """Return what the site waits for, with the lines held so far; later ones are shown."""
         with self.lock:
             text = _NOT_ONLINE if self.peer_address else "Still waiting for this site's peer."
-            if self.held and not self.is_late:
-                text = "\n    ".join([f"{text} The output so far:", *self.held])
+            if self.buffered and not self.is_late:
+                text = "\n    ".join([f"{text} The output so far:", *self.buffered])
             self.is_late = True
             self.has_run_long = bool(self.peer_address)
         return text
 
     def has(self, text: str) -> bool:
         with self.lock:
-            return any(text in line for line in self.held)
+            return any(text in line for line in self.buffered)
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.simulation.network.replay import affordable_rounds
 from flwr_gossip.server_free.simulation.network.timeline import Timeline
 
-_MIN_SIMULATED, _MOST_PLAYED = 8, 1000
+_MIN_SIMULATED, _MAX_SIMULATED = 8, 1000
 """Limits on the number of rounds that are simulated for a forecast."""
 
 _Kind = tuple[bool, bool]
@@ -81,7 +81,7 @@ class MeasuredSpeed:
 
     def transfer_s(self, holders: Ints, readers: Ints) -> Floats:
         """Return the seconds of transfers; an unmeasured pair gets the time of its slower end."""
-        reading, sending = self._lines
+        reading, sending = self._fastest_transfers
         seconds = [
             self.links.get((reader, holder), max(reading.get(reader, 0), sending.get(holder, 0)))
             for reader, holder in zip(readers.tolist(), holders.tolist(), strict=True)
@@ -89,7 +89,7 @@ class MeasuredSpeed:
         return np.array(seconds)
 
     @cached_property
-    def _lines(self) -> tuple[dict[int, float], dict[int, float]]:
+    def _fastest_transfers(self) -> tuple[dict[int, float], dict[int, float]]:
         """Each node's fastest transfer as a reader and as a holder, which reflects its own link."""
         reading: dict[int, float] = {}
         sending: dict[int, float] = {}
@@ -118,7 +118,7 @@ class MeasuredTimeline(Timeline):
         self._last_turns: set[tuple[int, int]] = set()  # as (node, round)
         self._postponed = RoundJobs(0)  # its jobs are the evaluations that follow a publication
 
-    def play_order(self, last: int, evaluate_every: int | None = None) -> SimulatedOrder:
+    def simulate_order(self, last: int, evaluate_every: int | None = None) -> SimulatedOrder:
         """Simulate the next rounds up to ``last`` as one order, which all nodes begin at once.
 
         With ``evaluate_every``, nodes evaluate the models of its multiples before they train them.
@@ -197,9 +197,11 @@ class OrderTimes:
         self._warm = MeasuredTimeline(plan, replace(speed, first_s=speed.round_s))
         self._every = evaluate_every
         self._evaluation_s = max(speed.evaluation_s)
-        self._num_played = plan.num_rounds
+        self._num_simulated = plan.num_rounds
         if not speed.sequential:
-            self._num_played = min(_MOST_PLAYED, max(_MIN_SIMULATED, 2 * affordable_rounds(plan)))
+            self._num_simulated = min(
+                _MAX_SIMULATED, max(_MIN_SIMULATED, 2 * affordable_rounds(plan))
+            )
         self._sums_s = defaultdict[_Kind, float](float)
         self._counts = Counter[_Kind]()
         self._extra_s = 0.0
@@ -207,15 +209,15 @@ class OrderTimes:
 
     def order_s(self, first: int, last: int) -> float:
         """Return the seconds of the next order, until all nodes have finished its rounds."""
-        end = min(last, self._num_played)
+        end = min(last, self._num_simulated)
         simulated_s = (
-            sum(self._timeline.play_order(end, self._every).rounds_s) if first <= end else 0
+            sum(self._timeline.simulate_order(end, self._every).rounds_s) if first <= end else 0
         )
-        if self._num_played >= self._plan.num_rounds:
+        if self._num_simulated >= self._plan.num_rounds:
             return simulated_s
         cold = _with_first_turns(self._plan, first, last)
         if first <= end:
-            warm_s = self._warm.play_order(end, self._every).rounds_s
+            warm_s = self._warm.simulate_order(end, self._every).rounds_s
             self._extra_s += simulated_s - sum(warm_s)
             self._num_cold += sum(round <= end for round in cold)
             for round, seconds in enumerate(warm_s, first):
@@ -224,12 +226,12 @@ class OrderTimes:
                     self._counts[self._kind(round, first)] += 1
         later = range(max(first, end + 1), last + 1)
         extra_s = self._extra_s / self._num_cold * sum(round > end for round in cold)
-        return simulated_s + extra_s + sum(self._usual_s(self._kind(t, first)) for t in later)
+        return simulated_s + extra_s + sum(self._mean_s(self._kind(t, first)) for t in later)
 
     def _kind(self, round: int, first: int) -> _Kind:
         return round == first, _evaluates(round, self._every)
 
-    def _usual_s(self, kind: _Kind) -> float:
+    def _mean_s(self, kind: _Kind) -> float:
         if self._counts[kind]:
             return self._sums_s[kind] / self._counts[kind]
         _, evaluates = kind

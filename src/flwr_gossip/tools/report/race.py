@@ -133,10 +133,10 @@ def _metrics(runs: Sequence[RunData]) -> list[str]:
     without = [run for run in runs if not run.has_server]
     of_both = [
         metric
-        for metric in common_metrics(with_server, most=100)
+        for metric in common_metrics(with_server, limit=100)
         if any(run.last(metric) for run in without)
     ]
-    return [*dict.fromkeys(sorted(of_both, key=metric_kind) + common_metrics(runs, most=100))]
+    return [*dict.fromkeys(sorted(of_both, key=metric_kind) + common_metrics(runs, limit=100))]
 
 
 def _values(runs: Sequence[RunData], metric: str) -> list[float]:

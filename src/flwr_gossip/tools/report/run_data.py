@@ -284,14 +284,14 @@ def sign(metric: str) -> int:
     return -1 if is_loss(metric) else 1
 
 
-def common_metrics(runs: Sequence[RunData], most: int = 3) -> list[str]:
+def common_metrics(runs: Sequence[RunData], limit: int = 3) -> list[str]:
     """Return the metrics that most runs have; accuracies come before losses."""
     by_run = [dict.fromkeys(name for e in r.evaluations for name in e.metrics) for r in runs]
 
     def order(name: str) -> tuple[int, int]:
         return -sum(name in names for names in by_run), metric_kind(name)
 
-    return sorted(dict.fromkeys(name for names in by_run for name in names), key=order)[:most]
+    return sorted(dict.fromkeys(name for names in by_run for name in names), key=order)[:limit]
 
 
 def read_all(paths: Sequence[Path]) -> list[RunData]:

@@ -45,7 +45,7 @@ from .story import story_of
 
 MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see RunData.distance
 MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
-MOST_COUNTED = 10_000  # more examples of a node would show differences that do not matter
+MAX_COUNTED = 10_000  # more examples of a node would show differences that do not matter
 
 AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "time", "round": "rounds"}
 """Costs in an ``Evaluation``, and their names."""
@@ -129,7 +129,7 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
     needs ``num-examples``, and a metric that is a share of them.
     """
     scores = [
-        (node, min(size, MOST_COUNTED), metrics[metric])
+        (node, min(size, MAX_COUNTED), metrics[metric])
         for node, metrics in nodes.items()
         if is_finite(size := metrics.get("num-examples", metrics.get("num_examples"))) and size >= 1
         if is_finite(metrics.get(metric)) and 0 <= metrics[metric] <= 1

@@ -109,7 +109,9 @@ class ClientScript:
         try:
             if streams is None:
                 objects = self.run(
-                    lambda: generators_in(self.call.arguments.values(), self.process.own())
+                    lambda: generators_in(
+                        self.call.arguments.values(), self.process.project_modules()
+                    )
                 )
                 streams = self._streams = Streams(self.process.generators, objects)
                 if turn == 0:

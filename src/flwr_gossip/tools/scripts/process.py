@@ -89,14 +89,16 @@ class Process:
         while (top / "__init__.py").exists() and top != root:
             top = top.parent
         top = root if top == self.script.parent else top
-        self._shown = folders.visible_path(self.script)
-        self._main = _main_module(self._shown, ".".join(self.script.parent.relative_to(top).parts))
+        self._visible_script = folders.visible_path(self.script)
+        self._main = _main_module(
+            self._visible_script, ".".join(self.script.parent.relative_to(top).parts)
+        )
         self._modules = {"__main__": self._main}
         self._directory = str(directory(self.script))
         self._path = [*dict.fromkeys(map(str, [self.script.parent, top, root, root / "src"]))]
         self._is_new = True
         self._attributes: dict[tuple[Any, str], Any] = {
-            (sys, "argv"): [str(self._shown), *argv[1:]],
+            (sys, "argv"): [str(self._visible_script), *argv[1:]],
             (sys, "stdout"): sys.stdout,
             (sys, "stderr"): sys.stderr,
             (signal, "signal"): partial(_set_handler, signal.signal),
@@ -113,7 +115,7 @@ class Process:
         """Run the script as ``__main__``; the process must be :meth:`active`."""
         with self.explaining():
             try:
-                exec(compiled(self.script.read_bytes(), self._shown), vars(self._main))
+                exec(compiled(self.script.read_bytes(), self._visible_script), vars(self._main))
             except _Refused as refused:
                 raise refused.args[0] from None
             except SystemExit as ended:
@@ -134,7 +136,7 @@ class Process:
                 raise
             raise explained from error
 
-    def own(self) -> dict[str, ModuleType]:
+    def project_modules(self) -> dict[str, ModuleType]:
         """Return the project's modules by name; the process must be :meth:`active`."""
         return {name: sys.modules[name] for name in _project_modules(self.folders)}
 
@@ -177,7 +179,7 @@ class Process:
         for (owner, name), value in self._attributes.items():
             self._attributes[owner, name] = getattr(owner, name)
             setattr(owner, name, value)
-        modules = self.own()
+        modules = self.project_modules()
         sys.modules.update(self._modules)
         for name in modules.keys() - self._modules.keys():
             del sys.modules[name]

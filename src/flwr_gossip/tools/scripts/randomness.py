@@ -212,12 +212,14 @@ class Streams:
         # The script may have seeded its objects from a global generator. They must then not go on
         # from a saved state, since the noise of a process that was killed would be drawn again.
         self._derived = objects if generators.has_drawn() else []
-        self._own = {} if self._derived else _by_digest(objects)
+        self._objects = {} if self._derived else _by_digest(objects)
 
     def saved(self) -> dict[str, str]:
         """Return the states of the generators that the script has seeded, as text."""
         seeded = self._generators.seeded_names()
-        by_key = dict(pair for name, pair in self._globals.items() if name in seeded) | self._own
+        by_key = (
+            dict(pair for name, pair in self._globals.items() if name in seeded) | self._objects
+        )
         return {
             key: json.dumps(state_of(generator), default=lambda array: array.tolist())
             for key, generator in by_key.items()
@@ -233,7 +235,7 @@ class Streams:
             if key in saved:
                 set_state(generator, json.loads(saved[key]))
                 self._generators.mark_seeded(name)
-        for key, generator in self._own.items():
+        for key, generator in self._objects.items():
             if key in saved:
                 set_state(generator, json.loads(saved[key]))
 

@@ -33,7 +33,7 @@ from .submission import SubmissionFile
 MAX_DEATHS = 5
 """Runs in a row that may die without a new round in the checkpoint."""
 
-_LOOK_S = 0.25
+_POLL_S = 0.25
 _ASK_S = 60.0
 """Seconds between two queries to the SuperLink while the log flows; each starts a process."""
 _RETRY_S = 3.0
@@ -210,7 +210,7 @@ class Supervisor:
             started_at = asked_at = time.monotonic()
             may_end_plainly = True
             while True:
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
                 self._pass_on_interrupts()
                 seen = look(self._folder, self.run_id)
                 if may_end_plainly and seen and not seen.is_alive:
@@ -270,7 +270,7 @@ class Supervisor:
                     f"{time_text(outages.OUTAGE_S)}."
                 )
             self._pass_on_interrupts()
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
 
     def _close(self, ending: RunEnd) -> None:
         """Record the end of a run, and clear away what the training no longer needs."""
@@ -350,4 +350,4 @@ class Supervisor:
     def _pause(self, seconds: float) -> None:
         end = time.monotonic() + seconds
         while time.monotonic() < end and self._terminal.interrupts() == self._interrupts:
-            time.sleep(min(_LOOK_S, seconds))
+            time.sleep(min(_POLL_S, seconds))

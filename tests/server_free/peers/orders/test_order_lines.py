@@ -144,7 +144,7 @@ def test_a_note_and_a_dismissal_reach_a_busy_client_and_are_no_orders(stack: Exi
     lines.send(NODE, b"first")
     assert desk.next(LONGEST_S) == (1, b"first")
     assert not desk.is_dismissed(1)
-    lines.tell(NODE, b"go on")
+    lines.notify(NODE, b"go on")
     lines.dismiss(NODE)
     lines.send(NODE, b"second")
     assert desk.next(LONGEST_S) == (2, b"second")
@@ -157,14 +157,14 @@ def test_a_client_tells_a_closed_connection_from_one_that_has_timed_out(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch, was_silent: bool
 ) -> None:
     monkeypatch.setattr(f"{OrderInbox.__module__}._HANG_UP_S", 0.0 if was_silent else LONGEST_S)
-    has_left, tell = threading.Event(), service._End.tell
+    has_left, tell = threading.Event(), service._End.notify
 
     def noting(end: Any, notice: Any) -> None:
         tell(end, notice)
         if notice == pb.LEFT:
             has_left.set()
 
-    monkeypatch.setattr(service._End, "tell", noting)
+    monkeypatch.setattr(service._End, "notify", noting)
     host = stack.enter_context(PeerHost())
     lines, desk = open_line(stack, host)
     assert not desk.is_hung_up

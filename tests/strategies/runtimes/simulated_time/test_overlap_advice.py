@@ -251,8 +251,11 @@ def test_a_rehearsal_advises_by_the_same_rule(
 
 def test_a_privacy_budget_has_no_room_for_further_rounds() -> None:
     plan = Gossip().plan(4, 10)
-    assert overlap_advice.switched(plan, {}).algorithm == Gossip(overlap=True).plan(4, 10).algorithm
-    assert overlap_advice.switched(plan, {"max_epsilon": 3.0}) is None
+    assert (
+        overlap_advice.switched_plan(plan, {}).algorithm
+        == Gossip(overlap=True).plan(4, 10).algorithm
+    )
+    assert overlap_advice.switched_plan(plan, {"max_epsilon": 3.0}) is None
 
 
 def test_a_rehearsal_in_a_simulation_says_nothing_of_overlap() -> None:

@@ -55,13 +55,13 @@ from flwr_gossip.server_free.support.logs import node_list
 
 from .stored_updates import (
     ShardSpec,
-    cuts_of,
     has_model,
     has_shard_spec,
     is_of_round,
     model_buffer,
     num_shards,
     shard_id,
+    shard_specs_of,
     signed_in,
 )
 
@@ -77,7 +77,7 @@ class StaleUpdatePeerClient:
         validator: ModelValidator,
         timeouts: FetchTimeouts,
     ) -> None:
-        self._link = peer_client
+        self._peer_client = peer_client
         self._mean = mean
         self._parts = parts
         self._validator = validator
@@ -93,7 +93,7 @@ class StaleUpdatePeerClient:
         self._findings: set[tuple[Finding, str]] = set()
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._link, name)
+        return getattr(self._peer_client, name)
 
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the answers in the order of ``wants``."""
@@ -107,15 +107,15 @@ class StaleUpdatePeerClient:
         into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Yield the answers; shards of updates are fetched together with all other messages."""
-        requests = [self._asked_for(id) for id in wants]
-        answers = iter(self._link.fetch_each(list(chain(*requests)), timeouts, oldest, into))
+        requests = [self._ids_to_fetch(id) for id in wants]
+        answers = iter(self._peer_client.fetch_each(list(chain(*requests)), timeouts, oldest, into))
         for id, requested in zip(wants, requests, strict=True):
             if not requested:
                 yield Missing(id, "known", f"node {id.node} is still training")
             elif requested == [id]:
                 yield next(answers)
             else:
-                yield self._stand_in(id, [next(answers) for _ in requested])
+                yield self._build_substitute(id, [next(answers) for _ in requested])
 
     def completed(self, mixed: Mixed) -> Mixed:
         """Add the findings to ``mixed``, and do not report left-out late nodes as missing."""
@@ -128,7 +128,7 @@ class StaleUpdatePeerClient:
         ]
         return replace(mixed, missing=missing, findings=mixed.findings | self._findings)
 
-    def _asked_for(self, id: ModelId) -> list[ModelId]:
+    def _ids_to_fetch(self, id: ModelId) -> list[ModelId]:
         """Return the ids to fetch for ``id``; none for a late node without an update."""
         is_trained = id.round == self._mean.round and id.kind in (Kind.HALF_STEP, Kind.PART)
         if not is_trained or id.node not in self._slots:
@@ -137,19 +137,19 @@ class StaleUpdatePeerClient:
             return []
         buffer = self._updates[id.node].place
         buffers = [buffer, model_buffer(buffer)] if self._mean.catch_up < 1 else [buffer]
-        return [shard_id(id.node, buffer, self._number(id)) for buffer in buffers]
+        return [shard_id(id.node, buffer, self._part_index(id)) for buffer in buffers]
 
-    def _number(self, id: ModelId) -> int:
+    def _part_index(self, id: ModelId) -> int:
         """Return which part of its model ``id`` is."""
         part_slots = self._parts.part_slots(self._slots[id.node], id.round)
         return part_slots.index(id.slot) if id.kind == Kind.PART else 0
 
-    def _stand_in(self, id: ModelId, fetched: Sequence[Model | Missing]) -> Model | Missing:
+    def _build_substitute(self, id: ModelId, fetched: Sequence[Model | Missing]) -> Model | Missing:
         """Build the model or part ``id`` from the shards that :meth:`_ids_to_fetch` has named."""
         slot, signature = self._slots[id.node], self._parts.signature
         update = self._updates[id.node]
-        shard_spec = cuts_of(self._parts, slot, id.round)[self._number(id)]
-        shard = self._piece(id.node, update.place, shard_spec, fetched[0])
+        shard_spec = shard_specs_of(self._parts, slot, id.round)[self._part_index(id)]
+        shard = self._shard(id.node, update.place, shard_spec, fetched[0])
         if isinstance(shard, Missing):
             return Missing(id, shard.kind, shard.reason)
         try:
@@ -163,7 +163,7 @@ class StaleUpdatePeerClient:
         # Without h, the substitute is z + c u, which is stable too.
         trained: Model | Missing = model
         if catch_up < 1 and has_model(shard):
-            trained = self._piece(id.node, model_buffer(update.place), shard_spec, fetched[1])
+            trained = self._shard(id.node, model_buffer(update.place), shard_spec, fetched[1])
         if isinstance(trained, Missing):
             return Missing(id, trained.kind, trained.reason)
         signed = signed_in(shard, signature)
@@ -177,7 +177,7 @@ class StaleUpdatePeerClient:
                 h = trained[name].reshape(-1)
                 updated = (h + catch_up * (updated - h)).astype(z.dtype, copy=False)
             updated = updated.reshape(z.shape)
-            model[name] = updated if name in signed else self._kept_positive(name, updated, z)
+            model[name] = updated if name in signed else self._keep_positive(name, updated, z)
         for name in ties.omitted_ties(metadata.tied, signature) & model.keys():
             if id.kind == Kind.PART:
                 del model[name]
@@ -188,7 +188,7 @@ class StaleUpdatePeerClient:
         )
         return late_metadata.attached_to(model, signature)
 
-    def _kept_positive(self, name: str, updated: Array, z: Array) -> Array:
+    def _keep_positive(self, name: str, updated: Array, z: Array) -> Array:
         """Return an ``updated`` part of z, without steps that would spoil a possible variance."""
         roles = self._validator.roles
         # Test all of z, so that all parts agree.
@@ -199,7 +199,7 @@ class StaleUpdatePeerClient:
             self._findings.add(("update kept positive", name))
         return positive
 
-    def _piece(
+    def _shard(
         self, node: int, buffer: int, shard_spec: ShardSpec, fetched: Model | Missing
     ) -> Model | Missing:
         """Return the ``fetched`` shard if it matches; else slice it from the joined shards."""
@@ -213,23 +213,23 @@ class StaleUpdatePeerClient:
         if node not in self._joined:
             self._joined = {node: {}}
         if buffer not in self._joined[node]:
-            self._joined[node][buffer] = self._whole(node, buffer)
+            self._joined[node][buffer] = self._join_shards(node, buffer)
         joined = self._joined[node][buffer]
         if isinstance(joined, Missing):
             return joined
         shard = {name: joined[name][where] for name, where in shard_spec if name in joined}
         return with_metadata(shard, **raw_metadata_of(joined))
 
-    def _whole(self, node: int, buffer: int) -> Model | Missing:
+    def _join_shards(self, node: int, buffer: int) -> Model | Missing:
         """Fetch all shards, and join their flat arrays; keep the first shard's metadata."""
         update = self._updates[node]
         id = partial(shard_id, node, buffer)
-        (first,) = self._link.fetch([id(0)], self._timeouts)
+        (first,) = self._peer_client.fetch([id(0)], self._timeouts)
         if isinstance(first, Missing):
             return first
         other_ids = [id(number) for number in range(1, num_shards(first))]
         slices: dict[str, list[Array]] = {}
-        for shard in [first, *self._link.fetch(other_ids, self._timeouts)]:
+        for shard in [first, *self._peer_client.fetch(other_ids, self._timeouts)]:
             if isinstance(shard, Missing):
                 return shard
             if not is_of_round(shard, update.round):
@@ -243,14 +243,14 @@ class StaleUpdatePeerClient:
     @cached_property
     def _start(self) -> Model:
         """The model z from which the round began, preferably from the local peer."""
-        start, node = self._mean.start or ModelAtNodes(), self._link.context.node
+        start, node = self._mean.start or ModelAtNodes(), self._peer_client.context.node
         if start.number == INITIAL_NUMBER:
-            return initial_arrays(self._link, self._timeouts)
+            return initial_arrays(self._peer_client, self._timeouts)
         has_local = node in self._active and node not in self._slots
         advice = "Check that this peer can reach theirs."
         for holder in dict.fromkeys([*([node] if has_local else []), *start.holders]):
             id = ModelId(start.stored, start.number, holder, Kind.ORDERED)
-            (answer,) = self._link.fetch([id], without_waiting(self._timeouts))
+            (answer,) = self._peer_client.fetch([id], without_waiting(self._timeouts))
             if isinstance(validated := self._validator.accept(id, answer), ValidModel):
                 # A local copy with missing models may have lost the vote.
                 if holder in start.holders or not validated.metadata.missing_slots:

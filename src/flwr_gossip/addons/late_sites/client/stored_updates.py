@@ -49,7 +49,7 @@ def shard_id(node: int, buffer: int, index: int) -> ModelId:
     return ModelId(0, 2 * index + buffer, node, Kind.UPDATE)
 
 
-def cuts_of(parts: ModelParts, slot: int, round: int) -> list[ShardSpec]:
+def shard_specs_of(parts: ModelParts, slot: int, round: int) -> list[ShardSpec]:
     """Return the shard specs of a slot's model; an unsplit model has a single shard."""
     in_parts = [
         parts.part(round, part_slot).slices() for part_slot in parts.part_slots(slot, round)
@@ -106,7 +106,7 @@ class UpdatePublisher:
         metadata = replace(metadata, round=round, tied=tied, missing=(), frozen=frozenset())
         signed = {name for name in changed & self.roles.positive if h[name].min() < 0}
         marks = "".join("1" if spec.name in signed else "0" for spec in signature).rstrip("0")
-        shard_specs = cuts_of(self.parts, slot, round)
+        shard_specs = shard_specs_of(self.parts, slot, round)
         publications = []
         for index, shard_spec in enumerate(shard_specs):
             slices = {name: where for name, where in shard_spec if name in changed}

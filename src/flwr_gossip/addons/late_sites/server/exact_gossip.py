@@ -53,7 +53,7 @@ class ExactGossip:
                 self._evaluate()
             self._steps.end_round()
             if run.checkpointer.is_saving:
-                self._steps.secure(self._model)
+                self._steps.make_resumable(self._model)
             loop.complete()
         self._hooks.close()
 

@@ -99,7 +99,7 @@ class LateOrders:
     _pending: PendingMessages = field(init=False)  # the messages whose replies are read
     _unread: PendingMessages = field(init=False)
     _timeout_s: float = field(init=False)
-    _held: dict[int, tuple[WorkRequest, Message]] = field(init=False)
+    _unsent: dict[int, tuple[WorkRequest, Message]] = field(init=False)
     _count: ReadyCount = field(init=False)
 
     def wait(self, early_cutoff: EarlyCutoff, pending: PendingMessages, timeout_s: float) -> Self:
@@ -140,15 +140,15 @@ class LateOrders:
 
     def begin(self, outgoing: Sequence[tuple[WorkRequest, Message]]) -> None:
         """Queue the messages of this order; :meth:`advance` sends them."""
-        self._held = {request.node: (request, message) for request, message in outgoing}
+        self._unsent = {request.node: (request, message) for request, message in outgoing}
         self._count = ReadyCount(
-            self.early_cutoff.share, self._held, self.earlier, time.monotonic()
+            self.early_cutoff.share, self._unsent, self.earlier, time.monotonic()
         )
 
     def advance(self) -> list[Message]:
         """Send the messages of the nodes that are free; return an error for each refused one."""
         self._drop_ended()
-        free = [self._held.pop(node) for node in list(self._held) if node not in self.orders]
+        free = [self._unsent.pop(node) for node in list(self._unsent) if node not in self.orders]
         refused = self._pending.push([message for _, message in free])
         stopwatch, is_wanted = Stopwatch(self.roster.grid), self.early_cutoff.earlier is not None
         deadline = time.monotonic() + self._timeout_s

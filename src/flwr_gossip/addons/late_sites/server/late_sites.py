@@ -128,7 +128,7 @@ class LateSites:
     working: StillWorking = field(default_factory=StillWorking)
     _logged: set[str] = field(default_factory=set)
     # node -> the buffer of its latest training
-    _places: dict[int, int] = field(default_factory=dict)
+    _buffers: dict[int, int] = field(default_factory=dict)
     _due: dict[int, int] = field(default_factory=dict)  # left-out node -> the round of its warning
     _named: set[int] = field(default_factory=set)  # the nodes in these warnings
 
@@ -157,7 +157,7 @@ class LateSites:
             return {}
         updates = self.run.state.updates
         buffers = {node: 1 - updates[node].place if node in updates else 0 for node in nodes}
-        self._places |= buffers
+        self._buffers |= buffers
         return buffers
 
     def add(self, working: StillWorking) -> None:
@@ -197,7 +197,7 @@ class LateSites:
             self._due.pop(attendance.nodes[slot], None)
         late = {attendance.nodes[slot] for slot, update in attendance.stand_ins.items() if update}
         self._warn_of_statistics(late)
-        self._tell_of_pace(attendance, late)
+        self._log_slow_pace(attendance, late)
 
     def finish(self) -> None:
         """Warn of the late nodes that the final model lacks."""
@@ -217,7 +217,7 @@ class LateSites:
             details = node_list(late), 100 * share, format_list(names)
             warn_once(self._logged, "statistics", _TIMELY_ONLY, *details)
 
-    def _tell_of_pace(self, attendance: Attendance, late: set[int]) -> None:
+    def _log_slow_pace(self, attendance: Attendance, late: set[int]) -> None:
         if not late or "pace" in self._logged:
             return
         sizes = self._weights(late)
@@ -247,7 +247,7 @@ class LateSites:
                 replied[slot] = Update(
                     round=report.rounds[-1],
                     arrived=round,
-                    place=self._places.get(node, 0),
+                    place=self._buffers.get(node, 0),
                     examples=answers.reports[node].examples,
                 )
             elif node in answers.working.late | answers.working.training:

@@ -207,7 +207,7 @@ class PrivacyLedger(AddOn):
             del self.unreported[node]
             self.silent.discard(node)
             self.reported.add(node)
-        self._enter()
+        self._update_bounds()
         if stopped := without_budget(self.bounds) - exhausted:
             text = (
                 "%s: no more training, since another round would exceed max_epsilon=%s. A global "
@@ -232,7 +232,7 @@ class PrivacyLedger(AddOn):
         """Return the bounds with the training ``alone``, if its models have left their nodes."""
         if self.is_partial or alone.traffic.bytes_between_clients:
             self.is_partial = False
-            self._enter()
+            self._update_bounds()
             for node, spent in alone.privacy.items():
                 bound = self.bounds.get(node, _NOTHING)
                 epsilon, delta = _sum(bound.epsilon, spent.epsilon), _sum(bound.delta, spent.delta)
@@ -246,7 +246,7 @@ class PrivacyLedger(AddOn):
             for mechanism in mechanisms:
                 self.gaps.setdefault((node, mechanism), reason)
 
-    def _enter(self) -> None:
+    def _update_bounds(self) -> None:
         """Compute the upper bounds, and warn about infinite epsilons."""
         if not self.counts:
             return

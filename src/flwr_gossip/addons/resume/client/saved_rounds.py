@@ -65,14 +65,14 @@ class SavedRounds(RoundSaver):
         self._keeper = keeper = StateKeeper(session.peer_client, state, ref)
         self._trains = request.first <= request.last
         self._log = RoundLog(request.train.order, request.first, _release())
-        self._earlier: list[_SavedRound] = []
+        self._replayed: list[_SavedRound] = []
         self._num_missing = 0  # this client's missing models that are logged already
         self._unpublished: RoundOutcome | None = None
         stored = keeper.index.log
         if request.train.order and request.train.order == stored.order:
-            self._earlier = self._read(stored) or []
-        if self._earlier:
-            last = self._earlier[-1].outcome.round
+            self._replayed = self._read(stored) or []
+        if self._replayed:
+            last = self._replayed[-1].outcome.round
             self._log = replace(stored, tail=tuple(pair for pair in stored.tail if pair[0] <= last))
         entry = keeper.newest() if self._trains else keeper.after(request.last)
         keeper.go_on_from(entry, request.first - 1)
@@ -80,7 +80,7 @@ class SavedRounds(RoundSaver):
     @property
     def replayed(self) -> list[RoundOutcome]:
         """The rounds of this order that the node has finished for an earlier run."""
-        return [saved.outcome for saved in self._earlier]
+        return [saved.outcome for saved in self._replayed]
 
     @property
     def warning(self) -> str:
@@ -93,7 +93,7 @@ class SavedRounds(RoundSaver):
             self._turn_page()
             self._unpublished = outcome
             self._keeper.save_round(
-                outcome.round, self._ids(slot, outcome.round), self._with(outcome)
+                outcome.round, self._ids(slot, outcome.round), self._log_with(outcome)
             )
 
     def after_publishing(self, outcome: RoundOutcome) -> None:
@@ -101,7 +101,7 @@ class SavedRounds(RoundSaver):
         pending, self._unpublished = self._unpublished, None
         if pending is None:
             return
-        self._log = self._with(outcome)
+        self._log = self._log_with(outcome)
         self._num_missing = len(self._session.exchange.missing)
         has_evaluated = outcome.evaluation is not pending.evaluation
         self._keeper.confirm(self._log)
@@ -127,7 +127,7 @@ class SavedRounds(RoundSaver):
 
     def added_to(self, usage: Usage, last: float = inf) -> Usage:
         """Return ``usage`` plus the usage of the replayed rounds up to ``last``."""
-        replayed = self._earlier[: bisect_right(self._earlier, last, key=_round_of)]
+        replayed = self._replayed[: bisect_right(self._replayed, last, key=_round_of)]
         if not replayed:
             return usage
         missing = [model for saved in replayed for model in saved.missing]
@@ -179,7 +179,7 @@ class SavedRounds(RoundSaver):
             return None
         return rounds if rounds and rounds[-1].outcome.round == last else None
 
-    def _with(self, outcome: RoundOutcome) -> RoundLog:
+    def _log_with(self, outcome: RoundOutcome) -> RoundLog:
         """Return the log with a further round."""
         exchange, training, evaluation = (
             self._session.exchange,
@@ -196,7 +196,7 @@ class SavedRounds(RoundSaver):
         saved = _SavedRound(
             outcome=storable,
             missing=exchange.missing[self._num_missing :],
-            traffic=_with_earlier(exchange.traffic, self._earlier),
+            traffic=_with_earlier(exchange.traffic, self._replayed),
             is_last=outcome.round == self._session.peer_client.context.last,
         )
         try:

@@ -37,7 +37,7 @@ class SavedState(StateSaver):
 
     def __init__(self, ctxt: Context) -> None:
         self._ctxt = ctxt
-        self._bookmark = take_checkpoint_ref(ctxt.state)
+        self._ref = take_checkpoint_ref(ctxt.state)
         self._rounds: SavedRounds | None = None
 
     def restore(self, point: EvaluationRequest | Stamp | None) -> None:
@@ -50,11 +50,11 @@ class SavedState(StateSaver):
             peer = local_peer_address(point, self._ctxt)
             self._restore(peer, context_of(point), point.round, point.run.options.silence_s)
         elif point is None:
-            self._bookmark = self._bookmark and structs.replace(self._bookmark, peer="")
+            self._ref = self._ref and structs.replace(self._ref, peer="")
         else:
             try:
                 peer = named_peer(point.local, self._ctxt)
-                self._restore(peer, _context_of(point, self._bookmark), point.round)
+                self._restore(peer, _context_of(point, self._ref), point.round)
             except GossipError as error:
                 self._do_without_peer(error)
 
@@ -70,7 +70,7 @@ class SavedState(StateSaver):
 
     def begin_rounds(self, session: Session, request: SegmentRequest) -> RoundSaver:
         """Restore the state for a segment, and return the saver for its rounds."""
-        self._rounds = SavedRounds(session, request, self._ctxt.state, self._bookmark)
+        self._rounds = SavedRounds(session, request, self._ctxt.state, self._ref)
         return self._rounds
 
     def add_to(self, work: Work) -> Work:
@@ -78,43 +78,43 @@ class SavedState(StateSaver):
         if self._rounds is None:
             return work
         progress = self._rounds.progress()
-        self._bookmark = self._rounds.close(has_failed=work.fault is not None)
+        self._ref = self._rounds.close(has_failed=work.fault is not None)
         section = SiteSection(progress=progress, warning=self._rounds.warning)
         return structs.replace(work, sections={**work.sections, NAME: section})
 
     def end_segment(self) -> None:
         """Put the checkpoint reference back into the context."""
-        put_checkpoint_ref(self._ctxt.state, self._bookmark)
+        put_checkpoint_ref(self._ctxt.state, self._ref)
 
     def _restore(self, peer: str, context: RunContext, round: int, return_s: float = 10.0) -> None:
-        ref = self._bookmark
+        ref = self._ref
         if ref and ref.is_of(context) and ref.process == this_process():
-            self._bookmark = structs.replace(ref, round=round, context=context, peer=peer)
+            self._ref = structs.replace(ref, round=round, context=context, peer=peer)
             return
         with connect(peer, context, return_s=return_s) as peer_client:
             keeper = StateKeeper(peer_client, self._ctxt.state, ref)
             keeper.go_on_from(keeper.after(round), round)
-            self._bookmark = keeper.checkpoint_ref(peer, round)
+            self._ref = keeper.checkpoint_ref(peer, round)
 
     def _save_changes(self) -> None:
-        ref, state = self._bookmark, self._ctxt.state
+        ref, state = self._ref, self._ctxt.state
         if ref and ref.peer and _has_changed(state, ref):
             try:
                 with connect(ref.peer, ref.context) as peer_client:
                     keeper = StateKeeper(peer_client, state, ref)
                     keeper.save(ref.round)
-                    self._bookmark = keeper.checkpoint_ref(ref.peer, ref.round)
+                    self._ref = keeper.checkpoint_ref(ref.peer, ref.round)
             except GossipError as error:
                 self._do_without_peer(error)
-        put_checkpoint_ref(state, self._bookmark)
+        put_checkpoint_ref(state, self._ref)
 
     def _do_without_peer(self, error: GossipError) -> None:
         text = (
             f"its Context.state is not saved, so a resumed run may lack changes: {one_line(error)}"
         )
         log(WARNING, "gossip: %s", text)
-        if ref := self._bookmark:
-            self._bookmark = structs.replace(ref, peer="", warning=ref.warning or text)
+        if ref := self._ref:
+            self._ref = structs.replace(ref, peer="", warning=ref.warning or text)
 
 
 def _context_of(stamp: Stamp, ref: CheckpointRef | None) -> RunContext:

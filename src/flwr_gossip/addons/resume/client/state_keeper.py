@@ -55,25 +55,25 @@ class StateKeeper:
         self, peer_client: PeerClient, state: RecordDict, checkpoint_ref: CheckpointRef | None
     ) -> None:
         self.state_store = StateStore(peer_client)
-        self._link = peer_client
+        self._peer_client = peer_client
         self._state = state
         same_training = (
             checkpoint_ref is not None
             and checkpoint_ref.context.training == peer_client.context.training
         )
-        self._bookmark = checkpoint_ref if same_training else None
-        self.warning = self._bookmark.warning if self._bookmark else ""
+        self._ref = checkpoint_ref if same_training else None
+        self.warning = self._ref.warning if self._ref else ""
         stored = self._read_index()
         self.has_index = stored is not None
         self.index = stored or Index()
-        valid = valid_entries(self.index, peer_client.context, self._bookmark, self.state_store)
-        is_renumbered = has_gone_back(self.index, peer_client.context, self._bookmark)
+        valid = valid_entries(self.index, peer_client.context, self._ref, self.state_store)
+        is_renumbered = has_gone_back(self.index, peer_client.context, self._ref)
         if len(valid) < len(self.index.entries) or is_renumbered:
             self._write_index(valid, self.index.log)
         self.index = replace(self.index, entries=valid)
         self._current = self.newest()  # the entry from which the state descends
-        if self._bookmark:
-            self._current = _newest(e for e in valid if e.number == self._bookmark.entry)
+        if self._ref:
+            self._current = _newest(e for e in valid if e.number == self._ref.entry)
 
     def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
         """Return the newest entry, optionally only up to round ``last`` or after a local update."""
@@ -86,12 +86,12 @@ class StateKeeper:
         Rounds that a resumed run has yet to adopt do not count. Rounds that a node has trained
         because it missed a stop do count, as they would without a checkpoint.
         """
-        context = self._link.context
+        context = self._peer_client.context
         return self.newest(round if round <= context.resumed < context.adopted else None)
 
     def go_on_from(self, entry: Entry, round: int) -> None:
         """Restore the state of ``entry`` after ``round``, unless the context has it already."""
-        ref = self._bookmark
+        ref = self._ref
         self._current = entry
         if self._is_ahead():  # of unknown age, so every resumed run may go on from it
             self._save(round if ref else 0, is_trained=False, checkpoint=-1)
@@ -103,7 +103,7 @@ class StateKeeper:
         if is_trained:
             self._save(round, is_trained, checkpoint=-1)
         else:  # a message that was sent during a segment is handled after it
-            self._save(max(round, self._current.round), False, self._link.context.checkpoint)
+            self._save(max(round, self._current.round), False, self._peer_client.context.checkpoint)
 
     def save_round(self, round: int, awaited: Sequence[ModelId], rounds: RoundLog) -> None:
         """Save the state after a training, whose model is about to be published as ``awaited``."""
@@ -116,7 +116,9 @@ class StateKeeper:
 
     def checkpoint_ref(self, peer: str, round: int) -> CheckpointRef:
         """Return the reference after an order up to ``round``; ``peer`` is the local address."""
-        context = with_fields(self._link.context, segment="", first=0, last=0, readers=frozenset())
+        context = with_fields(
+            self._peer_client.context, segment="", first=0, last=0, readers=frozenset()
+        )
         current = self._current
         process = this_process()
         return CheckpointRef(
@@ -154,8 +156,8 @@ class StateKeeper:
 
     def _is_ahead(self) -> bool:
         """Return whether the context is newer than all entries, as after a restart of the peer."""
-        ref = self._bookmark
-        if ref is None or not ref.is_of(self._link.context):
+        ref = self._ref
+        if ref is None or not ref.is_of(self._peer_client.context):
             return not self.has_index
         return ref.entry > self.index.num_entries
 
@@ -193,18 +195,20 @@ class StateKeeper:
         rounds: RoundLog,
         made_after: int = -1,
     ) -> None:
-        checkpoint = self._link.context.checkpoint
+        checkpoint = self._peer_client.context.checkpoint
         retained = _needed(self.index.entries, checkpoint)
-        portions = self._stored(snapshot, retained) if snapshot else (("unknown", NOWHERE),)
+        portions = self._write_portions(snapshot, retained) if snapshot else (("unknown", NOWHERE),)
         if is_trained:  # a node that has missed a stop has trained rounds that do not count
             retained = tuple(entry for entry in retained if entry.round <= round)
         # The numbers go on even if the peer has lost the index.
-        number = max(self.index.num_entries, self._bookmark.entry if self._bookmark else 0) + 1
+        number = max(self.index.num_entries, self._ref.entry if self._ref else 0) + 1
         self._current = Entry(number, round, is_trained, portions, awaited, made_after)
         self.index = replace(self.index, num_entries=number)
         self._write_index(_needed([*retained, self._current], checkpoint), rounds)
 
-    def _stored(self, snapshot: Snapshot, needed: Sequence[Entry]) -> tuple[tuple[str, int], ...]:
+    def _write_portions(
+        self, snapshot: Snapshot, needed: Sequence[Entry]
+    ) -> tuple[tuple[str, int], ...]:
         """Write the portions that the ``needed`` entries lack; return ``Entry.portions``."""
         slots = {digest: slot for e in needed for digest, slot in e.portions if slot != NOWHERE}
         for portion in snapshot.portions:
@@ -214,19 +218,21 @@ class StateKeeper:
             try:
                 self.state_store.write(slot, portion.pieces, portion.digest)
             except MailboxFull as error:
-                self._warn_of_room(error)
+                self._warn_peer_full(error)
                 break
             slots[portion.digest] = slot
         return tuple((p.digest, slots.get(p.digest, NOWHERE)) for p in snapshot.portions)
 
     def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
-        self.index = Index(self._link.context.run_no, self.index.num_entries, entries, rounds)
+        self.index = Index(
+            self._peer_client.context.run_no, self.index.num_entries, entries, rounds
+        )
         try:
             self.state_store.write(INDEX, [msgspec.msgpack.encode(self.index)])
         except MailboxFull as error:
-            self._warn_of_room(error)
+            self._warn_peer_full(error)
 
-    def _warn_of_room(self, error: MailboxFull) -> None:
+    def _warn_peer_full(self, error: MailboxFull) -> None:
         self.warn(
             f"its Context.state is not saved, so a resumed run would lack it: {one_line(error)}"
         )

@@ -120,7 +120,7 @@ class Merge:
         paths = {
             path
             for path, digest in self.present.items()
-            if not _shape_in(digest) and self._before(path) not in ("", digest)
+            if not _shape_in(digest) and self._previous_digest(path) not in ("", digest)
         }
         return sorted(paths - self.reset - self.overruled)
 
@@ -145,7 +145,7 @@ class Merge:
             return reader.value(tree)
         return self.shared.restore(reader, kind, label, tree)
 
-    def _before(self, path: str) -> str:
+    def _previous_digest(self, path: str) -> str:
         return self.previous_digests.get(stored_path(path), "") if self.previous_digests else ""
 
     def _merged(self, old_path: str, path: str, tree: Tree) -> Tree:
@@ -159,7 +159,7 @@ class Merge:
                 return tree  # restore merges it with its own original
             return [*tree[:2], self._merged(old_path, path, tree[2])]
         start_tree, entries = self.start.trees[path], _entries(tree)
-        old_digest, new_digest = self._before(old_path), self.present.get(path, "")
+        old_digest, new_digest = self._previous_digest(old_path), self.present.get(path, "")
         if entries is None or not _shape(tree) == _shape_in(old_digest) == _shape_in(new_digest):
             if old_digest == new_digest:
                 return tree
@@ -170,17 +170,17 @@ class Merge:
             return ["given", path, tree]
         merged = {}
         for step, (key, child) in entries.items():
-            if path + step in self.present or not self._before(old_path + step):
+            if path + step in self.present or not self._previous_digest(old_path + step):
                 merged[step] = key, self._merged(old_path + step, path + step, child)
             elif _content(child) != _SAME:  # the user has removed it
                 self.reset.add(path + step)
         if tree[0] == "list" and any(path + step in self.reset for step in entries):
             # A mix of the run's order and a new one would repeat some items and lose others.
-            items = {self._before(old_path + step) for step in entries}
+            items = {self._previous_digest(old_path + step) for step in entries}
             if items == {self.present.get(path + step) for step in entries}:
                 return ["given", path, tree]
         for step, entry in self._given_entries(path).items():
-            if self._before(old_path + step) != self.present.get(path + step, ""):
+            if self._previous_digest(old_path + step) != self.present.get(path + step, ""):
                 merged.setdefault(step, entry)
         return _with_entries(tree, merged)
 

@@ -121,10 +121,10 @@ class SavedRun:
             del current["rows of the topology"]
         for name in [*LATER_SETTINGS, *current]:  # these first, since they change the default plan
             if stored.get(name) != current[name]:
-                raise self._misfit(name, current[name], f"a run with {stored.get(name)!r}")
+                raise self._mismatch_error(name, current[name], f"a run with {stored.get(name)!r}")
         self._check_schedule(plan)
         if plan.num_rounds < self.state.last:
-            raise self._misfit(
+            raise self._mismatch_error(
                 "num_rounds", plan.num_rounds, f"a run that has completed {self.state.last}"
             )
         try:
@@ -172,7 +172,7 @@ class SavedRun:
             now, then = member.join_reply.num_partitions, replies[node].num_partitions
             if now != then:
                 name = f"num-partitions of {member.name}"
-                raise self._misfit(name, now, f"a run with {then}, of {len(replies)} nodes")
+                raise self._mismatch_error(name, now, f"a run with {then}, of {len(replies)} nodes")
         if state.last and replies[0].peer and not any(m.join_reply.peer for m in joined.values()):
             raise CheckpointError(
                 f"the checkpoint in {self.folder} is from a deployment, whose peers have its "
@@ -196,7 +196,7 @@ class SavedRun:
                 f"{missing_text(weights, needed - joined.keys(), members)}, did not answer within "
                 f"join_timeout={settings.join_timeout:g} s. The checkpoint is unchanged. Start "
                 "their SuperNodes, registered again if the SuperLink has no database, and resume "
-                f"again. To train without them, start a new run.{failed.text()}"
+                f"again. To train without them, start a new run.{failed.error_suffix()}"
             )
         failures = {node: list(reasons) for node, reasons in state.result.failures.items()}
         connections = Connections(settings.unreachable)
@@ -218,9 +218,11 @@ class SavedRun:
         for round in range(1, self.state.last + 1):
             if plan.active(round) != old_plan.active(round):
                 stored = f"a run with {old_plan.active(round)}"
-                raise self._misfit(f"the schedule in round {round}", plan.active(round), stored)
+                raise self._mismatch_error(
+                    f"the schedule in round {round}", plan.active(round), stored
+                )
 
-    def _misfit(self, field: str, value: object, stored: str) -> CheckpointError:
+    def _mismatch_error(self, field: str, value: object, stored: str) -> CheckpointError:
         return CheckpointError(
             f"{field} is {value!r}, the checkpoint in {self.folder} is from {stored}. {_WHAT_TO_DO}"
         )

@@ -36,5 +36,5 @@ def lacks_most(weights: Weights, missing: Collection[int]) -> bool:
 def missing_text(weights: Weights, missing: Collection[int], members: Sequence[Member]) -> str:
     """Name the missing nodes, the heaviest first, and their share of the weight."""
     nodes = sorted(weights.keys() & set(missing), key=lambda node: (-weights[node], node))
-    names = format_list([node_name(node, members[node].identity) for node in nodes], most=8)
+    names = format_list([node_name(node, members[node].identity) for node in nodes], max_names=8)
     return f"{names}, with {100 * missing_share(weights, missing):.0f} % of the weight"

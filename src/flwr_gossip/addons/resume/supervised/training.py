@@ -69,7 +69,7 @@ class SupervisedTraining:
         self.ending: State = "completed"
         self.unsaved: list[Path] = []
         self._thread = threading.current_thread()
-        self._earlier = self.note
+        self._previous_note = self.note
 
     def update(self, **changes: object) -> bool:
         """Change the note, and return whether it is stored. A full disk must not end the run."""
@@ -122,20 +122,20 @@ class SupervisedTraining:
                 delete_folder(self.folder / str(start_no))
 
     @property
-    def _place(self) -> int:
+    def _start_no(self) -> int:
         return self.num_starts if threading.current_thread() is self._thread else 0
 
     def note_training(self) -> None:
         """Note that the nodes are about to train for the current ``start``."""
         if self.note.trained is not None:
-            self.update(trained=self.note.trained | {self._place})
+            self.update(trained=self.note.trained | {self._start_no})
 
     def repeats_training(self, settings: Settings, resumes: bool) -> bool:
         """Return whether an earlier attempt of this ``start`` may have trained without a record.
 
         The nodes then count their privacy from zero, so this raises ``RunError`` if it is limited.
         """
-        start_no, previous = self._place, self._earlier
+        start_no, previous = self._start_no, self._previous_note
         if resumes:
             return start_no in previous.restarted
         if previous.trained is None:  # then only a start that gets its first checkpoint is new

@@ -45,7 +45,7 @@ from flwr_gossip.server_free.peers.types import (
 from flwr_gossip.server_free.sites.membership import Membership
 
 _DIGEST_BYTES = 12
-_MOST_MODELS = 1 << 15
+_MAX_MODELS = 1 << 15
 _SLOT = 1  # the privacy budget has slot 0
 
 OF_THE_SITE = "ledger"
@@ -122,7 +122,7 @@ class Ledger:
             self._conditions.pop(key, None)
         else:
             groups[key] = frozenset(self.names[node] for node in members)
-        latest = list(groups.items())[-_MOST_MODELS:]
+        latest = list(groups.items())[-_MAX_MODELS:]
         indices = {group: index for index, group in enumerate({group for _, group in latest})}
         models = [(digest, indices[group]) for digest, group in latest]
         retained = {

@@ -54,7 +54,7 @@ class Transport:
             outgoing, position = upcoming, upcoming.attempt * _STEPS + upcoming.step
             publications = [
                 *self._passes(range(num_done, position), planned),
-                *self._sent(outgoing, planned),
+                *self._publications(outgoing, planned),
             ]
             # All members have the sums of a released attempt, and none needs those of a failed one.
             if outgoing.step in (Step.HELLO, Step.RELEASE):
@@ -64,7 +64,7 @@ class Transport:
             self.peer_client.publish_all(publications)
             senders, num_done = sorted(outgoing.senders), position + 1
             del upcoming, outgoing, publications  # the parts take as much memory as a model
-            upcoming = member.hear(self._heard(position, senders))
+            upcoming = member.receive(self._receive(position, senders))
         self._leave(num_done, planned)
         return upcoming
 
@@ -79,7 +79,9 @@ class Transport:
         if passes := list(self._passes(positions, planned)):
             self.peer_client.publish_all(passes)
 
-    def _sent(self, outgoing: StepMessages, planned: frozenset[int]) -> Iterator[Publication]:
+    def _publications(
+        self, outgoing: StepMessages, planned: frozenset[int]
+    ) -> Iterator[Publication]:
         position, node = outgoing.attempt * _STEPS + outgoing.step, self.peer_client.context.node
         if outgoing.to_each is None:
             yield Publication(self._id(position, node, node), to_model(outgoing.to_all or PASS), ())
@@ -94,11 +96,11 @@ class Transport:
         for position in positions:
             attempt, step = divmod(position, _STEPS)
             to_each: dict[int, SumMessage] | None = {} if step == Step.PARTS else None
-            yield from self._sent(
+            yield from self._publications(
                 StepMessages(attempt, Step(step), frozenset(), None, to_each), planned
             )
 
-    def _heard(self, position: int, senders: list[int]) -> dict[int, SumMessage]:
+    def _receive(self, position: int, senders: list[int]) -> dict[int, SumMessage]:
         node = self.peer_client.context.node
         # Each reader begins with another sender, so that all links are used at once.
         senders = sorted(senders, key=lambda sender: (sender < node, sender))

@@ -47,8 +47,8 @@ class _Sum(NamedTuple):
 
     mean: Model | None
     """None if the sum is skipped."""
-    lacking: NotArrived
-    heard: ReceivedMetadata
+    not_arrived: NotArrived
+    received: ReceivedMetadata
     members: frozenset[int]
     holders: frozenset[int] = frozenset()
     """The members that would have the mean."""
@@ -109,10 +109,10 @@ class UnmaskedMean:
             self._spared_bytes += summed.mean_bytes
             self._spared_fetches += 1
         replacement = replaced_by(has_own=False, is_exact=True)
-        missing = missing_models(summed.lacking, context.node, slot, replacement)
+        missing = missing_models(summed.not_arrived, context.node, slot, replacement)
         model = dict(summed.mean)
         return Mixed(
-            model, round + 1, missing=missing, received_metadata=summed.heard, is_common=True
+            model, round + 1, missing=missing, received_metadata=summed.received, is_common=True
         )
 
     def logical_traffic(self, traffic: Traffic) -> Traffic:
@@ -240,7 +240,11 @@ class UnmaskedMean:
 
     def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:
         """Return the model with which a skipped round began, preferably a member's copy."""
-        node, not_arrived, received = self.peer_client.context.node, summed.lacking, summed.heard
+        node, not_arrived, received = (
+            self.peer_client.context.node,
+            summed.not_arrived,
+            summed.received,
+        )
         row = in_fetch_order(self.plan.row(slot, round), slot)
         for source in sorted(row, key=lambda source: source.node not in summed.members):
             if untrained := self.fetcher.untrained(source.slot, round):

@@ -69,7 +69,7 @@ class SecureRounds(Rounds):
         self._close_models()
         replies = self.inner.train(round, sent, timeout_s)
         replies = self._explained(round, sent, replies)
-        return self._with_own_models(replies)
+        return self._with_checked_models(replies)
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies of an evaluation; one without the result of the sum is a failure."""
@@ -85,7 +85,7 @@ class SecureRounds(Rounds):
             if sum_report and sum_report.skipped:
                 replies[index] = Reply(failure=f"{SUM_SKIPPED}: {sum_report.skipped}")
         valid = {i: reply.records for i, reply in enumerate(replies) if reply and reply.records}
-        records, _ = self._shown(valid, evaluating=True)
+        records, _ = self._for_strategy(valid, evaluating=True)
         for index, content in records.items():
             replies[index] = Reply(content)
         return replies
@@ -168,7 +168,7 @@ class SecureRounds(Rounds):
             explained[index] = replace(reply, failure=failure)
         return explained
 
-    def _with_own_models(self, replies: list[Reply | None]) -> list[Reply | None]:
+    def _with_checked_models(self, replies: list[Reply | None]) -> list[Reply | None]:
         """Return the replies with models whose means are checked, and perhaps other counts."""
         valid = {
             index: (reply.records, reply.trained)
@@ -180,7 +180,7 @@ class SecureRounds(Rounds):
         slots = {index: trained.tensors[0].place for index, (_, trained) in valid.items()}
         records = {slots[index]: content for index, (content, _) in valid.items()}
         counts = self._counts(records)
-        records, shown_counts = self._shown(records, evaluating=False)
+        records, shown_counts = self._for_strategy(records, evaluating=False)
 
         inner = next(iter(valid.values()))[1].tensors[0].models
         mean = partial(self._checked_mean, inner, counts, shown_counts)
@@ -213,7 +213,7 @@ class SecureRounds(Rounds):
         key = self.run.spec.settings.weighted_by_key
         return {index: count_in(content, key) for index, content in records.items()}
 
-    def _shown(
+    def _for_strategy(
         self, records: dict[int, RecordDict], evaluating: bool
     ) -> tuple[dict[int, RecordDict], Weights]:
         """Return the records as the strategy gets them, and their numbers of examples."""

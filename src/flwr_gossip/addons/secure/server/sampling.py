@@ -32,7 +32,7 @@ class SecureSampling:
         evaluating: bool,
     ) -> None:
         self._run = run
-        self._traits = strategy_info
+        self._strategy_info = strategy_info
         self._is_imposed = is_imposed and not evaluating
         self._refusals = refusals
         self._evaluating = evaluating
@@ -43,7 +43,7 @@ class SecureSampling:
 
     def drawn(self, round: int, offered: Sequence[int]) -> list[int]:
         """Return the node ids that replace Flower's sample of the ``offered`` ones."""
-        run, info = self._run, self._traits
+        run, info = self._run, self._strategy_info
         if self._is_imposed:
             return self._as_batch(run.state.plan.active(round))
         # Even with a fraction of 1, Flower samples if nodes have joined after it counted them.
@@ -99,11 +99,11 @@ class SecureSampling:
     def _fraction(self) -> str:
         if self._evaluating:
             return "fraction_evaluate"
-        return "fraction_fit" if self._traits.is_old else "fraction_train"
+        return "fraction_fit" if self._strategy_info.is_old else "fraction_train"
 
     def _batches(self, round: int) -> Batches:
         """Return the batches, and announce the first ones. Stop if the strategy wants others."""
-        info, plan = self._traits, self._run.state.plan
+        info, plan = self._strategy_info, self._run.state.plan
         count = num_first_nodes(plan)
         sample_size = info.num_evaluating(count) if self._evaluating else info.num_trained(count)
         size = batch_size(sample_size, count)

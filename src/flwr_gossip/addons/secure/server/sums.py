@@ -33,8 +33,8 @@ from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.results import GossipResult, SecureSum
 from flwr_gossip.strategies.values.outcome import NewEvents, Outcome, SecureChange
 
-MOST_SKIPPED = 10
-MOST_REFUSED = 2
+MAX_SKIPPED = 10
+MAX_REFUSED = 2
 
 _SWALLOWED = (
     "The secure sum of round %d has rounded away small numbers of the array %r, beside far larger "
@@ -104,14 +104,14 @@ class SumWatch:
     def why_stuck(self, result: GossipResult, resumed: int) -> str:
         """Return why further rounds are useless, or ""; only rounds after ``resumed`` count."""
         sums = result.secure_sums
-        latest = islice(reversed(sums), MOST_SKIPPED)
+        latest = islice(reversed(sums), MAX_SKIPPED)
         streak = list(takewhile(lambda round: round > resumed and sums[round].skipped, latest))
         if not streak:
             return ""
         reason = sums[streak[0]].skipped
-        if len(streak) >= MOST_REFUSED and self._refused.issuperset(streak[:MOST_REFUSED]):
+        if len(streak) >= MAX_REFUSED and self._refused.issuperset(streak[:MAX_REFUSED]):
             return f"the sites refuse all further rounds: {reason}."
-        if len(streak) >= MOST_SKIPPED:
+        if len(streak) >= MAX_SKIPPED:
             return f"the last {len(streak)} secure sums were skipped, the latest because {reason}."
         return ""
 
@@ -149,7 +149,7 @@ class SumWatch:
         elif outsiders:  # a node that leaves also makes the others repeat the sum
             for reason, nodes in outsiders.items():
                 text = "The secure sum of %s was opened without %s: %s."
-                log(WARNING, text, subject, node_list(nodes), _about(min(nodes), reason))
+                log(WARNING, text, subject, node_list(nodes), _reword(min(nodes), reason))
         elif summed.retries:
             text = "The secure sum of %s was repeated %s, since a member's messages were missing."
             log(WARNING, text, subject, _times(summed.retries))
@@ -177,10 +177,10 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
     reasons = Counter(report.skipped for report in reports.values())
     reason = max(reasons, key=lambda text: (text in refusals, reasons[text]))
     node = min(node for node, report in reports.items() if report.skipped == reason)
-    return SecureSum((), retries, _about(node, reason))
+    return SecureSum((), retries, _reword(node, reason))
 
 
-def _about(node: int, reason: str) -> str:
+def _reword(node: int, reason: str) -> str:
     """Return a node's own reason in the ServerApp's words."""
     return sanitize(reason.replace("this node", node_name(node)), MAX_TEXT)
 

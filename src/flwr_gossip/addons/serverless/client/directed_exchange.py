@@ -47,9 +47,9 @@ class DirectedExchange:
         order, upload = self.model_order
         is_replica = self.peer_client.context.node in order.keepers
         last = round + trains  # the order's last round
-        mixed = self._fetched(last, with_records=trains or is_replica)
+        mixed = self._fetch_from_any(last, with_records=trains or is_replica)
         if mixed is None:
-            mixed = self._computed(
+            mixed = self._compute(
                 compute, MixingScope.HOLDERS if closes else MixingScope.NEXT_HOLDERS
             )
         mixed = structs.replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
@@ -57,7 +57,7 @@ class DirectedExchange:
             self._store(mixed, order.upload or order.model.number, last)
         return mixed
 
-    def _fetched(self, last: int, with_records: bool) -> Mixed | None:
+    def _fetch_from_any(self, last: int, with_records: bool) -> Mixed | None:
         """Try this node's parent in the broadcast tree, then the holders; None if all fail."""
         order, node = self.model_order.order, self.peer_client.context.node
         model, no_wait = order.model, without_waiting(self.timeouts)
@@ -70,7 +70,7 @@ class DirectedExchange:
             sources.insert(0, (last, order.parents[node], self.timeouts))
         for round, holder, timeouts in sources:
             id = ModelId(round, model.number, holder, Kind.ORDERED)
-            answer = self._whole(id, timeouts, with_records)
+            answer = self._fetch(id, timeouts, with_records)
             if isinstance(answer, Mixed):
                 if answer.missing_slots and model.holders:  # that node had to recompute it
                     continue
@@ -78,7 +78,7 @@ class DirectedExchange:
             self.log.warning(f"gossip: no model from node {holder}: {sanitize(answer.reason, 300)}")
         return None
 
-    def _whole(self, id: ModelId, timeouts: FetchTimeouts, with_records: bool) -> Mixed | Missing:
+    def _fetch(self, id: ModelId, timeouts: FetchTimeouts, with_records: bool) -> Mixed | Missing:
         """Fetch a stored model, with its extra arrays (records, optimizer state) if asked."""
         main = self.fetcher.fetch(id, timeouts)
         if isinstance(main, Missing):
@@ -98,7 +98,7 @@ class DirectedExchange:
             {**main.model, **extra}, next_round=0, missing_slots=missing_slots, metadata=metadata
         )
 
-    def _computed(self, compute: Compute, scope: MixingScope) -> Mixed:
+    def _compute(self, compute: Compute, scope: MixingScope) -> Mixed:
         """Compute the mean: with the order's averagers if this node is one, or else alone."""
         order, node = self.model_order.order, self.peer_client.context.node
         model = order.model

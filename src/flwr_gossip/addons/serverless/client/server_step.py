@@ -64,9 +64,9 @@ class ServerStep:
             missing += mixed.missing
             main, _ = split(mixed.model, ())
             weights = {name: a for name, a in main.items() if self.roles.is_trained(name, a)}
-            state = self._state(slot, source_round, mixed, weights)
+            state = self._fetch_state(slot, source_round, mixed, weights)
             if not (state or mixed.is_average) and self.arrived:
-                state = self._own_state(slot, mixed, weights, self.arrived.fallback)
+                state = self._fetch_slot_state(slot, mixed, weights, self.arrived.fallback)
             if state or mixed.is_average:
                 break
         findings: Findings = frozenset()
@@ -76,7 +76,7 @@ class ServerStep:
         elif mixed.is_average and mixed.received_metadata.has_examples(
             without=_missing_slots(mixed)
         ):
-            state, findings = self._stepped(source_round, weights, state)
+            state, findings = self._step(source_round, weights, state)
         return replace(
             mixed,
             model=mixed.model | join(state[START], state),
@@ -101,7 +101,7 @@ class ServerStep:
         zeros: Model = {name: np.zeros_like(array) for name, array in weights.items()}
         return dict.fromkeys(self.optimizer.own, zeros) | {START: weights}
 
-    def _state(self, slot: int, round: int, mixed: Mixed, weights: Model) -> Moments:
+    def _fetch_state(self, slot: int, round: int, mixed: Mixed, weights: Model) -> Moments:
         """Return the state with which most nodes began ``round``; empty if nobody delivers any."""
         if round == 1:
             initial = self.initial()
@@ -127,16 +127,16 @@ class ServerStep:
                 return state
         return {}
 
-    def _own_state(
+    def _fetch_slot_state(
         self, slot: int, mixed: Mixed, weights: Model, latest: tuple[int, int] | None
     ) -> Moments:
         """Return the state of the slot's ``latest`` training, given as (round, holder)."""
         if latest is None:
-            return self._state(slot, 1, mixed, weights)
+            return self._fetch_state(slot, 1, mixed, weights)
         private = self.fetcher.private_arrays_of(slot, latest[0], mixed.model, holder=latest[1])
         return split(private, self.optimizer.own)[1]
 
-    def _stepped(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
+    def _step(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
         """Return the state after the step towards the averaged ``weights``.
 
         The findings name the arrays that may be variances and that the step has made negative, as

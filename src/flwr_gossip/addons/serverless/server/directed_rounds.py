@@ -58,13 +58,13 @@ class _Batch:
     """The messages of one order: each goes to a different node, and all have the same model."""
 
     model: ModelRef
-    places: dict[int, int]
+    indices: dict[int, int]
     """Node -> the index of its message in ``sent``."""
 
-    def order(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Cohort:
+    def cohort(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Cohort:
         """Return the cohort for these messages. For training, ``slots`` maps index -> slot."""
-        records = records_of({node: sent[index] for node, index in self.places.items()})
-        by_node = {node: slots.get(index, 0) for node, index in self.places.items()}
+        records = records_of({node: sent[index] for node, index in self.indices.items()})
+        by_node = {node: slots.get(index, 0) for node, index in self.indices.items()}
         return Cohort(self.model, by_node, replace(records, timeout_s=timeout_s))
 
 
@@ -95,13 +95,13 @@ class DirectedRounds(Rounds):
         may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers
         self._watches_steps = may_compress and not run.spec.has_optimizer
         self._summed = SummedModels(self._store)
-        self._held = initial  # the model with which the strategy continues
+        self._current = initial  # the model with which the strategy continues
         self._replaced = None  # after a resume, the initial model, until the loop has another one
         # Flower's loop passes its model to the run, but a user's loop does not. In that case, the
         # model sent or averaged last becomes the current model at the end of the round.
         self._last_used: Any = None
         if run.state.current is not None:
-            self._held = self._known.content(self._store.add(run.state.current), self._is_old)
+            self._current = self._known.content(self._store.add(run.state.current), self._is_old)
             self._replaced = initial
 
     @property
@@ -112,7 +112,7 @@ class DirectedRounds(Rounds):
     @property
     def current_content(self) -> Any:
         """The model with which the loop continues."""
-        return self._held
+        return self._current
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Have the addressed nodes train, once per message, and return each message's reply."""
@@ -122,14 +122,14 @@ class DirectedRounds(Rounds):
         self._trained = None
         if sent and not self._strategy.optimizer:
             self._known.follow_first(sent[0].model)
-        self._let_in(sent, timeout_s, trains=True)
-        batches = self._waves(sent, round, trains=True)
+        self._admit(sent, timeout_s, trains=True)
+        batches = self._batches(sent, round, trains=True)
         if sent:
             self._last_used = sent[0].model
         if batches and self._watches_steps:
             self._watch_step(batches[0].model, round)
         self._known.begin_round([batch.model for batch in batches])
-        assignments = sorted((node, i) for batch in batches for node, i in batch.places.items())
+        assignments = sorted((node, i) for batch in batches for node, i in batch.indices.items())
         nodes = [node for node, _ in assignments]
         slots = {index: slot for slot, (_, index) in enumerate(assignments)}
 
@@ -139,7 +139,7 @@ class DirectedRounds(Rounds):
         if batches and self._steps.reuses_updates:
             self._check_unchanged(batches[0].model, round)
         self._is_complete = False
-        cohorts = [batch.order(sent, timeout_s, slots) for batch in batches]
+        cohorts = [batch.cohort(sent, timeout_s, slots) for batch in batches]
         replied, silent = self._steps.train(round, nodes, cohorts)
         if (summed := run.state.result.secure_sums.get(round)) and not summed.skipped:
             self._summed.add(batches[0].model)
@@ -161,15 +161,15 @@ class DirectedRounds(Rounds):
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Have the addressed nodes evaluate, and return each message's reply."""
         run, round = self._run, self._run.state.last
-        self._let_in(sent, timeout_s, trains=False)
+        self._admit(sent, timeout_s, trains=False)
         records: dict[int, RecordDict] = {}
         silent = Silent(set(), set())
         combined = Evaluated(round, {}, {})
-        for batch in self._waves(sent, round, trains=False):
-            evaluated, batch_silent = self._steps.evaluate(batch.order(sent, timeout_s, {}))
+        for batch in self._batches(sent, round, trains=False):
+            evaluated, batch_silent = self._steps.evaluate(batch.cohort(sent, timeout_s, {}))
             for node, reported in run.answers.reports.items():
                 if not reported.report.failure:
-                    records[batch.places[node]] = evaluated.replies[node].content
+                    records[batch.indices[node]] = evaluated.replies[node].content
             silent = silent.union(batch_silent)
             combined.replies.update(evaluated.replies)
             combined.metrics.update(evaluated.metrics)
@@ -183,7 +183,7 @@ class DirectedRounds(Rounds):
 
     def for_project(self, model: Any) -> Any:
         """Return the loop's model itself, so that in-place changes count as with a server."""
-        return self._held if model is self._replaced else model
+        return self._current if model is self._replaced else model
 
     def for_loop(self, model: Any) -> Any:
         """Return the model as it is."""
@@ -193,7 +193,7 @@ class DirectedRounds(Rounds):
         """Adopt the strategy's result, which may be any model, as the current model."""
         self._last_used = None
         if model is not None:
-            self._held, self._replaced = model, None
+            self._current, self._replaced = model, None
         return model
 
     def complete(self, is_done: bool = False) -> None:
@@ -202,7 +202,7 @@ class DirectedRounds(Rounds):
         if self._is_complete and (state.is_over or not is_done):
             return
         self._is_complete = True
-        self._hold_last_used()
+        self._adopt_last_used()
         self._steps.end_round()
         is_measured = is_done or self._loop.policy.evaluates(state.last, state.plan.num_rounds)
         is_single = len(self._means) <= 1 and not any(
@@ -211,12 +211,12 @@ class DirectedRounds(Rounds):
         if state.last and is_measured and is_single:  # all nodes continue from one model
             self._run.apply(MixingChange(consensus_distance={state.last: 0.0}))
         if self._run.checkpointer.is_saving:
-            self._steps.secure(self._ref_of(self._held, state.last))
+            self._steps.make_resumable(self._ref_of(self._current, state.last))
         if state.is_over:
             self.finish()
         elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
             with suppress(ModelError):  # the model may fit the nodes only once it is sent
-                ref = self._known.ref_of(self._held)
+                ref = self._known.ref_of(self._current)
                 state.show(record_with(self._known.content(ref, is_old=False)))
         self._loop.complete(is_done)
 
@@ -224,14 +224,14 @@ class DirectedRounds(Rounds):
         """Fetch the final model, and let the nodes save it."""
         run = self._run
         run.planner.arrivals.wait_for(self._store.absent_holders(), run.spec.settings.join_timeout)
-        self._steps.finish(self._ref_of(self._held, run.state.last))
+        self._steps.finish(self._ref_of(self._current, run.state.last))
 
     def close(self, final: Any | None) -> None:
         """End the run with this model, or with the current one."""
         if final is not None and final is not self._replaced:
             with suppress(ModelError):  # the sites keep the model that they know
                 self._known.ref_of(final)
-                self._held, self._last_used = final, None
+                self._current, self._last_used = final, None
         self.complete(is_done=True)
         self._fetch_kept()
 
@@ -244,12 +244,12 @@ class DirectedRounds(Rounds):
         """Fetch the models that user code still refers to, before its error ends the run."""
         self._fetch_kept()
         if self._run.state.last:
-            self._hold_last_used()
-            self._steps.serve(self._known.ref_of(self._held))
+            self._adopt_last_used()
+            self._steps.serve(self._known.ref_of(self._current))
 
-    def _hold_last_used(self) -> None:
+    def _adopt_last_used(self) -> None:
         if self._last_used is not None:
-            self._held, self._last_used = self._last_used, None
+            self._current, self._last_used = self._last_used, None
 
     def _without_result(self, sent: Sent, silent: Silent) -> Reply | None:
         """Return a failure reply, or None if ``wait_for`` closed the order without the node."""
@@ -263,7 +263,7 @@ class DirectedRounds(Rounds):
             self._trained.close()
         self._store.fetch_kept(without=())
 
-    def _let_in(self, sent: Sequence[Sent], timeout_s: float, trains: bool) -> None:
+    def _admit(self, sent: Sequence[Sent], timeout_s: float, trains: bool) -> None:
         """Update the roster if messages address a new node (-1) or an absent one.
 
         In Flower, a ClientApp's crash costs only one reply, since each message starts a new
@@ -282,7 +282,7 @@ class DirectedRounds(Rounds):
         elif has_returned or run.state.is_over:  # a removed node must not get the final model
             readmit(run)
 
-    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Batch]:
+    def _batches(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Batch]:
         """Divide the messages for live nodes into as few orders as possible."""
         roster = self._run.roster
         contents = {id(message.model): message.model for message in sent}
@@ -297,9 +297,9 @@ class DirectedRounds(Rounds):
             if node in roster.live:
                 ref = refs[id(sent[index].model)]
                 group = batches.setdefault((ref, sent[index].keys), [])
-                if all(node in batch.places for batch in group):
+                if all(node in batch.indices for batch in group):
                     group.append(_Batch(ref, {}))
-                next(b for b in group if node not in b.places).places[node] = index
+                next(b for b in group if node not in b.indices).indices[node] = index
         return [batch for group in batches.values() for batch in group]
 
     def _watch_step(self, sent: ModelRef, round: int) -> None:

@@ -120,7 +120,7 @@ class DirectedSteps:
         trained: dict[int, TrainedReply] = {}
         silent = Silent(set(), set())
         for cohort, averagers in zip(cohorts, fused, strict=True):
-            answers = self._train_wave(order, cohort, averagers, nodes)
+            answers = self._train_cohort(order, cohort, averagers, nodes)
             # These may include trainings that began in an earlier round.
             ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
             for node, records in ended.items():
@@ -193,9 +193,9 @@ class DirectedSteps:
         if attendance:
             self._run.apply(*attendance.outcome(self._averaged))
 
-    def secure(self, ref: ModelRef) -> None:
+    def make_resumable(self, ref: ModelRef) -> None:
         """Make this the model from which a resumed run continues."""
-        self._run.apply(ModelOrderChange(current=self.store.secured(ref)))
+        self._run.apply(ModelOrderChange(current=self.store.for_resume(ref)))
 
     def serve(self, ref: ModelRef) -> None:
         """Fetch a model, and make it the result after the last round so far."""
@@ -262,7 +262,7 @@ class DirectedSteps:
             events = absences(run.roster, failures, (), run.state.last + 1)
             run.apply(NodeChange(failures=failures), NewEvents(events))
 
-    def _train_wave(
+    def _train_cohort(
         self,
         order: SegmentOrder,
         cohort: Cohort,

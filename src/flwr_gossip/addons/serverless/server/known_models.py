@@ -54,7 +54,7 @@ class KnownModels:
             if not run.checkpointer.gives_up(f"{self.store.name} sends further arrays"):
                 return
             run.begin_with(InitialModel.of(record_of(content), run.spec.settings, True))
-            self.store.forget_buffers()
+            self.store.forget_models_at_nodes()
             self._initial = self._new_initial()
             self._recent = []
 

@@ -87,7 +87,9 @@ class Serverless(ProjectStrategy):
         weighting = EQUAL if has_rule and not optimizer else EXAMPLES
         # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
         keeps_arrays = isinstance(optimizer, FedAdagrad)
-        all_options = self._completed(info, {"weighting": weighting, **options}, keeps_arrays)
+        all_options = self._complete_options(
+            info, {"weighting": weighting, **options}, keeps_arrays
+        )
         settings = Settings.of(all_options)
         self.planned_by = _why_planned(topology, settings)
         is_planned = _why_planned(topology, replace(settings, rehearsal=False))
@@ -207,9 +209,9 @@ class Serverless(ProjectStrategy):
             saved = 100 * (1 - max_degree / (count - 1))
             log(INFO, text, count - 1, _SPARSE, max_degree, int(saved), self.strategy_info.name)
 
-    def _follow(self, previous: Plan) -> None:
-        self._earlier = previous
-        if not isinstance(previous.schedule, Chosen):
+    def _follow(self, previous_plan: Plan) -> None:
+        self._earlier = previous_plan
+        if not isinstance(previous_plan.schedule, Chosen):
             self.planned_by = self.planned_by or "a checkpoint of a run with a fixed plan"
             _check_wait_for(self.settings, self.strategy_info, self.planned_by, has_steps=False)
 

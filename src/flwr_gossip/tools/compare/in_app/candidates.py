@@ -81,17 +81,17 @@ class Project:
         original = start.strategy
         self._planner: Decentralized | None = None
         self._num_nodes = num_nodes
-        self.plain = with_server(original)
+        self.server_strategy = with_server(original)
         self._topology: Any = "complete"
         self._options: dict[str, Any] = {}
         self._is_stand_in = isinstance(original, Decentralized)
         kind = ""
-        if self.plain is not original:
+        if self.server_strategy is not original:
             self._topology, self._options = vars(original)["_arguments"]
             self._planner, kind = vars(original)["_planner"], original._label
         elif self._is_stand_in:
             self._planner = original
-            self.plain = _stand_in(original, num_nodes, start.is_old)
+            self.server_strategy = _stand_in(original, num_nodes, start.is_old)
             self._options = dict(original.settings.changed())
             kind = type(original).__name__
         set_options = self._planner._chosen() if self._planner else self._options
@@ -110,18 +110,20 @@ class Project:
     def strategy_for(self, candidate: Candidate, num_rounds: int) -> Any:
         """Return a candidate's strategy. It shares the project's object, so call this only once."""
         for name, value in sampling(self.facts, candidate, self._num_nodes).items():
-            setattr(unwrapped(self.plain), name, value)
+            setattr(unwrapped(self.server_strategy), name, value)
         if candidate.server_momentum:
-            arguments = _given_arguments(self.plain)
-            return _fedavgm_for(self.plain)(**arguments, server_momentum=candidate.server_momentum)
+            arguments = _given_arguments(self.server_strategy)
+            return _fedavgm_for(self.server_strategy)(
+                **arguments, server_momentum=candidate.server_momentum
+            )
         if candidate.mixing:
             name, arguments = call_of(self.facts, candidate, self._num_nodes)
             arguments |= self._kept
             if candidate.mixing.evaluates_at_end:
                 arguments["evaluate_every"] = num_rounds
-            return WRAPPERS[name](strategy=self.plain, **arguments)
+            return WRAPPERS[name](strategy=self.server_strategy, **arguments)
         if not candidate.is_converted:
-            return self.plain
+            return self.server_strategy
         if planner := self._planner:
             if planner._own_search():
                 raise PlanError(
@@ -131,12 +133,12 @@ class Project:
             periods = _fixed_periods(planner, self.facts, self._num_nodes)
             planner.settings = replace(planner.settings, **periods, **_NO_RECORDS)
             planner._gossip_draws_seed = False  # all candidates get the same nodes
-            return planner if self._is_stand_in else adapt(planner, self.plain)
+            return planner if self._is_stand_in else adapt(planner, self.server_strategy)
         options = {k: value for k, value in self._options.items() if k not in _NO_RECORDS}
-        return serverless(self.plain, topology=self._topology, **options)
+        return serverless(self.server_strategy, topology=self._topology, **options)
 
     def _facts(self, kind: str, num_rounds: int, converted: Mixing | None) -> StrategyFacts:
-        strategy = unwrapped(self.plain)
+        strategy = unwrapped(self.server_strategy)
         is_old = not hasattr(strategy, "configure_train")
         minimums = {name: getattr(strategy, name, None) for name in _MINIMUMS}
         num_active, can_sample, optimizer = self._num_nodes, False, None
@@ -145,12 +147,12 @@ class Project:
             if not info.selects:  # otherwise Flower's fraction and minimum may not apply
                 num_active = min(self._num_nodes, info.num_trained(self._num_nodes))
             # Central differential privacy has its noise set for a number of nodes.
-            can_sample = not info.selects and not is_central_dp(self.plain)
+            can_sample = not info.selects and not is_central_dp(self.server_strategy)
             optimizer = server_optimizer(info)
         except PlanError:  # it needs a server, which the trial of serverless reports
             converted = None
         scalar_options = {k: v for k, v in self._kept.items() if isinstance(v, str | int | float)}
-        can_add_momentum = _is_plain_fedavg(self.plain)
+        can_add_momentum = _is_plain_fedavg(self.server_strategy)
         return StrategyFacts(
             name=type(strategy).__name__,
             written=kind,
@@ -162,7 +164,7 @@ class Project:
             can_add_momentum=can_add_momentum,
             has_optimizer=optimizer is not None,
             is_adaptive=isinstance(optimizer, FedAdagrad),
-            kept=scalar_options | ({"secure": True} if is_central_dp(self.plain) else {}),
+            kept=scalar_options | ({"secure": True} if is_central_dp(self.server_strategy) else {}),
             stand_in_code=[
                 f"{name}={self._options[name]!r}"
                 for name in _SHARED_ARGUMENTS
@@ -170,7 +172,7 @@ class Project:
             ],
             given_arguments=list(_given_arguments(strategy)) if can_add_momentum else [],
             is_stand_in=self._is_stand_in,
-            has_central_dp=is_central_dp(self.plain),
+            has_central_dp=is_central_dp(self.server_strategy),
             kept_code=[f"{name}={value!r}" for name, value in self._kept.items()],
             converted=converted,
         )

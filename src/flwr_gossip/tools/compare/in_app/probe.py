@@ -96,7 +96,7 @@ class _Call(NamedTuple):
 
     node_id: int
     round: int | None
-    given: dict[str, Model]
+    received: dict[str, Model]
     returned: dict[str, Model]
     metrics: dict[str, Any]
     seconds: float
@@ -183,9 +183,9 @@ class Probe:
         )
 
     def _add(self, call: _Call) -> None:
-        initial = self._model_among(call.given)
+        initial = self._model_among(call.received)
         if not initial:
-            self._unclear = list(call.given)
+            self._unclear = list(call.received)
             return
         round = call.round
         if round is None:  # a custom strategy need not send it

@@ -134,7 +134,7 @@ def run_trial(
     def take(start: Start) -> NoReturn:
         project = Project(start, grid.num_nodes)
         evaluators = Evaluators(
-            project.plain, project.facts.is_old, start.arguments, grid.num_nodes, ask
+            project.server_strategy, project.facts.is_old, start.arguments, grid.num_nodes, ask
         )
         raise _Finished(
             _JudgedRun(trial, folder, grid, probe, evaluators).run(project, start, network)
@@ -164,7 +164,7 @@ class _JudgedRun:
         self._metrics: dict[int, Metrics] = {}
         self._put_off: tuple[int, Model] | None = None
         self._thread = get_ident()
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._was_cut = False
         self._error: Exception | None = None
 
@@ -173,7 +173,7 @@ class _JudgedRun:
         trial = self._trial
         candidate = structs.replace(trial.entrant, least=trial.entrant.least or trial.setup.least)
         strategy = project.strategy_for(candidate, trial.num_rounds or start.num_rounds)
-        inner = unwrapped(project.plain)
+        inner = unwrapped(project.server_strategy)
         self._probe.begin(
             arrays_key=getattr(inner, "arrayrecord_key", "arrays"),
             examples_key=getattr(inner, "weighted_by_key", "num-examples"),
@@ -221,7 +221,7 @@ class _JudgedRun:
         except Exception as error:  # the strategy might swallow it
             self._error = self._error or error
         budget_s = self._trial.budget_s
-        if budget_s and len(self._metrics) > 2 and time.monotonic() - self._began > budget_s:
+        if budget_s and len(self._metrics) > 2 and time.monotonic() - self._started_at > budget_s:
             self._was_cut = True
         if self._has_arrived() or self._was_cut or self._error:
             self._stop()

@@ -44,7 +44,7 @@ class Launch:
 
     script: Path
     call: Invocation
-    place: str  # the file and the line
+    location: str  # the file and the line
     directory: Path | None  # the working directory, if the script's path confirms it
 
 

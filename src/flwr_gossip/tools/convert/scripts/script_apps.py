@@ -24,7 +24,7 @@ from flwr_gossip.tools.convert.app_edits import app_modules, change_apps
 from flwr_gossip.tools.convert.conversion import Conversion
 from flwr_gossip.tools.convert.node_count import Count, minimum, settle_count
 from flwr_gossip.tools.convert.obstacles import SCRIPTS, judge
-from flwr_gossip.tools.convert.outside_values import note_environment
+from flwr_gossip.tools.convert.outside_values import warn_of_environment
 from flwr_gossip.tools.convert.source.configured_code import ConfiguredCode
 from flwr_gossip.tools.convert.source.modules import Module, name_in, project_files, sources
 from flwr_gossip.tools.convert.source.project_code import Code
@@ -33,7 +33,7 @@ from flwr_gossip.tools.convert.source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
 from .launches import Launch, LaunchGroup, find_runs
 from .script_arguments import Script, read_script, script_modules
-from .script_children import Parent, as_parent, note_optional_children, note_server_children
+from .script_children import Parent, as_parent, warn_of_optional_children, warn_of_server_children
 from .script_commands import (
     Decision,
     Read,
@@ -204,7 +204,7 @@ def _plan_commands(
         conversion.notes[_SIDE_EFFECTS].append(script.name)
         conversion.has_own_apps = "simulation" not in simulations
     if "server-target" not in config:
-        note_server_children(script, conversion)
+        warn_of_server_children(script, conversion)
     commands = [*for_server.commands, *for_clients.commands]
     paths = [c.script.path for c in commands]
     files = [*paths, *strategy_files(settings, [main.parent, folder])]
@@ -221,7 +221,7 @@ def _plan_commands(
     else:
         conversion.write_code(configured)
     variables = re.findall(r"(\w+)=", f"{for_server.joined} {for_clients.joined}")
-    note_environment(configured, conversion, variables)
+    warn_of_environment(configured, conversion, variables)
     others = [project.name(path) for path, r in roles.items() if r - {"client"} and path != main]
     if others and not server:
         advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
@@ -262,7 +262,7 @@ def _plan_clients(
         min_nodes = minimum(_configured(server, project.folder))
         decision = _decide_clients(project, for_server, provided, min_nodes)
         for path in dict.fromkeys(c.script.path for c in decision.commands):
-            note_optional_children(project.read(path), conversion)
+            warn_of_optional_children(project.read(path), conversion)
     used = [c.script.path for c in decision.commands] or own_clients(main, project.roles)
     locations = [project.name(path) for path in used or [main]]
     _report(decision, ", ".join(dict.fromkeys(locations)), conversion)

@@ -39,7 +39,7 @@ class Child:
     call: ast.Call
     target: ast.expr
     roles: set[str]
-    place: str
+    location: str
 
     @property
     def name(self) -> str:
@@ -72,7 +72,7 @@ class Parent:
 
     def report(self, conversion: Conversion) -> None:
         """Add a warning on how the script is divided among the nodes, or an obstacle."""
-        locations = [child.place for child in self.clients]
+        locations = [child.location for child in self.clients]
         names = [{c.name for c in group} for group in (self.clients, self.servers) if group]
         is_clear = all(len(group) == 1 and "" not in group for group in names)
         if not is_clear or any("server" in child.roles for child in self.clients):
@@ -97,7 +97,7 @@ class Parent:
                     return None
                 times *= len(constant.value)
             number += times
-        return Count(number, f"the clients in {self.clients[0].place}")
+        return Count(number, f"the clients in {self.clients[0].location}")
 
 
 def as_parent(script: Script, folder: Path) -> Parent | None:
@@ -110,24 +110,24 @@ def as_parent(script: Script, folder: Path) -> Parent | None:
     return Parent(clients, tuple(child for child in children if child.roles == {"server"}))
 
 
-def note_optional_children(script: Script, conversion: Conversion) -> None:
+def warn_of_optional_children(script: Script, conversion: Conversion) -> None:
     """Add a warning if a script that is taken for one client can also start several."""
     clients = [c for c in _children(script, conversion.folder) if "client" in c.roles]
     if _are_several(clients):
         conversion.warnings[
             "The script can also start several clients by itself, but a node runs only one. Check "
             "that its command does not lead here."
-        ] += [child.place for child in clients]
+        ] += [child.location for child in clients]
 
 
-def note_server_children(script: Script, conversion: Conversion) -> None:
+def warn_of_server_children(script: Script, conversion: Conversion) -> None:
     """Add a warning if a script may start its server in another process."""
     for child in _children(script, conversion.folder):
         if "server" in child.roles and not ast.unparse(child.call.func).endswith("Thread"):
             conversion.warnings[
                 "The script hands its server to a pool or a process, but the app can run it only "
                 "in the script's own process. Call that function directly."
-            ].append(child.place)
+            ].append(child.location)
 
 
 def _are_several(children: Sequence[Child]) -> bool:
@@ -147,7 +147,7 @@ def _children(script: Script, folder: Path) -> Iterator[Child]:
                 target = argument_of(call, "fn", 0)
             if target:
                 roles = roles_of(script.modules, (module, target))
-                yield Child(module, call, target, roles, module.place(call, folder))
+                yield Child(module, call, target, roles, module.location(call, folder))
 
 
 def _items(loop: ast.AST) -> ast.expr | None:

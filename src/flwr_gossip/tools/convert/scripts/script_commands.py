@@ -70,8 +70,8 @@ class _Documented:
     short: tuple[Command, ...]  # the same, as one command for all nodes if that is possible
 
     @property
-    def place(self) -> str:
-        return self.run.clients[0].place
+    def location(self) -> str:
+        return self.run.clients[0].location
 
     @property
     def meaning(self) -> tuple[object, ...]:
@@ -103,7 +103,7 @@ def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Dec
         shown_at = ", ".join(map(_location, complete[:_MAX_SHOWN]))
         return Decision((default,), f"{note} {flag} gives it arguments, as in {shown_at}.")
     if launches:
-        rejected = f"The script does not seem to take the arguments in {launches[0].place}."
+        rejected = f"The script does not seem to take the arguments in {launches[0].location}."
         return Decision((default,), f"{note} {rejected} {flag} gives it others.")
     return Decision((default,))
 
@@ -126,7 +126,7 @@ def client_commands(
         if group.run.is_program and hidden:
             # The other unknown values stay as blanks, since they may select the data.
             flags = as_flags("--client", [first.giving(hidden[0], node_number(0))])
-            text = f"{group.place} does not show the values of {hidden[0].name}."
+            text = f"{group.location} does not show the values of {hidden[0].name}."
             return Decision(question=f"{text} {_HOW} For example: {flags}")
     examples = [command for group in documented for command in group.commands]
     if len(family) > 1:
@@ -184,12 +184,12 @@ def _from_runs(groups: Sequence[_Documented], min_nodes: Count | None) -> Decisi
     if any(g.meaning != first.meaning for g in groups):
         doubt = "The project starts its clients in different ways."
     if doubt:
-        listed = _listed([(as_flags("--client", g.short), g.place) for g in groups])
+        listed = _listed([(as_flags("--client", g.short), g.location) for g in groups])
         return Decision(question=f"{doubt} {_HOW} The project shows:{listed}")
     first = groups[doubts.index("")]
     is_list = len(first.short) > 1
     text = " ; ".join(map(str, first.short))
-    note = f"{'The nodes run' if is_list else 'Each node runs'} `{text}`, as in {first.place}."
+    note = f"{'The nodes run' if is_list else 'Each node runs'} `{text}`, as in {first.location}."
     if len({c.meaning for c in first.commands}) == 1:
         note += " All get the same arguments."
     return Decision(first.short, f"{note} --client changes that.", count=_num_clients(first))
@@ -202,7 +202,7 @@ def _num_clients(group: _Documented) -> Count | None:
     may_be_cut = not group.run.is_program and len(group.short) == 1  # with "and so on"
     if may_be_cut and stated and stated.number > len(group.commands):
         return stated
-    return Count(len(group.commands), f"the clients in {group.place}", may_be_more=may_be_cut)
+    return Count(len(group.commands), f"the clients in {group.location}", may_be_more=may_be_cut)
 
 
 def _doubt(group: _Documented, min_nodes: Count | None) -> str:
@@ -210,15 +210,15 @@ def _doubt(group: _Documented, min_nodes: Count | None) -> str:
     commands = group.commands
     unknown = dict.fromkeys(name for c in commands for name in c.unknown)
     if unknown:
-        return f"{group.place} does not show the value of {', '.join(unknown)}."
+        return f"{group.location} does not show the value of {', '.join(unknown)}."
     if not group.run.is_certain:
-        return f"In {group.place}, conditions or mounted files decide what each client does."
+        return f"In {group.location}, conditions or mounted files decide what each client does."
     is_list = len(group.short) > 1
     if is_list and group.run.is_open:
-        return f"{group.place} does not show how many clients it starts."
+        return f"{group.location} does not show how many clients it starts."
     if is_list and min_nodes and min_nodes.number > len(commands):
         return (
-            f"{group.place} has {len(commands)} clients, "
+            f"{group.location} has {len(commands)} clients, "
             f"but {min_nodes.source} is {min_nodes.number}."
         )
     varying = _varying(commands)
@@ -227,13 +227,13 @@ def _doubt(group: _Documented, min_nodes: Count | None) -> str:
     scripts = {c.script.name for c in commands}
     num_different = len({c.meaning for c in commands})
     if num_different == 1 and indices:
-        return f"{group.place} gives all clients the same {indices[0].name}."
+        return f"{group.location} gives all clients the same {indices[0].name}."
     if 1 < num_different < len(commands):
-        return f"{group.place} starts some clients twice, as if for several runs."
+        return f"{group.location} starts some clients twice, as if for several runs."
     launches = {(launch.script, launch.directory) for launch in group.run.clients}
     is_hidden = len(launches) > len(scripts) or (num_different == 1 and first.may_read_more)
     if group.run.is_program and is_hidden:
-        return f"In {group.place}, a client's folder or standard input may decide on its data."
+        return f"In {group.location}, a client's folder or standard input may decide on its data."
     if group.run.is_program:
         return ""
     if len(scripts) > 1:
@@ -244,12 +244,14 @@ def _doubt(group: _Documented, min_nodes: Count | None) -> str:
         is_sure &= all(inp.type not in ("bool", "float") for inp in varying)
         is_sure &= all(inp.purpose is not Purpose.SETTING or inp.key == "device" for inp in varying)
     if not is_sure:
-        return f"The commands in {group.place} may be alternatives, not the clients of one run."
+        return f"The commands in {group.location} may be alternatives, not the clients of one run."
     if len(scripts) == 1 and any(_has_gaps(inp, commands) for inp in varying):
-        return f"{group.place} may leave out some of the clients."
+        return f"{group.location} may leave out some of the clients."
     stated = stated_count(commands[0])
     if is_list and len(scripts) == 1 and stated and stated.number > len(commands):
-        return f"{group.place} has {len(commands)} clients, but {stated.source} is {stated.number}."
+        return (
+            f"{group.location} has {len(commands)} clients, but {stated.source} is {stated.number}."
+        )
     return ""
 
 
@@ -308,10 +310,10 @@ def _some_or_all(group: _Documented, scripts: Sequence[Script]) -> Decision:
     everyone = [started.get(s.path) or Command(s).completed() for s in scripts]
     left_out = ", ".join(s.name for s in scripts if s.path not in started)
     candidates = [
-        (as_flags("--client", group.commands), f"as in {group.place}"),
+        (as_flags("--client", group.commands), f"as in {group.location}"),
         (as_flags("--client", everyone), "if each script is a site"),
     ]
-    text = f"{group.place} does not start {left_out}. Give --client once for each node:"
+    text = f"{group.location} does not start {left_out}. Give --client once for each node:"
     return Decision(question=text + _listed(candidates))
 
 
@@ -473,7 +475,7 @@ def _listed(entries: Sequence[tuple[str, str]], limit: int = _MAX_SHOWN) -> str:
 
 
 def _location(command: Command) -> str:
-    return command.launch.place if command.launch else ""
+    return command.launch.location if command.launch else ""
 
 
 def _values(inp: Input, script: Script, examples: Sequence[Command]) -> tuple[list[str], str]:

@@ -303,7 +303,7 @@ class ConfiguredCode(Code):
         if isinstance(node, ast.Name):
             bound = self._reaching(module, node.id, node)
             if bound:
-                return [value for binding in bound for value in self._given(binding)]
+                return [value for binding in bound for value in self._bound_values(binding)]
         full = module.full_name(node)
         names = [full] if full else [prefix + ast.unparse(node) for prefix in module.starred]
         for name in names:
@@ -329,7 +329,7 @@ class ConfiguredCode(Code):
         passed = [kw.value for call in calls for kw in call.keywords if kw.arg == node.attr]
         return [*passed] or [self._assigned(target) for target in targets]
 
-    def _given(self, binding: ast.AST) -> list[ast.expr | None]:
+    def _bound_values(self, binding: ast.AST) -> list[ast.expr | None]:
         """Return the expressions that an assignment or the calls of a function give a name."""
         if not isinstance(binding, ast.arg):
             return [self._assigned(binding)]

@@ -33,7 +33,7 @@ CHOICES = {
 """The full names of the strategies that ``convert`` can write -> their short names."""
 
 
-def usual_name(name: str) -> str:
+def canonical_name(name: str) -> str:
     """Map a top-level name such as ``flwr_gossip.Gossip`` to its full name; keep other names."""
     return _CANONICAL_NAMES.get(name, name)
 
@@ -105,8 +105,8 @@ class Module:
         """Return the full name of an imported object, "" for everything else."""
         if isinstance(node, ast.Attribute):
             owner = self.full_name(node.value)
-            return usual_name(f"{owner}.{node.attr}") if owner else ""
-        return usual_name(self.names.get(node.id, "")) if isinstance(node, ast.Name) else ""
+            return canonical_name(f"{owner}.{node.attr}") if owner else ""
+        return canonical_name(self.names.get(node.id, "")) if isinstance(node, ast.Name) else ""
 
     def makes_app(self, node: ast.AST) -> bool:
         """Return whether the code in ``node`` calls ``ServerApp``."""
@@ -154,7 +154,7 @@ class Module:
         """Return the nodes around ``node``, from the innermost one to the module."""
         return self._around.get(node, [])
 
-    def place(self, node: ast.AST, folder: Path) -> str:
+    def location(self, node: ast.AST, folder: Path) -> str:
         """Return the file and the line of a node, for a user in ``folder``."""
         return f"{name_in(folder, self.path)}:{getattr(node, 'lineno', 1)}"
 

@@ -14,7 +14,7 @@ from functools import cached_property
 from itertools import product
 from pathlib import Path
 
-from .modules import CHOICES, Module, argument_of, usual_name
+from .modules import CHOICES, Module, argument_of, canonical_name
 
 Value = str | ast.AST | Module
 """The full name of something from a library, a module, class or function of the project, or an
@@ -55,9 +55,9 @@ class Code:
         """Return the nodes around ``node``, from the innermost one to the module."""
         return self.module[node].enclosing(node)
 
-    def place(self, node: ast.AST) -> str:
+    def location(self, node: ast.AST) -> str:
         """Return the file and the line of a node."""
-        return self.module[node].place(node, self._folder)
+        return self.module[node].location(node, self._folder)
 
     def full_name(self, node: ast.AST) -> str:
         """Return the full name of an imported object, "" for everything else."""
@@ -174,7 +174,7 @@ class Code:
             other = self._files.get(path.resolve())
             if other and other.tree not in seen:
                 return list(self._variable(other, last, None, seen | {other.tree}))
-        return [usual_name(name)]
+        return [canonical_name(name)]
 
     def _variable(
         self, module: Module, name: str, use: ast.AST | None, seen: set[ast.AST]
@@ -184,7 +184,7 @@ class Code:
         for binding in bound:
             assigned = self._assigned(binding)
             yield from self.values(assigned, seen) if assigned else [binding]
-        if bound and self._has_run(self._statement(bound[-1]), self._place(module, use)):
+        if bound and self._has_run(self._statement(bound[-1]), self._context(module, use)):
             return  # it hides an import too
         if name in module.names:
             yield from self._imported(module, module.names[name], seen)
@@ -195,7 +195,7 @@ class Code:
 
     def _reaching(self, module: Module, name: str, use: ast.AST | None) -> list[ast.AST]:
         """Return the reaching definitions of a name at the node ``use``, the latest first."""
-        around = self._place(module, use)
+        around = self._context(module, use)
         scopes = [n for n in around if isinstance(n, _SCOPES)]
         # The names in a class are visible neither in its methods nor in its list of bases.
         scopes = [
@@ -222,7 +222,7 @@ class Code:
                 break  # it hides the earlier bindings
         return reaching
 
-    def _place(self, module: Module, use: ast.AST | None) -> list[ast.AST]:
+    def _context(self, module: Module, use: ast.AST | None) -> list[ast.AST]:
         return [use, *self.around(use)] if use else [module.tree]
 
     def _assigned(self, target: ast.AST) -> ast.expr | None:

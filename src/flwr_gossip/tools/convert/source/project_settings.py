@@ -29,7 +29,7 @@ class ProjectSetting:
 
     name: str
     value: Any
-    place: str
+    location: str
 
 
 Settings = dict[str, ProjectSetting]
