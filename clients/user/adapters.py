@@ -49,9 +49,8 @@ def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
     growing = frozenset(run.options.roles.growing)
     if placement.legacy:
         return ClientFnAdapter(run.wishes.as_sent, growing)
-    as_sent = (
-        run.wishes.as_sent and run.ordered is not None
-    )  # else one config may serve many rounds
+    # Unless the run is server-directed, one config may serve many rounds.
+    as_sent = run.wishes.as_sent and run.ordered is not None
     travelling = run.options.travelling
     return MessageApiAdapter(run.arrays_key, run.config_key, travelling, growing, as_sent)
 
@@ -161,9 +160,8 @@ class ClientFnAdapter(Struct, frozen=True):
             for key, value in record.items():
                 metrics[{"num_examples": "num-examples"}.get(key, key)] = value
             self._check_status(content, name.partition(".")[0])
-        examples = {
-            k: v for k, v in metrics.items() if k == "num-examples"
-        }  # a metric cannot change it
+        # A metric cannot change the number of examples.
+        examples = {k: v for k, v in metrics.items() if k == "num-examples"}
         for name, config in records_of(content, ConfigRecord).items():
             if name.endswith(".metrics"):
                 numeric = {k: v for k, v in config.items() if isinstance(v, int | float)}

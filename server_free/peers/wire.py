@@ -222,9 +222,8 @@ def from_frame(
             kind, reason = frame.absent.kind, sanitize(frame.absent.reason, MAX_REASON)
             if kind in MISSING_KINDS:
                 return NotComing(kind, reason)
-            return NotComing(
-                "refused", f"{sanitize(kind)}: {reason}"
-            )  # a later version may know more
+            # A later version may know more kinds.
+            return NotComing("refused", f"{sanitize(kind)}: {reason}")
         case kind:
             raise WireError(f"it sent an invalid frame of kind {kind}")
 

@@ -436,13 +436,11 @@ class _Run:
         model = self._for_project(parameters)
         evaluation = self.strategy.evaluate(round, parameters=model)
         if model is not parameters:
-            self.flower_run.rounds.for_loop(
-                model.tensors
-            )  # checks for a change, which would be lost
+            # Check for a change, which would be lost.
+            self.flower_run.rounds.for_loop(model.tensors)
         elif round == self.flower_run.round and parameters is self.server.parameters:
-            self.flower_run.rounds.aggregated(
-                parameters.tensors
-            )  # its tensors may have been replaced
+            # The tensors of ``parameters`` may have been replaced.
+            self.flower_run.rounds.aggregated(parameters.tensors)
         if evaluation is not None:
             self.flower_run.add_server_metrics(round, MetricRecord(old_evaluation(*evaluation)))
             self._checkpointer.remember_history(round, "loss_centralized", evaluation[0])

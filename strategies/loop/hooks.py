@@ -77,9 +77,8 @@ class Hooks:
     strategy: SegmentStrategy
     run: TrainingRun
     arguments: StartArguments
-    _last_evaluated: int = field(
-        init=False
-    )  # the last round for which configure_evaluate was called
+    # The last round for which configure_evaluate was called.
+    _last_evaluated: int = field(init=False)
     _evaluate_records: dict[int, RecordDict] = field(default_factory=dict)  # its records, by node
     _first_configs: tuple[ConfigRecord, ConfigRecord] = field(init=False)
 

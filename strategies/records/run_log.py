@@ -113,9 +113,8 @@ class RunLog:
         self._trained_s: float | None = None
         self._table = LogTable(num_rounds)
         self._simulated: dict[int, tuple[float, int]] = {}  # round -> seconds and bytes until then
-        self._pending_rows: deque[tuple[int, Cells, bool]] = (
-            deque()
-        )  # waiting for their simulated times
+        # Rows that wait for their simulated times.
+        self._pending_rows: deque[tuple[int, Cells, bool]] = deque()
         self._earlier_passes_s = 0.0  # the simulated time of a search before its current pass
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row

@@ -229,9 +229,8 @@ def simulate(
     evaluator = None
     if test_data is not None:
         evaluator = Evaluator(batched, "test_data", test_data, metrics)
-    refuse(
-        {"algorithm": plan.algorithm}, OptionScope.SIMULATE
-    )  # also that of a plan without options
+    # Also check the algorithm of a plan that was passed without options.
+    refuse({"algorithm": plan.algorithm}, OptionScope.SIMULATE)
     check_algorithm(plan.algorithm, batched.start[None].clone())
     if plan.num_slots > 1:
         check_rows(plan.algorithm, batched.start)

@@ -37,15 +37,13 @@ class _Training:
 class LateAnswers:
     """The late trainings of one run, and their held-back replies."""
 
-    _trainings: dict[int, _Training] = field(
-        default_factory=dict
-    )  # running, or with a report to take
+    # Trainings that are running, or have a report to take.
+    _trainings: dict[int, _Training] = field(default_factory=dict)
     _count: ReadyCount | None = None
     _held_answers: Answers = field(default_factory=Answers)
     _working: StillWorking = field(default_factory=StillWorking)
-    _accepted_nodes: frozenset[int] = (
-        frozenset()
-    )  # the held replies that count for the latest order
+    # The held replies that count for the latest order.
+    _accepted_nodes: frozenset[int] = frozenset()
 
     @property
     def at_work(self) -> StillWorking:

@@ -64,9 +64,10 @@ class UnmaskedSums:
     sizes: SumSizes
     arrived: Arrived | None = None
     """The slots that are not in the sum of the latest round that any node has trained."""
+    # Each ledger maps a node to its ``SumParams.bound_to``.
     _ledgers: defaultdict[_Key, dict[int, frozenset[int]]] = field(
         default_factory=lambda: defaultdict(dict)
-    )  # node -> ``SumParams.bound_to``
+    )
 
     def pooled(self, answers: Answers, absent: Collection[int] = ()) -> Answers:
         """Return the answers after their sum, which the ``absent`` nodes have missed."""
