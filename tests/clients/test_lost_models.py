@@ -247,7 +247,7 @@ def test_a_slot_without_a_model_of_its_own_takes_no_state_of_that_round():
     shelf = Shelf(gossip("complete", 2, algorithm=Overlap()))
     shelf[PRIVATE] = join({}, {START: model(3)})
     own = ValidModel(ModelId(1, 0, 0), {}, ModelMetadata())
-    assert shelf.exchange(0).averaging.completed(model(1), 0, 1, own).keys() == model(1).keys()
+    assert shelf.exchange(0).averaging.add_slot_state(model(1), 0, 1, own).keys() == model(1).keys()
 
 
 # ----- the bases of updates

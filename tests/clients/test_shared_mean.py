@@ -154,9 +154,9 @@ def test_nodes_that_count_alike_get_the_bits_of_nodes_that_mix_alone(case, monke
     assert shared.missing_models == alone.missing_models
 
 
-def test_bytes_are_corrected_even_if_the_spared_fetches_cancel_out():
+def test_bytes_are_corrected_even_if_the_skipped_fetches_cancel_out():
     """That happens to a node that adds for all in one round, and reads their sum in the next."""
-    mean = SimpleNamespace(_spared_bytes=40, _spared_fetches=0)
+    mean = SimpleNamespace(_skipped_bytes=40, _skipped_fetches=0)
     counted = shared_mean.SharedMean.logical_traffic(mean, Traffic(bytes_fetched=100, fetches=3))
     assert (counted.bytes_fetched, counted.fetches) == (140, 3)
 

@@ -257,7 +257,9 @@ async def test_a_short_request_needs_the_key_too_and_leaves_nothing_behind(peer)
 def line(peer, monkeypatch):
     """The line to the holder, which sends one frame."""
     call = SimpleNamespace(read=AsyncMock(side_effect=[b"\xff", grpc.aio.EOF]), cancel=Mock())
-    line = SimpleNamespace(call=call, fetch=Mock(return_value=call), hear=Mock(), is_replaced=False)
+    line = SimpleNamespace(
+        call=call, fetch=Mock(return_value=call), mark_alive=Mock(), is_replaced=False
+    )
 
     @contextmanager
     def use(silence_s, on_replaced):

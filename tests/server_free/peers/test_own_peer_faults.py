@@ -199,7 +199,7 @@ def test_a_peer_that_hangs_at_its_start_is_ended(
 def test_a_paused_client_learns_whom_the_server_app_has_given_up(
     peer: Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    paused = Mock(fetch=AsyncMock(), tell_caller=lambda: {1})
+    paused = Mock(fetch=AsyncMock(), notify_caller=lambda: {1})
     monkeypatch.setattr(link, "PausingFetches", Mock(return_value=paused))
     peer.methods["ReportMissing"] = in_turn([pb.ReportMissingReply()])
     pausing = Pausing(frozenset({0, 1}), Mock())

@@ -237,7 +237,7 @@ def test_a_node_that_cannot_take_part_is_named_by_its_identity() -> None:
 @pytest.mark.parametrize("address", ["nonsense", "unix:/run/secret.sock", "10.0.0.1:99999"])
 def test_the_address_of_a_peer_must_be_one_that_others_can_dial(address: str) -> None:
     content = RecordDict({RECORD: ConfigRecord(member(7, 0, peer=address).join_reply.to_values())})
-    says = f"the peer address of Flower node 7 is '{address}'"
+    says = f"the peer address of Flower node 7 must be HOST:PORT.*, got '{address}'"
     with InProcessGrid(quadratic_app(), 1), pytest.raises(RosterError, match=says):
         read_join_reply(Message(content, reply_to=join_request(7)))
 

@@ -232,7 +232,7 @@ def test_no_order_is_replaced_during_an_outage(has_outage):
 
 @pytest.mark.parametrize(("least", "needed"), [(2, 2), (3, 0)])
 def test_no_segment_ends_for_a_minimum_that_it_began_without(least, needed):
-    scheduler = Mock(_target_s=60, _paying_s=0, _longest_s=600)
+    scheduler = Mock(_target_s=60, _amortizing_s=0, _longest_s=600)
     order = SegmentOrder(first=1, last=9, tasks={})
     assert SegmentScheduler.renewal(scheduler, order, {0, 1}, Mock(), least).needed == needed
 

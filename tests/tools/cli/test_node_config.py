@@ -76,5 +76,5 @@ def test_bad_files(tmp_path: Path) -> None:
 
 
 def test_a_value_that_cannot_be_quoted() -> None:
-    with pytest.raises(ValueError, match="quotes and backslashes"):
+    with pytest.raises(ValueError, match="quotes or backslashes"):
         add_to_node_config([], 'unix:/a"b', Path())
