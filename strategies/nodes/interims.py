@@ -37,7 +37,11 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class EndedRounds:
-    """Finished rounds, with their metrics. Evaluations and sketches are of the starting models."""
+    """Finished rounds, with their metrics.
+
+    Evaluations and ``sketches`` (random projections, for the consensus distance) are of the
+    starting models.
+    """
 
     rounds: range
     trained: ByRound
@@ -105,8 +109,9 @@ class Interims:
     def has_late_node(self) -> bool:
         """True if a node has given up on a straggler that was still training.
 
-        This counts only once the order has lasted as long as a node waits for a model: a quarter of
-        the timeout. So a member that lies can end at most one segment in that time.
+        That can end the segment, but only once the order has lasted as long as a node waits for a
+        model: ``ceiling_s``, a quarter of the timeout. So a member that lies can end at most one
+        segment in that time.
         """
         return time.monotonic() >= self._late_from
 
@@ -148,6 +153,7 @@ class Interims:
         self._reached[node] = report.reached
         self._replies[node] = reply
         self._add_bytes(node, report)
+        # ``published`` has the bytes of the model, then of its private arrays.
         self._model_bytes = max(self._model_bytes, report.model.published[0])
         missing = [m for m in reported.missing if m.round >= self._rounds.start]
         self._missed.update(m.holder for m in missing)

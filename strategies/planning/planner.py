@@ -116,6 +116,7 @@ class OrderPlanner:
         if (
             may_change
             or spec.settings.secure
+            # ``all_live`` means that all live nodes get their orders over leases.
             or not (self.runtime.all_live and is_passed_on(spec, plan))
         ):
             return set()

@@ -246,6 +246,7 @@ class _Trace:
         for slot, entries in by_reader.items():
             weight = self._mixed[slot]
             entry = entries[0]
+            # An untrained or older model may have replaced the slot's whole row.
             if entry.untrained_slot is not None:
                 untrained[entry.untrained_slot] += weight
             elif entry.used_node is not None and entry.used_round is not None:
@@ -257,6 +258,7 @@ class _Trace:
             trained[slot] += weight
 
         self._mixed = trained + untrained
+        # Masses are the slots' weights in the mean that W preserves; None if all are equal.
         masses = plan.masses(round)  # an update is divided by its slot's mass
         return trained if masses is None else trained / masses
 

@@ -59,6 +59,10 @@ class Policy:
 class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node's work besides training, such as evaluating or returning a model.
 
+    If ``slot`` is set, the node mixes the segment's last round for it. It returns a random
+    projection of the result (``sketch``), returns it whole (``collect``), or stores it for others
+    (``offer``). With ``average``, it returns the mean of those slots.
+
     The request's ``Train`` and ``Mix`` sections document the fields. They are duplicated here since
     checkpoints store tasks and must open in every later release, while requests change with the
     protocol.

@@ -85,7 +85,7 @@ class RunSpec:
     drops_by_default: bool = False
     """True if arrays that clients do not return are dropped only by default, not by choice."""
     orders_models: bool = False
-    """True if a project's strategy decides who trains which model, and which mean is computed."""
+    """True if a project's strategy, or ``wait_for``, decides who trains and what is averaged."""
     absent_sites: tuple[str, ...] = ()
     """The sites that did not join in time for round 1."""
     min_nodes: int = 0

@@ -1,9 +1,14 @@
 """The ServerApp's state machine that starts and ends leases, routes messages, and drops nodes.
 
 A *lease* keeps a ClientApp running, so that messages reach it through its peer; nodes without a
-lease get theirs through Flower. Leases are renewed together, behind a barrier (the *gate*). A
-silent node is *lost*, unless most nodes are silent, which is an *outage*. The machine does no I/O:
-the lease manager feeds it the time and events, and executes its actions.
+lease get theirs through Flower. Leases are renewed together, behind a barrier (the *gate*): a
+SuperNode serves one run at a time, so two runs that each held some sites would deadlock. A silent
+node is *lost*, unless most nodes are silent, which is an *outage*. The machine does no I/O: the
+lease manager feeds it the time and events, and executes its actions.
+
+A lease is ``DUE``, then ``ASKED`` for through Flower, ``LIVE`` once connected, and ``ENDED`` until
+Flower's reply comes. An *expired* lease ends after its running message. An *uncalled* peer is one
+that the ServerApp could not reach. ``Hurry`` asks for an early :meth:`Control.tick`.
 """
 
 from __future__ import annotations
