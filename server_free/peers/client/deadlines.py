@@ -124,7 +124,12 @@ class FetchDeadline:
         self.last_seen_at = now
 
     def update(self, answer: NotReady, now: float) -> None:
-        """Record a heartbeat, which says what the holder's client is doing."""
+        """Record a heartbeat, which says what the holder's client is doing.
+
+        ``started`` means attached to a segment, as opposed to *away*. The client may be ``waiting``
+        for other nodes, or ``paused`` by lost connections. ``busy`` means that its SuperNode works
+        for another run.
+        """
         self.last_seen_at = now
         # The first heartbeat that says "away" still counts as work. The client may have left just
         # before it, or the peer itself was down until now and its client needs time to return.

@@ -1,6 +1,7 @@
 """The gRPC peer client: a blocking facade over asyncio, for peers outside the ClientApp's process.
 
-It publishes models to the node's local peer and fetches models from their holders' peers. All
+It publishes models to the node's local peer and fetches models from their holders' peers.
+Announcing a round to the local peer reveals whether the ServerApp has shortened the segment. All
 network code runs as tasks of one event loop, which the clients of a process share. The work is
 delegated:
 
@@ -274,6 +275,7 @@ class GrpcPeerClient(PeerClient):
         """Raise ``SegmentEnded`` if ``id`` is needed only after an early end of the segment."""
         with suppress(PeerError):  # the next publish reports a problem with the local peer
             self.begin(0)
+        # A reduction's sums serve their own round, other models the next.
         needed_in = id.round if id.kind in SUM_KINDS else id.round + 1
         ends_early = self.context.last < self._planned_last
         if ends_early and needed_in > self.context.last:

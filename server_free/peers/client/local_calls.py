@@ -188,7 +188,10 @@ class LocalPeerClient:
     async def _fill_files(
         self, offer: pb.PublishReply, models: Sequence[Model]
     ) -> list[pb.Checksums]:
-        """Write the models into the offered files, unless a stored mean has their bytes."""
+        """Write the models into the offered files, unless a stored mean has their bytes.
+
+        A *mean* is a global model. *Excerpts* give only the tensors' offsets in its file.
+        """
         if offer.mean:
             excerpts = await in_thread(partial(self._as_excerpts, models, Path(offer.mean)))
             if excerpts:

@@ -1,8 +1,8 @@
 """A client's connection pool, which sends each fetch and probe to the right peer.
 
 ``GrpcPeerClient`` calls it in the event loop. :class:`.Routes` chooses between a direct connection
-and a tunnel through a relay, and this module caches one channel per target. Under a lease, the
-channels pass from each closed client to the next.
+and a tunnel through a relay, whose target has a ``gateway``, the local peer's proxy. This module
+caches one channel per target. Under a lease, the channels pass from each closed client to the next.
 """
 
 from __future__ import annotations
@@ -72,6 +72,7 @@ class NodePeers:
         node = requested.id.node
         if self._context.is_own(requested.id):
             return await self._fetch_from(None, requested, timeouts)
+        # One of the two nodes is known not to reach the other.
         if node in self._context.cut:
             label = target_of(self._context, node).label
             deadline = self._missing.deadline_of(requested.id, label, timeouts)
@@ -159,7 +160,8 @@ class NodePeers:
             state = await self.channel(tunnel).connect(limit_s)
         except PeerError:  # the request itself reports unusable TLS files
             return False
-        if state == "failed":  # a node that is at the relay may not know our key yet
+        # Wait longer only if no relay reaches the node: one that is there may not know our key yet.
+        if state == "failed":
             return bool(await self._local_peer.diagnose(tunnel.node, DIAGNOSE_S))
         return state == "opening"
 

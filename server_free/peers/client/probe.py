@@ -61,7 +61,8 @@ def diagnose(
     pin : str (default: "")
         The peer's pinned certificate, if this side has a self-made key.
     via : Target, optional
-        If it has a gateway, connect through that; the address is then not even looked up.
+        If it has a gateway (the local peer's proxy for relay tunnels), connect through that; the
+        address is then not even looked up.
 
     Returns
     -------
@@ -302,7 +303,7 @@ class Prober:
 
 
 def with_proxy_note(failure: Unreachable) -> Unreachable:
-    """Add a note to a failed direct connection's reason that the site's proxy was not used."""
+    """If a relay could bypass the failure (``NO_WAY``), note that the site's proxy was not used."""
     variable = proxy_variable()
     if failure.kind not in NO_WAY or not variable:
         return failure
@@ -313,7 +314,7 @@ def with_proxy_note(failure: Unreachable) -> Unreachable:
 def probe_request(context: RunContext, node: int) -> pb.ProbeRequest:
     """Return a probe for the peer of ``node``."""
     nonce = make_nonce()
-    # No model can be fetched with this token, since peers accept none without a challenge.
+    # This token fetches no model, since its challenge (the last argument) is empty.
     token = make_token(context.key, context.training, ModelId(0, 0, node), context.node, nonce, b"")
     return pb.ProbeRequest(
         protocol=WIRE_VERSION,

@@ -1,7 +1,8 @@
 """The ServerApp's connection to one client during a lease, with reconnection and liveness checks.
 
 Orders and reports travel on a streaming gRPC call to the node's peer, which forwards them to and
-from the client's end, the *inbox*. ``OrderConnections`` runs these connections and queues their
+from the client's end, the *inbox*. An *invitation* has the inbox's name (``desk``) and the key of
+the encrypted (``sealed``) frames. ``OrderConnections`` runs these connections and queues their
 events.
 """
 

@@ -94,8 +94,9 @@ class PausingFetches:
                 # No headcount is needed if the ServerApp has lost the holder too. It reports that
                 # only while it reaches a majority, so this node is on the side that goes on.
                 if not is_silence(answer) or id.node in self._missing.unheard():
-                    # After a pause, a neighbour may be gone because it learned first that it was
-                    # left behind.
+                    # "dropped" means that the holder has evicted the model, "gone" that its client
+                    # has ended. After a pause, it may have ended because it learned first that it
+                    # was left behind.
                     has_paused = self._stalled_at > -math.inf
                     if answer.kind == "dropped" or (answer.kind == "gone" and has_paused):
                         await self._check_in_step(id, limit_s)
@@ -104,11 +105,12 @@ class PausingFetches:
                 if id.node in self._given_up:
                     return answer
                 if not may_go_on(self._voters, count, id.node):
+                    # The outage does not count toward the deadlines.
                     self._missing.excuse(id.node, started_at)
                     self._stall(id, answer.reason)
                     continue
                 self._resume(id)
-                if id.node in count.down:
+                if id.node in count.down:  # the holder's machine refuses connections
                     return answer
                 if time.monotonic() < self._stalled_at + RETURN_S:
                     self._missing.excuse(id.node, started_at)
@@ -198,6 +200,9 @@ class PausingFetches:
 
     async def _check_in_step(self, id: ModelId, limit_s: float) -> None:
         """Raise ``LeftBehind`` if a model is missing because the others have gone on.
+
+        The nodes ``gone_on`` without this client must outnumber the voters ``in_step``, which still
+        expect its models. After a pause, two suffice.
 
         The holder's answer counts even if it has no vote: it may be one of only two nodes that went
         on.

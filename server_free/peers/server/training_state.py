@@ -5,8 +5,13 @@ that no reader needs, and decides whether a reader gets a model, should wait, or
 caller, :class:`.Mailbox`, does the locking and the disk access.
 
 A client is *attached* while it works on an order. In an all-reduce, nodes publish *parts* of their
-models, and *sums*: the partial sums and averages of these parts. A *kept* model was published with
-``keep``, and stays for two segments unless it is released earlier.
+models, and *sums* (``SUM_KINDS``): partial or full averages of parts (``AVERAGE``), a tree's retry
+notices (``NEXT_STEP``) and secure aggregation's messages (``MASKED``). A *kept* model was published
+with ``keep``, and stays for two segments unless it is released earlier.
+
+``MIXED`` models are averaged into the global model, ``MEAN``. ``ORDERED`` is a model that the
+ServerApp's orders name, and ``BESIDE`` its extra records. Round 0 holds what outlasts rounds, such
+as the initial and ``FINAL`` models.
 """
 
 from __future__ import annotations
