@@ -2,6 +2,10 @@
 
 The node evaluates or sketches z if asked, and runs the local update between the algorithm's hooks.
 With secure sums, its group's mean replaces the trained model.
+
+From *count-sketches*, the ServerApp estimates distances between models. *Findings* note where a
+heuristic has affected an array. If round 1 returns other shapes than the initial arrays, the run
+may restart from *placeholder* zeros.
 """
 
 from __future__ import annotations
@@ -164,6 +168,7 @@ def train_mixed(
         # If its neighbours pause too, a node retries in every round, and its failures must not
         # leave a lasting gap. If models are weighted by examples, an untrained model closes none.
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by
+        # With `_passes_on`, a gap would bias the algorithm's corrections.
         leaves_gap = reason and not (session.plan._passes_on or (training.fault and closes_gap))
         if leaves_gap or (trained is None and session.plan.mixer and session.plan.mixer.shares):
             reason = reason or "it pauses after repeated failures"  # and so has no metrics to share

@@ -9,7 +9,8 @@ Unweighted runs of up to ``MOST_READERS`` nodes reproduce the bits and reports o
 where each node begins its sum with its own model. The first node computes all these sums together.
 If a model is missing, each node mixes alone.
 
-On a simulated network, the nodes that have received the same models share a mean.
+On a simulated network, ``arrived`` lists the withheld models, and the nodes that have received the
+same models share a mean.
 """
 
 from __future__ import annotations
@@ -107,6 +108,7 @@ class SharedMean:
         mean = _latest.get(key)
         is_weighted = bool(self.options.weighted_by)
         as_deployed = size <= MOST_READERS and not is_weighted
+        # In rounds of `average_every`, real nodes add in slot order too.
         if mean is None and as_deployed and not self.plan._averages(round):
             mixed = self.whole_models.sum_of(summed, round, reader_slot=slot)
             if self._can_add_for_all(mixed, size) and key not in _latest:

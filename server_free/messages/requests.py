@@ -32,8 +32,10 @@ _MAX_SETUP_BYTES = 1 << 30
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Distinguishes this run from the earlier runs of a resumed training; see :class:`.RunContext`.
 
-    ``discarded`` is the id of a training that was restarted as this one with other array shapes, or
-    "". The discarded training has no final model.
+    ``key`` is random, and ``run_no`` counts the earlier runs. This run resumes after round
+    ``resumed``, and may reuse stored models up to round ``adopted``. ``discarded`` is the id of a
+    training that was restarted as this one with other array shapes, or "". The discarded training
+    has no final model.
     """
 
     key: bytes

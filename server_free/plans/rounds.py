@@ -12,7 +12,8 @@ pure function of the plan and the round, so the ServerApp and all clients get th
 the same plan.
 
 A slot without a holder is ``VACANT``. A *live list* names the live nodes from some round on, and a
-*phase* is a round's position in a periodic topology.
+*phase* is a round's position in a periodic topology. A *decision* overrides one round's holders or
+weights.
 """
 
 from __future__ import annotations
@@ -200,6 +201,7 @@ class BasePlan:
             ]
             topology = self._topology_for(self.num_slots - len(later_joins))
             if 0 < len(occupied) < topology.num_nodes:
+                # A contact trace records when devices meet, so it must not restart.
                 is_trace = topology._gossip_window_s > 0
                 is_in_phase = is_trace or live_from >= (self.in_phase_from or math.inf)
                 cached = topologies.restricted(topology, occupied), 1 if is_in_phase else live_from

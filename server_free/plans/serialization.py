@@ -1,7 +1,8 @@
 """Converts a plan to and from the form that requests, checkpoints and run folders contain.
 
 Each schedule has fields of its own: ``Chosen`` lists its active sets as *turns*, (first round,
-nodes), while ``Teleport`` and ``Batches`` recompute theirs from a seed.
+nodes), while ``Teleport`` and ``Batches`` recompute theirs from a seed. A *decision* overrides one
+round's holders or weights.
 """
 
 from __future__ import annotations
