@@ -4,6 +4,10 @@ Control is inverted: the adapters for Flower's two APIs open the run at the Serv
 strategy's train and evaluate messages round by round, and close it. :class:`.Rounds` executes these
 messages. This module manages the run's lifetime, skips the rounds that a checkpoint has or an early
 stop cancels, and replaces Flower's node sampling where a plan or a seed decides.
+
+``orders_models`` means that the run is server-directed, and ``imposes_nodes`` that the plan picks
+the trainers, whatever the strategy samples. ``refusals`` ends the run if the strategy does
+something that the nodes cannot reproduce.
 """
 
 from __future__ import annotations

@@ -7,7 +7,12 @@ model. The strategy then still writes the configs, and under ``serverless`` choo
 change to the mean stops the run.
 
 Models are passed as *contents*, the containers of arrays inside Flower's records, and are fetched
-lazily.
+lazily. Under Gossip and Teleportation, the plan picks the trainers (``imposes_nodes``); a
+``Chosen`` schedule takes them from the strategy's messages.
+
+The *policy* shapes the orders: ``by_round`` gives each round its own, ``pauses`` ends segments at
+evaluations, ``fetches_mean`` brings the mean to the ServerApp then, and ``waits_for_metrics`` gives
+an evaluation its own order, instead of a share in the next segment.
 """
 
 from __future__ import annotations

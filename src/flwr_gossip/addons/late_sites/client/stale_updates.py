@@ -1,7 +1,9 @@
 """Substitutes stale updates for the models of stragglers when a client computes a mean.
 
 This serves the option ``wait_for``, for means that the ServerApp directs. A late node's peer stores
-its newest update in *shards*, one for each part of the model.
+its newest update in *shards*, one for each part of the model, and in one of two buffers
+(``place``). The mean's ``stand_ins`` has each late slot's update, if any, and ``catch_up`` is c
+below.
 
 A late node i has trained h_i from z_i, and the round began from z. If the averaging code fetches
 that node's model or a part of it, it gets::
@@ -166,6 +168,7 @@ class StaleUpdatePeerClient:
             trained = self._shard(id.node, model_buffer(update.place), shard_spec, fetched[1])
         if isinstance(trained, Missing):
             return Missing(id, trained.kind, trained.reason)
+        # The arrays in which the training has left a negative number are no variances.
         signed = signed_in(shard, signature)
         for name, step in shard.items():
             z = model.get(name)

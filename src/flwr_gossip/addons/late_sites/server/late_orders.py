@@ -1,6 +1,8 @@
 """Tracks at the ServerApp the orders that ``wait_for`` has closed before their nodes replied.
 
-That option ends the wait for an order once a share of its nodes is ready.
+That option ends the wait for an order once a share of its nodes is ready. The cutoff's ``earlier``
+names the nodes whose unfinished trainings count for a training order, which gives up all others.
+For an evaluation it is None, and leaves them running.
 
 A late training is collected by the order of a later round, or given up. A late evaluation is given
 up at once, but its node gets the next order only when it is free: that order's model might be gone

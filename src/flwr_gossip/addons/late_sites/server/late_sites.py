@@ -1,8 +1,9 @@
 """The ServerApp's bookkeeping for ``wait_for``: the stragglers, and their stale updates.
 
-A reply counts for the round in which it arrives. The node's update then replaces its model in each
-of the next 20 rounds in which it is late. The rounds count from that arrival, so that a very slow
-site's data stay in the model until it replies again.
+An *update* is a node's trained minus its starting model. Its peer stores it in one of two buffers
+(``place``). A reply counts for the round in which it arrives. The node's update then replaces its
+model in each of the next 20 rounds in which it is late. The rounds count from that arrival, so that
+a very slow site's data stay in the model until it replies again.
 
 An update is not reused once its node has failed, was not asked in a round, or was left out of the
 last mean of the round in which it replied. Nor is any reused if the strategy samples its nodes.
@@ -92,7 +93,10 @@ class Attendance:
         return {**weights, **{slot: examples / ratios[0] for slot, examples in reused.items()}}
 
     def catch_up(self, weights: Mapping[int, float]) -> float:
-        """Return the factor that damps stale updates, given the weights from :meth:`completed`."""
+        """Return the factor that damps stale updates, given the weights from :meth:`completed`.
+
+        It is 1 up to a weighted mean delay of half a round, and inversely proportional beyond.
+        """
         delay = sum(
             weights.get(slot, 0.0) * update.delay(self.round)
             for slot, update in self.stand_ins.items()

@@ -1,8 +1,14 @@
 """The steps of a server-directed round, in which the ServerApp orders training and evaluation.
 
 ``serverless`` and Gossip with ``wait_for`` call these steps. The models stay at the nodes, and a
-:class:`.ModelStore` tracks them. With ``wait_for``, an order closes once enough nodes have replied,
-and a straggler's stale update may replace its model in the mean.
+:class:`.ModelStore` tracks them. A mean is only a recipe until an order needs it. Then the round's
+trainers (*averagers*) compute it, or a single node does, and ``keepers`` store copies.
+
+With ``wait_for``, an order closes once enough nodes have replied. The others are ``late`` for it,
+and ``busy`` while they are still ``training`` or evaluating any order. A straggler's last update
+(trained minus starting model) may *stand in* for its model: the nodes add it to the round's
+``start`` model. ``catch_up`` falls below 1 to damp that if long delays would make it diverge. A
+round's *attendance* lists who replied and who was late.
 """
 
 from __future__ import annotations
@@ -112,7 +118,8 @@ class DirectedSteps:
         """Have the cohorts train, one after another; ``nodes`` has the node of each slot."""
         run, store = self._run, self.store
         is_one_order = len(cohorts) == 1 and self._late.working.busy.isdisjoint(nodes)
-        # The averagers of each cohort, if averaging and training fit into one order.
+        # Ensure that nodes have each cohort's model, unless its averagers can compute it within the
+        # order to train. Only then does `fused` list them. True means "for training".
         fused = [store.make_ready(c.model, nodes if is_one_order else (), True) for c in cohorts]
         run.apply(ProgressChange(plan=with_turn(run.state.plan, round, nodes)))
         order = run.planner.next_order(run.spec, run.state, self._loop.policy)
@@ -128,6 +135,7 @@ class DirectedSteps:
                 trained[cohort.slots[node]] = TrainedReply(records, form)
             silent = silent.union(_silent(cohort, answers))
         if cohorts:
+            # A slot with a stand-in has no model of this round, so its node does not average.
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
             store.add_round(round, averagers, frozenset(silent.overdue))
@@ -171,6 +179,7 @@ class DirectedSteps:
         cutoff = self._late.for_evaluation()
         busy = self._late.working.busy if cutoff else frozenset()
         nodes = self._free_first([node for node in cohort.slots if node not in busy])
+        # False means "not for training". The `sender` also returns the model to the ServerApp.
         model = store.order(
             cohort.model, nodes, False, store.make_ready(cohort.model, nodes, False)
         )
@@ -273,6 +282,7 @@ class DirectedSteps:
         cutoff = late.for_training(cohort.slots, store.is_initial(cohort.model))
         nodes = [node for node in cohort.slots if node not in late.working.training]
         model = store.order(cohort.model, self._free_first(nodes), True, averagers)
+        # Each peer has two buffers ("places") for updates, so a new one spares the one being read.
         buffers = late.take_buffers(nodes) if cutoff else {}
         model = structs.replace(model, update_places=buffers)
         if self._run.runtime.deployed and not model.is_initial:
