@@ -26,10 +26,10 @@ These rules hold in both APIs, and the old API's ``History`` has ``simulated_sec
   does not wait for offline nodes. If they do not come, the run ends with ``NoNodesLeft``. An app
   that waits for them before its ``start`` is shown all nodes instead, with a warning.
 - A loop of your own reads the time from ``grid.simulated_seconds``. ``pull_messages`` advances to
-  the next reply, and a ``sleep`` between two polls passes on the clock. At ``max_seconds``, the
-  loop leaves the grid's ``with`` block, or the ServerApp. A ``start`` of your own returns its
-  ``Result`` as it is then. A deadline on the real clock never comes, so the run warns if such a
-  loop outlasts the ``timeout`` of its ``start``.
+  the next reply, and a ``sleep`` between two polls passes on the clock. At ``max_seconds``,
+  ``OutOfTime`` unwinds the loop, up to the grid's ``with`` block or out of the ServerApp. A
+  ``start`` of your own returns its ``Result`` as it is then. A deadline on the real clock never
+  comes, so the run warns if such a loop outlasts the ``timeout`` of its ``start``.
 
 A ``Server`` of the old API that calls its clients in its own threads, without Flower's
 ``fit_clients``, also gets replies that come too late; a warning says so. The times do not depend on
@@ -100,6 +100,7 @@ class ServerTiming:
     def _restart(self, examples_key: str = EXAMPLES_KEY, old_thread: int | None = None) -> None:
         network, max_seconds = self._network, self._max_seconds
         self.trips = RoundTrips(network, self._node_ids, max_seconds, examples_key, self._track)
+        # Old-API threads get their replies at once, but an outage or the time limit may void them.
         may_fail_later = bool(network.availability) or max_seconds < inf
         self.threads = ThreadBatch(self.trips, old_thread, may_fail_later)
         self._offered = list(self._node_ids)
@@ -258,7 +259,7 @@ class ServerTiming:
     def _simulate_sleep(self) -> None:
         """If the caller now sleeps until it polls again, let simulated time pass instead."""
         self.restore_sleep()
-        for caller in close_callers():
+        for caller in close_callers():  # the nearest stack frames
             self._sleep_patch.enter_context(replaced_sleep(caller, self._sleep))
 
     def _sleep(self, seconds: float) -> None:

@@ -2,6 +2,9 @@
 
 Either is an *exchange*: a group of slots computes one average together, instead of each slot
 fetching whole models. The timeline asks here for their arrival times and missing models.
+
+A *job* is one slot's training in one round. The jobs of ``previous`` supply the models, and those
+of ``round`` are the *readers*, which need the average.
 """
 
 from __future__ import annotations
@@ -60,6 +63,7 @@ class PlannedAverages:
         """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
         averages = self._by_round[round.number] = {}
         is_last = previous.number == plan.num_rounds
+        # After the last round, an all-reduce runs only if all slots average together.
         if not self.whole_bytes or (is_last and not plan._is_global(previous.number)):
             return averages
         holders = [job.node.node for job in previous.jobs.values()]
@@ -176,13 +180,15 @@ class PlannedAverages:
         ]
         exact = max(sizes.exact[slot] for slot in slots)
         sent = ceil(fmean([m.model_bytes for m in members if m.model_bytes] or [0]))
-        # An algorithm with state would keep a codec's error, and so would the final model.
+        # A codec compresses the average too, except if the algorithm's state or the final model
+        # would keep its error, or in a round of ``average_every``.
         is_final = self.is_final and round.number > plan.num_rounds
         is_exact = plan.algorithm._gossip_needs_exact_mean or is_final
         is_exact = is_exact or plan._averages(previous.number)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))
-        # Nodes that return fetch the averages too, unless peers keep those only for the owners.
+        # Nodes that were absent fetch the averages too, as guests, unless peers keep those only for
+        # the owners (the members that add up parts).
         readers = {index for index, member in enumerate(members) if member.reader}
         if plan._is_global(previous.number) and (top.children or not readers <= set(top.owners)):
             returned = (job for slot, job in round.jobs.items() if slot not in previous.jobs)

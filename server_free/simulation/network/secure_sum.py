@@ -1,10 +1,14 @@
 """Simulates the time and traffic of a round's secure aggregation (masked sums among the nodes).
 
-:mod:`flwr_gossip.addons.secure.protocol` defines the steps. The sums begin when the last member has
-trained or is given up. In each step, all members send to all, and the next step begins when all
-have their messages. A lost message is sent again after the timeout. A member that is given up costs
-that timeout, and the others restart the current sum, unless that happened in the first or the last
-step. The time for computing masks is not counted.
+:mod:`flwr_gossip.addons.secure.protocol` defines a sum's steps: the members exchange keys
+(*hello*), masked parts, the sums of these parts, acknowledgements, and the secrets that unmask the
+total (*release*). Usually a small sum first finds the updates' range, and a second adds them up.
+
+The sums begin when the last member has trained or is given up (offline beyond the timeout). In each
+step, all members send to all, and the next step begins when all have their messages. A lost message
+is sent again after the timeout. A member that is given up costs that timeout, and the others
+restart the current sum, unless that happened in the first or the last step. The time for computing
+masks is not counted.
 """
 
 from __future__ import annotations
@@ -144,6 +148,8 @@ class SimulatedSum:
     def _are_too_few(self, members: frozenset[int]) -> bool:
         num_hiding = len(members.intersection(self.work.hiding))
         num_models = len(members.intersection(self.work.with_model))
+        # A majority keeps a split network from getting two results. With only two real inputs, each
+        # member could subtract its own.
         return num_models < quorum_of(self.work.num_planned) or num_hiding < SMALLEST_GROUP
 
     def _continue(

@@ -242,6 +242,7 @@ class Timeline:
                     "determines the live nodes; give a plan without live lists, or leave "
                     "replan_every out."
                 )
+        # The seconds of a contact trace's time window; 0 without a trace.
         self._gossip_window_s = plan.topology._gossip_window_s
         if self._gossip_window_s and replan_every not in (None, 1):
             raise PlanError(
@@ -260,10 +261,12 @@ class Timeline:
         self._least_nodes = 1
         self._local_steps = local_steps
         self._overlaps = plan.algorithm.overlaps
+        # A live list is (first round, the nodes that are planned from then on).
         self._plan, self._lives = plan, list(plan.live)
         self._replans = replan_every is not None and network.availability is not None
         self._length = replan_every or max(1, plan.num_rounds)
         self._segment_s = segment_s
+        # The current segment's last round.
         self._last = 0
         self._played = 0
         self._sources = lru_cache(maxsize=64 * plan.num_slots)(_sources)
@@ -407,6 +410,7 @@ class Timeline:
             round.add(slot, node, needed)
         self._add_inputs(round)
         for job in round.jobs.values():
+            # An idle reader asks for its models early, which starts an offline holder's timeout.
             if not job.node.online and number < self._last and self._plan.has_idle_nodes:
                 self._clock.nodes.miss(job.node, self._plan.readers(job.node.node, number))
             if not job.pending:
@@ -446,6 +450,7 @@ class Timeline:
             transfer.latency, transfer.fails = drawn
 
     def _gossip_connect_all(self, previous: RoundJobs, round: RoundJobs, sizes: SlotBytes) -> None:
+        """Make each job wait for its group's average, or for the whole models that it mixes."""
         averages = self._add_averages(previous, round, sizes)
         topology, own_round = self._plan.topology_in(previous.number)
         phase = topology.phase(own_round)

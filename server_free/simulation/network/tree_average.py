@@ -3,8 +3,11 @@
 Models are split into parts, and each part is reduced along its own tree. :mod:`.tree_steps` says
 what each member of the group fetches, and this module turns that into transfers on the clock. There
 is no barrier between the steps. All parts that a step gets from one node are one transfer, and
-partial sums travel without a codec. A member that is given up while it fetches, or while others
-wait for it, does no further work.
+partial sums travel without a codec. A member that is given up (offline beyond the timeout) while it
+fetches, or while others wait for it, does no further work.
+
+Step ``MODEL`` offers the trained models. Later steps pass sums up the trees and averages down, but
+track only which models each lacks.
 """
 
 from __future__ import annotations
@@ -72,7 +75,10 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class KnownSpeeds:
-    """The nodes' link speeds as the ServerApp knows them from the reports of earlier orders."""
+    """The nodes' link speeds as the ServerApp knows them from the reports of earlier orders.
+
+    A speed is a bandwidth relative to the median. Faster nodes reduce more parts.
+    """
 
     _rates: dict[int, float] = field(default_factory=dict)
     _orders: tuple[tuple[int, dict[int, float]], ...] = ((0, {}),)  # by their first round
@@ -381,6 +387,7 @@ class TreeAverage:
     def _time_parts(self, request: _Request, count: int, transfer: Transfer) -> None:
         """Time the parts of a transfer as a real reader does."""
         since = transfer.started_at
+        # A large part is timed from its header, a small one from the request if it was ready.
         if transfer.size >= count * speeds.MIN_STREAMED_BYTES:
             since += transfer.latency
         elif request.step != MODEL or not request.is_ready:

@@ -289,7 +289,11 @@ def _exchange(
 def _by_examples(
     planned: MixingMatrix, arrived: MixingMatrix, q: Floats, is_exact: NDArray[np.bool_]
 ) -> MixingMatrix:
-    """Reweight the ``arrived`` entries by the examples ``q``; see :mod:`...arrays.weighting`."""
+    """Reweight the ``arrived`` entries by the examples ``q``; see :mod:`...arrays.weighting`.
+
+    A slot that averages exactly, or lacks its own model, weights by ``W[s, r] q[r]``. Others use
+    ``W[s, r] min(1, q[r] / q[s])`` (Metropolis-Hastings), and keep the rest.
+    """
     k, receivers, senders = len(q), arrived.receivers, arrived.senders
     indices = np.searchsorted(planned.receivers * k + planned.senders, receivers * k + senders)
     is_mean = is_exact.copy()

@@ -192,6 +192,7 @@ class Trainer:
         if self._newest is not None:
             self._newest[nodes[occupied]] = self.mixed()[occupied]
         state = self._state(z)
+        # The slots' weights in the mean that W preserves, if these differ.
         if (masses := self.mixer.plan.masses(round)) is not None:
             state = replace(state, mass=z.new_tensor(masses[:, None]))
         start, saved_state = self.plan.algorithm.before_training(state)
@@ -240,11 +241,15 @@ class Trainer:
             blamed = (holders[_blamed_slot(edge, previous, step)] for edge in missing)
             self.missing.add(set(blamed) - {VACANT})
         present = tuple(occupied_slots_in(previous.active))
+        # Count the rounds in which absent nodes have disconnected the graph.
         self.rounds_apart += not self.plan._averages(round) and self._splits(present)
         if present:
             warn_if_behind(self._warned, self.plan, round, float(np.nanmin(previous.start)))
         if step.stale:
             self._mix_older(step.stale, round, missing)
+        # Like clients, compress an all-reduce's averages too, unless the final model or the
+        # algorithm's state would keep the error. Skip it if models are missing, since the averages
+        # within a group may differ then.
         if self.compression and not (is_last or missing or self.plan.algorithm.keeps_errors):
             self.compression.apply_to_averages(self._z, round, step.plan)
         self._add_usage(previous, step)
@@ -391,6 +396,8 @@ def _blamed_slot(edge: MissingEdge, trained: Step, exchange: Step) -> int:
     """Return the slot to blame for a missing model: its sender, or an offline reader."""
     reader, _, sender = edge
     reason = exchange.missing.get(edge)
+    # With a contact trace (a record of which devices meet when), an offline reader misses its
+    # meetings without any failed transfer.
     has_missed_contact = reason is None and trained.active[sender] != VACANT
     return reader if reason == "receiver offline" or has_missed_contact else sender
 
