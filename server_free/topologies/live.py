@@ -3,6 +3,8 @@
 A topology's nodes are the plan's slots, and a slot is *live* while it has a holder. Plans use
 :func:`restricted` when slots have lost their holders, and :func:`extended` for nodes that have not
 joined yet.
+
+A *contact trace* (nonzero ``_gossip_window_s``) lists which devices meet in each round.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 Every round in which a node trains releases one noisy model. Flower's ``LocalDpMod`` adds the noise
 to the model, which protects all data of the node together. Opacus adds it to the gradients, which
-protects each single example. So their epsilons mean different things and are never added.
-The shared noise of a secure sum is counted only when that sum may become readable.
+protects each single example. So their epsilons mean different things and are never added. *Shared
+noise*, which the members of a secure sum add together, is counted only when that sum may become
+readable.
 
 The count is stored in the node's own peer. There it survives a client that is killed in the middle
 of a segment and a run that is resumed, and the ServerApp cannot reset it during a training. A copy

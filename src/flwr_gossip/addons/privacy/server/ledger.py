@@ -1,8 +1,8 @@
 """The ServerApp's privacy ledger: bounds each node's epsilon, and ends a run when budgets run out.
 
-Each node counts its own epsilon (:mod:`..client.budget`), and only for the rounds with noise. The
-ServerApp knows which rounds a node has trained, so it can tell whether a count covers all of them
-or has a *gap*.
+Each node counts its own epsilon (:mod:`..client.budget`) for each *mechanism* (kind of noise, such
+as Opacus's), and only for the rounds with noise. The ServerApp knows which rounds a node has
+trained, so it can tell whether a count covers all of them or has a *gap*.
 
 A run ends when fewer than 75 % of the nodes have a budget left; otherwise the last ones would
 overwrite the model. So one small site cannot end the training for all, and no node gets more than

@@ -2,6 +2,9 @@
 
 If that run repeats the order, the client reports the logged rounds instead of training them again.
 The log's tail is in the index of the saved states, and older rounds are on separate *pages*.
+
+Only orders with an id (``train.order``) are logged. Only the ``release`` that wrote a log replays
+it, so ``release=""`` marks an incomplete log.
 """
 
 from __future__ import annotations
@@ -135,7 +138,7 @@ class SavedRounds(RoundSaver):
         return with_fields(usage, traffic=traffic, missing=[*missing, *usage.missing])
 
     def progress(self) -> SiteProgress | None:
-        """Return the node's progress and its peer's models, if the request is a survey."""
+        """Return the node's progress and its peer's models, if a resumed run asks (a *survey*)."""
         if not self._request.survey:
             return None
         keeper = self._keeper

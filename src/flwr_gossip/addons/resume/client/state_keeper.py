@@ -4,6 +4,13 @@ Each version is an *entry* of an index. A state is saved before the model of its
 and counts only if that model is in the peer. So both belong to the same round, whenever the process
 dies. A resumed run either adopts (reuses) the rounds after its checkpoint or rolls them back, so
 the states for both cases are kept.
+
+An entry consists of *portions* (groups of records), each in a numbered storage *slot*. If a message
+without training made it, ``Entry.checkpoint`` is the checkpoint's round at that time: a run resumed
+from there repeats the message.
+
+The *reference* (``ref``) in Flower's context names the entry from which the live state descends. A
+crash can leave it outdated or missing.
 """
 
 from __future__ import annotations
@@ -87,6 +94,7 @@ class StateKeeper:
         because it missed a stop do count, as they would without a checkpoint.
         """
         context = self._peer_client.context
+        # This run resumes after round `resumed`, and may adopt rounds up to `adopted`.
         return self.newest(round if round <= context.resumed < context.adopted else None)
 
     def go_on_from(self, entry: Entry, round: int) -> None:

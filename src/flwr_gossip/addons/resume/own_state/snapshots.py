@@ -3,6 +3,9 @@
 Each variable is serialized to a JSON *tree* (:mod:`.values`). Only what has changed since the
 training began is stored. All else is as the app's code makes it, so a resumed run can be given
 another learning rate; see :mod:`.start_values`.
+
+*Labels* keep shared objects shared. An *original* is a mutable object that existed at the start;
+its stored *origin* finds its counterpart in the resumed app.
 """
 
 from __future__ import annotations

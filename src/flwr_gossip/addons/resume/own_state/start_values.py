@@ -5,6 +5,10 @@ checkpoint has a short digest of each value with which the app began, by its *pa
 variable or a label, followed by keys, indices and attributes. An entry that the run has not changed
 is stored as ``["same"]``. If the resumed app begins with another value, that value wins. The
 exception is an array that the run has changed, since many models begin at random.
+
+A labelled tree is ``[kind, label, content]``. The kind is "loaded" for generators and objects with
+a ``state_dict``, "kept" for other unchanged *originals* (objects that existed at the start), and
+else "part".
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ class Variables:
     owners: dict[int, object]
     """The objects whose state is in these scopes, by id."""
     left_out: str
-    """The first scope beyond the limit, if there is one."""
+    """The first scope beyond ``_MAX_SCOPES``, if there is one."""
 
     @property
     def has_code(self) -> bool:

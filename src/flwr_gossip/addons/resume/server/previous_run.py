@@ -127,6 +127,8 @@ class EarlierRun(Resuming):
         is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
         stop = arguments.should_stop if is_cut else None
         training = current_training()
+        # What earlier attempts of `flwr-gossip run` have noted. "Released" means that the sites may
+        # have deleted the models.
         start = training.start_of(saved.folder) if training else None
         has_returned = start is not None and start.has_returned
         has_ended = start is not None and (start.was_stopped or start.is_released)

@@ -1,6 +1,7 @@
 """Decides whether a resumed run can *adopt* (reuse) the rounds of an interrupted order.
 
-The ServerApp decides from a *survey*, in which each site reports its progress and stored models.
+The ServerApp decides from a *survey*, in which each site reports its progress and stored models:
+``trained`` lists the rounds of its own, and ``ordered`` identifies server-directed ones.
 """
 
 from __future__ import annotations
@@ -117,8 +118,9 @@ def saved_weights(
 ) -> tuple[Weights, set[int]]:
     """Return the weights in the models of the checkpoint's ``round``, and who lacks its model.
 
-    ``current`` is the model of a project's strategy. The nodes that were ``gone`` by then have no
-    weight.
+    ``current`` is the model of a project's strategy: a mean with ``weights`` by slot, or else
+    stored at its ``holders``. Its ``stand_ins`` are late nodes' slots, which need no model of this
+    round. The nodes that were ``gone`` by then have no weight.
     """
     if round == 0 or (current and current.number == INITIAL_NUMBER):
         return {}, set()

@@ -3,6 +3,9 @@
 The command resubmits an app whose ServerApp dies. All these *attempts* form one *training*, whose
 locked folder has the automatic checkpoints, numbered by call of ``start``, and a status file (the
 *note*).
+
+The note lists calls by number: ``starts`` have a checkpoint, ``trained`` may have trained (None
+before version 0.10), and ``restarted`` began again from round 1.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The client calls this after a training or an evaluation, before it publishes or reports anything.
 The *ledger* records earlier sums, so that two sums from one model cannot reveal an update by their
 difference.
+
+A first sum, the *survey*, finds the quantization range; with *shared noise* (differential privacy),
+clipping fixes it instead. A sum's *head* has the weights and metrics. An input *hides* others if it
+is real, unlike a failed training's zeros.
 """
 
 from __future__ import annotations
@@ -99,6 +103,7 @@ class SecureGroup:
             return Pooled(None, structs.replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(outcome.total.head), heads.with_model
         if local_input.hides:
+            # Report the arrays whose small numbers were rounded away.
             bounds = base.bounds(surveyed)
             # Searching all arrays would take longer than encoding them.
             coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}

@@ -2,6 +2,9 @@
 
 Each node publishes its trained model, and beside it the model that it began with. The first reader
 in a process adds up the vectors of all members, and the others share its result.
+
+A vector's *head* has the weight, and its *body* the quantized update. The ``_spared`` counters
+correct the measured traffic to a deployment's.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ Such clients use no masks, and report their own metrics. This module rewrites th
 a deployment's, before anything else reads them. It also decides the members of each sum, and the
 next requests tell :class:`.UnmaskedMean` who was left out. A resumed run has forgotten the members
 of earlier sums.
+
+A node's *statement* has its weight, quantization bounds, and the digests of its model and config.
+Only nodes with equal digests sum together. An input *hides* others if it is real, unlike a failed
+training's zeros.
 """
 
 from __future__ import annotations
@@ -64,7 +68,8 @@ class UnmaskedSums:
     sizes: SumSizes
     arrived: Arrived | None = None
     """The slots that are not in the sum of the latest round that any node has trained."""
-    # Each ledger maps a node to its ``SumParams.bound_to``.
+    # Node -> the members of its earlier sum from that model. With other members, the difference
+    # could reveal one input.
     _ledgers: defaultdict[_Key, dict[int, frozenset[int]]] = field(
         default_factory=lambda: defaultdict(dict)
     )
