@@ -57,6 +57,8 @@ def advice_of(leaderboard: Leaderboard) -> StrategyAdvice:
         cause = "A run has died" if is_lost else "The budget has run out"
         reason = f"{cause}, so nothing is decided. Run the same command again to go on."
         return StrategyAdvice(KEEP, reason)
+    # ``fresh`` has the selected candidate's trials, then the baseline's. The baseline is credited
+    # with its earliest possible arrival (``not_before``).
     if leaderboard.fresh and not leaderboard.failure(baseline):
         runs, baseline_runs = leaderboard.fresh.values()
         pairs = zip(runs, baseline_runs, strict=True)
@@ -150,7 +152,11 @@ def _evaluations(leaderboard: Leaderboard, candidate: Candidate) -> str:
 
 
 def _where(winner: Candidate, strategy: StrategyFacts) -> str:
-    """Return where the code goes, and what else to do, as the end of a sentence."""
+    """Return where the code goes, and what else to do, as the end of a sentence.
+
+    ``written`` names the project's call of this package, if any; ``is_stand_in`` means that it
+    wraps no Flower strategy.
+    """
     location = "after the line that creates your strategy"
     if not strategy.written:
         return (

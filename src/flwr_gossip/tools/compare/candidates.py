@@ -57,6 +57,7 @@ def first_candidates(predictor: Predictor) -> list[Candidate]:
     ]
     favourite, second = sorted(deadlines, key=predictor.seconds)
     favourite = _if_worthwhile(predictor, _fastest(predictor, sampled), favourite)
+    # ``OWN`` is the project's strategy with a server, and ``CONVERTED`` the same without one.
     candidates = [OWN, CONVERTED, _with_momentum(predictor, favourite), second]
     if predictor.strategy.converted:  # otherwise its one trial tells why it needs a server
         candidates += _without_server(predictor)

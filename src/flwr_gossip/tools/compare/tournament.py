@@ -17,6 +17,7 @@ and its *leader* is its fastest so far. The *baseline* is the project's current 
    both run on two fresh draws, since the best of many candidates has often just been lucky.
 
 If the server cannot get momentum, candidates with it run once, and neither lead nor set a limit.
+Candidates that add a deadline, or drop a protection such as ``secure``, are never advised.
 
 A run ends when it has reached the target. Only completed stages set limits, so the number of
 workers changes no result.

@@ -81,6 +81,7 @@ def warn_of_environment(code: Code, conversion: Conversion, provided: Collection
     lookups = [
         lookup
         for lookup in _lookups(code, r"(os\.)?environ", r"(os\.)?getenv")
+        # Skips PATH, CUDA_* and similar.
         if lookup.key not in provided and not FOR_THE_MACHINE.fullmatch(lookup.key)
     ]
     if not lookups:
@@ -101,7 +102,7 @@ def warn_of_environment(code: Code, conversion: Conversion, provided: Collection
 
 
 def _lookups(code: Code, table: str, function: str = "") -> Iterator[_Lookup]:
-    """Yield the constant-key reads of a mapping or function that matches the given regex."""
+    """Yield the reachable constant-key reads of a mapping or function that matches a regex."""
     for node in code.live:
         match node:
             case ast.Subscript(owner, ast.Constant(str(key)), ast.Load()):

@@ -8,7 +8,7 @@ With Flower 1.38 and 1.39, ``join`` cannot recognize that its invitation was rev
 trying, and reports that it is refused.
 
 Once the site has been online, it keeps trying until its invitation is revoked, or the coordinator
-has lost its database.
+has lost its database, which looks the same.
 """
 
 from __future__ import annotations
@@ -81,7 +81,10 @@ class _Output:
 
     show: Callable[[str], None]
     marker: str = ""
-    """If set, lines without this token get a prefix, since they may quote the coordinator."""
+    """A random token on the SuperNode's decisions to admit or refuse a run.
+
+    If set, other lines get a prefix, since they may quote the coordinator, who could fake one.
+    """
     is_online: bool = False
     peer_address: str = ""
     is_late: bool = False

@@ -70,6 +70,7 @@ def failures(run_data: RunData) -> list[Failure]:
                 starts = [a.event.round for a in absences.get(node, ())]
                 left_in = max((start for start in starts if start <= segment.last + 1), default=0)
                 round = max(segment.first, min(left_in, segment.last))
+                # round, slot, holder, reader, reader's slot, kind, reason, replacement
                 missing.append(MissingModel(round, -1, node, node, -1, "", why, ""))
     troubles = _Troubles(run, missing, absences)
     groups: defaultdict[tuple[int, str, bool], list[MissingModel]] = defaultdict(list)

@@ -90,8 +90,8 @@ def page(runs: Sequence[RunData], target: str | None = None, *, answer: Sequence
     "loss=0.3". Raises ``RunError`` if it is invalid. Of such runs, those of the same name are draws
     (network seeds) of one competitor, and the details are those of its median draw.
 
-    An ``answer`` replaces that of the race. Its first line is the headline, and each other line a
-    paragraph of plain text, or code if it starts with four spaces.
+    An ``answer``, as from ``compare``, replaces the race's conclusion. Its first line is the
+    headline, and each other line a paragraph of plain text, or code if it starts with four spaces.
     """
     from markupsafe import Markup
 
@@ -195,7 +195,10 @@ def _device_runs(charted: Sequence[RunData]) -> list[tuple[RunData, DevicesRow]]
 
 
 def _span(runs: Sequence[tuple[RunData, DevicesRow]]) -> float:
-    """Return the seconds that all timelines of devices show; a far longer run is cut."""
+    """Return the seconds that all timelines of devices show.
+
+    A run over four times as long as the first is cut.
+    """
     durations = [row.simulated_seconds for _, row in runs] or [1.0]
     return min(max(durations), max(window(durations[0], durations), 2 * durations[0]))
 

@@ -1,7 +1,9 @@
 """The supervision loop of ``flwr-gossip run``: submits an app, and resubmits it if its run dies.
 
 It streams each run's log, retries with exponential backoff, and forwards Ctrl-C. All these Flower
-runs form one *training*, and resume from its checkpoints.
+runs form one *training*, and resume from its checkpoints. The ``record`` is a file from which a
+later command continues the training. ``look`` reads the status file and lock of a ServerApp on this
+machine; elsewhere, only Flower's status and the log tell how a run ends.
 """
 
 from __future__ import annotations

@@ -74,7 +74,9 @@ _NO_RECORDS: dict[str, Any] = {
 class Project:
     """The project's strategy, both as written and in its form with a server.
 
-    FedAvg stands in for a Gossip or Teleportation that has no ``strategy``.
+    FedAvg stands in for a Gossip or Teleportation that has no ``strategy``. The *planner* is the
+    project's Gossip or Teleportation object, if any. A candidate with ``mixing`` gets a new wrapper
+    with those options; one that ``is_converted`` keeps the project's, or gets ``serverless``.
     """
 
     def __init__(self, start: Start, num_nodes: int) -> None:

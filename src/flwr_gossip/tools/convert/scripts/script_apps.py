@@ -3,6 +3,10 @@
 Such scripts call ``start_server``, ``start_client`` or a simulation directly. This module picks the
 server's and the clients' commands for the app's run config. If they are unclear, it adds a question
 to the obstacles, which block the conversion.
+
+A script's *roles* say what it starts. A *run* is a group of server and client *launches* in a
+document or a *program*, such as a shell script. A *family* is one client script, or numbered ones,
+one per site.
 """
 
 from __future__ import annotations

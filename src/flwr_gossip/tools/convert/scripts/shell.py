@@ -31,6 +31,7 @@ _MAX_CHARACTERS = 50_000
 _MAX_DEPTH = 6
 
 _ASSIGNMENT = re.compile(r"(?s)([A-Za-z_]\w*)(\+?)=(.*)")
+# Commands that may mention a script, but do not start it.
 _QUOTING = {"echo", "printf", "trap", "pkill", "pgrep", "grep", "kill", "ps", "sed", "alias", "git"}
 _DETACHING = re.compile(r".*term(inal)?|tmux|screen|konsole|start|osascript|sbatch")
 _OPERATIONS = {
@@ -111,7 +112,7 @@ class Shell:
             child = self._child()
             calls += [replace(call, branch=(number, *call.branch)) for call in child._block(body)]
             for name, value in child.variables.items():
-                # A value from the script's arguments replaces the default only if there are any.
+                # An unknown value probably comes from an argument, and we assume none.
                 keeps_default = value == [UNKNOWN] and name in self.variables
                 if value != self.variables.get(name) and not keeps_default:
                     changed[name] = [UNKNOWN]
@@ -132,6 +133,7 @@ class Shell:
         return [
             replace(
                 call,
+                # Otherwise iterations would look like alternatives.
                 branch=(),
                 is_open=call.is_open or is_open,
                 is_certain=call.is_certain and not (may_skip or call.branch),
