@@ -37,7 +37,8 @@ _MAX_SINGLE = 1_000
 class InterimReporter:
     """Sends the interim reports of one segment. Without a lease it does nothing.
 
-    The reply at the end has all rounds again, so nothing depends on these reports.
+    The final reply has all rounds again, so a lost report loses no result. The ServerApp uses the
+    reports to show progress, and to notice late nodes.
     """
 
     def __init__(

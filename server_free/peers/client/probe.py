@@ -67,7 +67,8 @@ def diagnose(
     Returns
     -------
     tuple[str, str]
-        A kind of :class:`...reachability.Unreachable`; ``"failed"`` if all steps succeed.
+        A kind of :class:`...reachability.Unreachable`; ``"failed"`` if all steps succeed, or with
+        self-made keys ``NOT_INTRODUCED``.
     """
     try:
         endpoint = parse_host_port(address, "address")

@@ -4,9 +4,9 @@ A simulated run may lack these values, so ``flwr-gossip convert`` warns of them.
 
 If the clients read keys of the node config that no simulation sets, the ``simulate`` command that
 it prints has ``--node-config``, with the values in the project's documents or as in
-``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A warning names each
-environment variable that the code requires, or that only the project's shell scripts and Docker
-files set.
+``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A warning names the
+environment variables that the code requires, or that only the project's shell scripts and Docker
+files set. It leaves out settings of the machine, and variables that may come from a ``.env`` file.
 """
 
 from __future__ import annotations
