@@ -3,9 +3,9 @@
 The node evaluates or sketches z if asked, and runs the local update between the algorithm's hooks.
 With secure sums, its group's mean replaces the trained model.
 
-From *count-sketches*, the ServerApp estimates distances between models. *Findings* note where a
-heuristic has affected an array. If round 1 returns other shapes than the initial arrays, the run
-may restart from *placeholder* zeros.
+From *count-sketches*, the ServerApp estimates distances between models. *Findings* note what has
+happened to an array, such as a skipped step or rounding. If round 1 returns other shapes than the
+initial arrays, the run may restart from *placeholder* zeros.
 """
 
 from __future__ import annotations

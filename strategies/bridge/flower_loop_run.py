@@ -6,7 +6,7 @@ messages. This module manages the run's lifetime, skips the rounds that a checkp
 stop cancels, and replaces Flower's node sampling where a plan or a seed decides.
 
 ``orders_models`` means that the run is server-directed, and ``imposes_nodes`` that the plan picks
-the trainers, whatever the strategy samples. ``refusals`` ends the run if the strategy does
+the trainers, among those that the strategy allows. ``refusals`` ends the run if the strategy does
 something that the nodes cannot reproduce.
 """
 

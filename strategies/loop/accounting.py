@@ -80,7 +80,7 @@ class Accounting:
             reports=tuple(reports.items()),
         )
         missing: Sequence[MissingModel] = answers.missing
-        # If the next round can start from stored averages, the majority's replaces the others.
+        # If the next round can start from stored averages, a majority's may replace the others.
         if missing and self.runtime.deployed and is_reusable(spec, state.plan, answers.last):
             missing = with_outvoted(spec, state.plan, answers)
         if self.runtime.deployed and not (spec.settings.secure or spec.settings.max_staleness):

@@ -109,9 +109,9 @@ class Interims:
     def has_late_node(self) -> bool:
         """True if a node has given up on a straggler that was still training.
 
-        That can end the segment, but only once the order has lasted as long as a node waits for a
-        model: ``ceiling_s``, a quarter of the timeout. So a member that lies can end at most one
-        segment in that time.
+        That can end the segment. It stays False until the order has lasted as long as a node waits
+        for a model: ``ceiling_s``, a quarter of the timeout. So a member that lies can end at most
+        one segment in that time.
         """
         return time.monotonic() >= self._late_from
 

@@ -7,7 +7,7 @@ trainers (*averagers*) compute it, or a single node does, and ``keepers`` store 
 With ``wait_for``, an order closes once enough nodes have replied. The others are ``late`` for it,
 and ``busy`` while they are still ``training`` or evaluating any order. A straggler's last update
 (trained minus starting model) may *stand in* for its model: the nodes add it to the round's
-``start`` model. ``catch_up`` falls below 1 to damp that if long delays would make it diverge. A
+``start`` model. ``catch_up`` falls below 1 to damp that if long delays could make it diverge. A
 round's *attendance* lists who replied and who was late.
 """
 
