@@ -160,8 +160,9 @@ class NodePeers:
             state = await self.channel(tunnel).connect(limit_s)
         except PeerError:  # the request itself reports unusable TLS files
             return False
-        # Wait longer only if no relay reaches the node: one that is there may not know our key yet.
         if state == "failed":
+            # Wait longer only if no relay reaches the node: a node that is at the relay may not
+            # know our key yet.
             return bool(await self._local_peer.diagnose(tunnel.node, DIAGNOSE_S))
         return state == "opening"
 

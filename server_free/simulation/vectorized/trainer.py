@@ -248,8 +248,8 @@ class Trainer:
         if step.stale:
             self._mix_older(step.stale, round, missing)
         # Like clients, compress an all-reduce's averages too, unless the final model or the
-        # algorithm's state would keep the error. Skip it if models are missing, since the averages
-        # within a group may differ then.
+        # algorithm's state would keep the error, or in a round of ``average_every``. Skip it if
+        # models are missing, since the averages within a group may differ then.
         if self.compression and not (is_last or missing or self.plan.algorithm.keeps_errors):
             self.compression.apply_to_averages(self._z, round, step.plan)
         self._add_usage(previous, step)

@@ -6,7 +6,8 @@ If the clients read keys of the node config that no simulation sets, the ``simul
 it prints has ``--node-config``, with the values in the project's documents or as in
 ``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A warning names the
 environment variables that the code requires, or that only the project's shell scripts and Docker
-files set. It leaves out settings of the machine, and variables that may come from a ``.env`` file.
+files set. It leaves out settings of the machine. If the code may load a ``.env`` file, no variable
+counts as required.
 """
 
 from __future__ import annotations

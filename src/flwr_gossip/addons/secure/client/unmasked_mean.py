@@ -4,7 +4,7 @@ Each node publishes its trained model, and beside it the model that it began wit
 in a process adds up the vectors of all members, and the others share its result.
 
 A vector's *head* has the weight, and its *body* the quantized update. The ``_spared`` counters
-correct the measured traffic to a deployment's.
+correct the measured traffic to a deployment's, without the sums, which the ServerApp adds.
 """
 
 from __future__ import annotations
