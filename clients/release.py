@@ -1,8 +1,8 @@
 """Lets a site's peer delete its checkpointed models once a run is over.
 
 The request carries a mark: ``EXPIRING`` lets the stored models expire, ``RELEASED`` deletes all but
-the final model, and ``CLEARED`` deletes that too. A site that saves models keeps its store unless
-its final model is on disk.
+the final model, and ``CLEARED`` deletes that too. Records of privacy budgets and secure sums always
+stay. A site that saves models keeps its store unless its final model is on disk.
 """
 
 from __future__ import annotations
@@ -40,17 +40,22 @@ def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
             warning = "gossip: the store keeps training %s, since its final model is not in %s."
             log(WARNING, warning, run.training, folder)
             return Report(evaluations=EvaluationFacts(lacks_mean=True))
+        # Without this marker file, the peer stops polling other peers for the final model.
         awaited_path(Path(folder), run.training, node).unlink(missing_ok=True)
     elif has_private or not request.digest:  # nobody else has this site's model
         mark = EXPIRING
     elif mark == CLEARED:  # keep the site's only copy of the final model
         mark = RELEASED
 
+    # The peer acts on the mark as soon as a client connects with it.
     context = replace(context_of(request), checkpoint=mark)
     with connect(peer, context) as peer_client:
         if mark == RELEASED:
+            # This empty model carries the ServerApp's signed release. The peers of absent nodes
+            # fetch it later, as proof that they may release their stores too.
             metadata = final_metadata(RELEASE, request.round, request.final_signature)
             peer_client.publish(release_id(node), with_metadata({}, **metadata), ())
+    # If the run has restarted under a new training id, clean up the abandoned one too.
     if discarded := run.attempt.discarded:
         connect(peer, replace(context, training=discarded, relays=None)).close()
     return Report()

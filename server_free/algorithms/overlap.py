@@ -29,8 +29,9 @@ gives FedAvg's model.
 - Arrays other than weights are only averaged, and are published as trained. Each element of the
   statistics continues from its trained value, or from z' if z' lies further in the direction in
   which the training has moved it. So BatchNorm forgets its initial values about as fast as with
-  FedAvg, also at nodes with few steps. Counters continue, frozen arrays keep their bits, and all
-  other arrays start from the mean of the trained array and z'.
+  FedAvg, also at nodes with few steps. Counters continue, frozen arrays take their values from z',
+  and all other arrays start from the mean of the trained array and z'. :mod:`.weights_only` has the
+  code for this.
 - Codecs compress p. The base of ``"update:int4"`` is z', which all nodes share.
 - If a training fails, or the privacy budget is used up, the node publishes p with u = 0 and no
   examples.
@@ -140,7 +141,7 @@ class Overlap(Momentum):
         return State(published, own={START: 0.5 * published + 0.5 * base, **unmixed})
 
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
-        """Leave the error out of the momentum."""
+        """Leave a codec's rounding error out of the momentum."""
         return {**own, **super().after_rounding(own, error)} if self.beta else own
 
 

@@ -6,7 +6,8 @@ weights, and its rounding error can exceed the reply. Such a reply is quantized 
 are unbiased, so the choice affects only the size of the error.
 
 Always quantizing the smaller of the two would change the bits of most ordinary runs, in which a
-bias now and then passes zero. So the message as a whole must first show that it is not a model.
+layer's bias now and then passes zero. So the message as a whole must first show that it is not a
+model.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class LateAnswers:
 
     @property
     def at_work(self) -> StillWorking:
-        """The nodes that are busy during any order other than a training."""
+        """The nodes that are still training, as reported with orders other than trainings."""
         return StillWorking(training=self._working.training)
 
     def simulate(

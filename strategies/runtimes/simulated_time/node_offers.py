@@ -32,7 +32,7 @@ class NodeOffers(Timekeeper):
         self._save_models: Callable[[], None] | None = None
 
     def before_waiting(self, save_models: Callable[[], None]) -> None:
-        """Register a callback that runs before each wait for more nodes."""
+        """Register a callback that fetches needed models, whose holders may leave during a wait."""
         self._save_models = save_models
 
     def offered(self, node_ids: list[int]) -> list[int]:

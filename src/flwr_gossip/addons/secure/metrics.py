@@ -131,9 +131,10 @@ class MetricSum:
     def words(
         self, reply: Reply | None, model_weight: float, weight: float, hides: bool
     ) -> tuple[int, ...]:
-        """Return a member's head. Its metrics count only if it ``hides`` (has a real input).
+        """Return a member's head. Its metrics count only if it ``hides`` the others' inputs.
 
-        Such a member has all metrics of the layout.
+        A real input does, unlike a failed training's zeros. Such a member has all metrics of the
+        layout.
         """
         values = _values(reply) if reply and hides else {}
         words = [_fixed(model_weight), _fixed(weight) if values else 0]

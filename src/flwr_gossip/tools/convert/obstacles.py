@@ -77,7 +77,8 @@ def judge(
     """Add obstacles and warnings for the code in these modules that needs a server.
 
     ``settings`` is the project's default configuration, which decides among its strategies.
-    ``is_app`` is False for scripts, whose calls of Flower are not edited.
+    ``is_app`` is False for scripts without apps of their own, whose calls of Flower are not edited.
+    With ``is_imported``, no module runs as ``__main__``.
     """
     code = Code(modules, conversion.folder, is_imported)
     configured = conversion.code = ConfiguredCode(code, settings)

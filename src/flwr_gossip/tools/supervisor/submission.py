@@ -71,7 +71,7 @@ class SubmissionFile:
         (self._folder / _FILE).unlink(missing_ok=True)
 
     def others(self) -> list[Submission]:
-        """Return the unfinished trainings of the same app with other files or options."""
+        """Return the same app's unfinished trainings with other files, options or SuperLink."""
         key, submissions = self.content.request, []
         for path in sorted(self._folder.parent.glob(f"*/{_FILE}")):
             with suppress(RunError):  # its own command reports that
