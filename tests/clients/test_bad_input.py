@@ -158,7 +158,7 @@ SPOILED: dict[str, tuple[Callable[[ArrayRecord], dict[str, Any]], str]] = {
     ),
     "nan": (changed(b=np.array([0, np.nan, 0, 0])), r"its trained model .*NaN or infinite.*'b'"),
     "inf": (changed(scale=np.array(-np.inf)), r"its trained model .*NaN or infinite.*'scale'"),
-    "none": (lambda record: {}, r"returned 0 ArrayRecords.*exactly one.*ArrayRecord\(\.\.\.\)"),
+    "none": (lambda record: {}, r"exactly one ArrayRecord, got 0.*ArrayRecord\(\.\.\.\)"),
     "empty": (
         lambda record: {"arrays": ArrayRecord()},
         r"without arrays\. It must return the trained model",
