@@ -473,7 +473,7 @@ class Faulty(Mixer):
         ("shape", "'w' of shape (3,)"),
         ("nan", "NaN"),
         ("bare", "must return two dicts"),
-        ("text", "the metric 'note' with 'x'"),
+        ("text", "got 'note' with 'x'"),
     ],
 )
 def test_a_mixers_mistake_is_a_failed_training_with_its_line(fault, says):
