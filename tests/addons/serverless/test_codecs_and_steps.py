@@ -5,6 +5,7 @@ The clients return weights, changes or gradients, and the server may have an opt
 
 import logging
 import random
+from collections.abc import Callable
 from dataclasses import dataclass
 from unittest.mock import patch
 
@@ -12,7 +13,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM, Strategy
+from flwr.serverapp.strategy import FedAdagrad, FedAdam, FedAvg, FedAvgM, FedYogi, Strategy
 
 from flwr_gossip import Gossip, gossip_mod, serverless
 from flwr_gossip.addons.serverless.server.step_watch import is_optimizer_step
@@ -33,6 +34,11 @@ def warnings_in(caplog):
     return [text for text in logs.warnings_in(caplog) if "fraction_evaluate" not in text]
 
 
+def first_half(array):
+    """Return the array with zeros in its second half."""
+    return array * (np.arange(array.size) < array.size / 2)
+
+
 class Stepping(FedAvg):
     """Turns the mean reply into an update, and applies it, perhaps with its own Adagrad."""
 
@@ -49,7 +55,14 @@ class Stepping(FedAvg):
         stepped = []
         for index, (old, array) in enumerate(zip(self.model, mean.values(), strict=True)):
             new = array.numpy()
-            update = {"weights": new - old, "changes": new, "gradients": -0.1 * new}[self.reply]
+            update = {
+                "weights": new - old,
+                "changes": new,
+                "gradients": -0.1 * new,
+                "multiple": new / 10 - old,
+                "fraction": new * 4 - old,
+                "packed": new - first_half(old),
+            }[self.reply]
             if self.rate:
                 self.squares[index] = self.squares.get(index, 0) + update**2
                 update = self.rate * update / (np.sqrt(self.squares[index]) + self.rate / 10)
@@ -105,6 +118,7 @@ class Case:
     optimizer: str | None = None
     sizes: tuple[int, ...] = (10_000, 300, 10)
     start: str = "random"
+    make_strategy: Callable | None = None
 
     def pretrained(self):
         rng = np.random.default_rng(0)
@@ -124,7 +138,14 @@ class Case:
                 weights = array.numpy()
                 gradient = weights - start - np.float32(self.scale * shift)
                 step = -0.1 * gradient
-                replies = {"weights": weights + step, "changes": step, "gradients": gradient}
+                replies = {
+                    "weights": weights + step,
+                    "changes": step,
+                    "gradients": gradient,
+                    "multiple": 10 * (weights + step),
+                    "fraction": (weights + step) / 4,
+                    "packed": first_half(weights) + step,
+                }
                 arrays.append(replies[self.reply])
             metrics = MetricRecord({"num-examples": 10 * (node + 1)})
             content = RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics})
@@ -135,6 +156,8 @@ class Case:
     def learned(self, grid=None, **options):
         """Return what Flower's strategy has learned, or with options what ``serverless`` has."""
         strategy = OPTIMIZERS[self.optimizer](self) if self.optimizer else Stepping(self.reply)
+        if self.make_strategy:
+            strategy = self.make_strategy()
         if options:
             strategy = serverless(strategy, **options)
         pretrained = self.pretrained()
@@ -171,6 +194,31 @@ def test_a_drawn_run_keeps_its_result_or_warns(seed, caplog):
         assert not warnings
     if codec == "update:int8" and not warnings:
         assert error < 0.05
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 1)) for seed in range(24)]
+)
+def test_a_drawn_adaptive_optimizer_keeps_its_result_or_warns(seed, caplog):
+    draw = random.Random(seed)
+    kind = [FedAdagrad, FedAdam, FedYogi][seed % 3]
+    settings = draw.choice([{}, {"eta": 10 ** draw.uniform(-3, 0)}])
+    wrap = draw.choice([lambda strategy: strategy, Wrapper])
+    case = Case(
+        scale=10 ** draw.uniform(-3, -1), make_strategy=lambda: wrap(kind(**settings, **PLAIN))
+    )
+    error = case.error(codec="update:int8")
+    warnings = warnings_in(caplog)
+    if not settings:
+        assert len(warnings) == (kind is FedAdagrad)
+    assert error < 0.05 or "multiplies small updates by up to" in warnings[0]
+
+
+@pytest.mark.parametrize("reply", ["multiple", "fraction", "packed"])
+def test_a_reply_that_hides_its_update_in_the_weights_gets_a_warning(reply, caplog):
+    assert Case(reply).error(codec="update:int8") > 0.05
+    (warning,) = warnings_in(caplog)
+    assert "neither the weights nor only their changes" in warning
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from .directed_steps import Cohort, DirectedSteps, Silent
 from .known_models import KnownModels
 from .model_store import ModelRef
 from .server_steps import STEPS_AT_NODES, check_stepped
-from .step_watch import comment_on_codec, is_optimizer_step
+from .step_watch import comment_on_codec, is_optimizer_step, warn_of_hidden_updates
 from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
@@ -94,6 +94,7 @@ class DirectedRounds(Rounds):
         # If transfers take time, the run may advise a codec even though it has none.
         may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers
         self._watches_steps = may_compress and not run.spec.has_optimizer
+        self._has_judged_replies = False
         self._summed = SummedModels(self._store)
         self._current = initial  # the model with which the strategy continues
         self._replaced = None  # after a resume, the initial model, until the loop has another one
@@ -310,10 +311,13 @@ class DirectedRounds(Rounds):
         means = [records[mean] for mean in self._means.values() if mean in records]
         if start is None or self._start is None or len(means) != 1 or self._start is means[0]:
             return
+        name = self._strategy.strategy_info.name
+        if not self._has_judged_replies:
+            self._has_judged_replies = True
+            warn_of_hidden_updates(name, run.spec.settings, start, means[0], self._start)
         if is_optimizer_step(start, means[0], self._start):
             self._watches_steps, self._start = False, None
             run.apply(ModelChange(codecs=run.codecs.suit_optimizer(round)))
-            name = self._strategy.strategy_info.name
             comment_on_codec(name, run.spec.settings, may_be_adaptive=True, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:

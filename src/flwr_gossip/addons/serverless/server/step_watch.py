@@ -5,18 +5,20 @@ update. If a codec has rounded whole models, the optimizer takes the rounding er
 
 Flower's optimizers are known by their classes before round 1. Any other one is recognized by its
 first step that differs from plain averaging. Such runs get a warning instead of an error, since
-earlier releases ran them.
+earlier releases ran them. So do replies from which an update codec cannot subtract the weights.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from logging import INFO, WARNING
 
 import numpy as np
 from flwr.app import ArrayRecord
 
+from flwr_gossip.server_free.algorithms.server_optimizers import FedAdagrad
 from flwr_gossip.server_free.arrays.roles import Array
-from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.compression.codec import AUTO, Codec
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.settings import Settings
@@ -34,7 +36,18 @@ _STEPS_AT_SERVER = (
     "reach the nodes uncompressed. If it only logs or saves, add checkpoint=True: the nodes then "
     "take the steps, and the codec saves more."
 )
+_HIGH_GAIN = (
+    "%s multiplies small updates by up to %.0f, which is eta * (1 - beta_1) / tau. If its steps "
+    "overshoot, they amplify the rounding errors of the codec %r: compare the result with that of "
+    "a run without a codec, or lower eta."
+)
+_HIDDEN_UPDATES = (
+    "The replies to %s are neither the weights nor only their changes, but for instance a multiple "
+    "of the weights. The rounding errors of the codec %r can then exceed what a round learns: "
+    "leave codec out, or return either the weights or their changes in each array."
+)
 
+_MAX_GAIN = 15  # Flower's defaults have 1 in FedYogi, 10 in FedAdam and 100 in FedAdagrad
 _SAMPLE_SIZE = 1024
 _SHORT = 64  # the codecs hardly round shorter arrays
 _TOLERANCE = 0.05
@@ -56,24 +69,58 @@ def comment_on_codec(name: str, settings: Settings, may_be_adaptive: bool, may_m
         log(INFO, _STEPS_AT_SERVER, name)
 
 
+def warn_of_high_gain(name: str, settings: Settings, optimizer: FedAdagrad) -> None:
+    """Warn if an adaptive optimizer is likely to overshoot on the rounded updates."""
+    gain = optimizer.eta * (1 - optimizer.beta_1) / optimizer.tau if optimizer.tau else np.inf
+    if gain > _MAX_GAIN and _may_round_updates(settings):
+        log(WARNING, _HIGH_GAIN, name, gain, settings.codec)
+
+
+def warn_of_hidden_updates(name: str, settings: Settings, *models: ArrayRecord) -> None:
+    """Warn if the codec rounds the weights after all; see :func:`is_optimizer_step` for models."""
+    if _may_round_updates(settings) and any(map(_hides_update, _samples(*models))):
+        log(WARNING, _HIDDEN_UPDATES, name, settings.codec)
+
+
 def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord) -> bool:
     """Return whether ``result`` looks like an optimizer's step from ``start`` towards ``mean``.
 
     It does not if the strategy continues from the mean, or if the replies are deltas or gradients.
     """
-    models = [from_record(record) for record in (start, mean, result)]
-    # Test each array separately, since statistics that are only averaged may be far larger.
-    return any(
-        _is_stepped(*(model[name].ravel()[:: array.size // _SAMPLE_SIZE | 1] for model in models))
-        for name, array in models[0].items()
-        if array.dtype.kind == "f"
-        and array.size > _SHORT
-        and all(np.shape(model.get(name, ())) == array.shape for model in models)
+    return any(map(_is_stepped, _samples(start, mean, result)))
+
+
+def _may_round_updates(settings: Settings) -> bool:
+    return settings.codec == AUTO or Codec(settings.codec).sends_updates
+
+
+def _samples(*records: ArrayRecord) -> Iterator[Array]:
+    """Yield a sample of each array, with one row per model.
+
+    The arrays are judged separately, since statistics that are only averaged may be far larger.
+    """
+    models = [from_record(record) for record in records]
+    for name, array in models[0].items():
+        is_comparable = all(np.shape(model.get(name, ())) == array.shape for model in models)
+        if array.dtype.kind == "f" and array.size > _SHORT and is_comparable:
+            rows = [model[name].ravel()[:: array.size // _SAMPLE_SIZE | 1] for model in models]
+            yield np.nan_to_num(np.array(rows, float), posinf=0, neginf=0)
+
+
+def _hides_update(sample: Array) -> bool:
+    """Return whether the rounded values point along the weights, unlike the far smaller step."""
+    start, mean, result = sample
+    step, norm = result - start, np.linalg.norm
+    rounded = min(mean, mean - start, key=norm)
+    return bool(
+        abs(rounded @ start) > 0.4 * norm(rounded) * norm(start)
+        and abs(step @ start) < 0.2 * norm(step) * norm(start)
+        and norm(rounded) > max(10 * norm(step), norm(start) / 100)
     )
 
 
-def _is_stepped(*samples: Array) -> bool:
-    start, mean, result = np.nan_to_num(np.array(samples, float), posinf=0, neginf=0)
+def _is_stepped(sample: Array) -> bool:
+    start, mean, result = sample
     update, step, norm = mean - start, result - start, np.linalg.norm
     # Pruning or clamping the mean is no step, and leaves most of the other numbers as they are. The
     # second term allows for a strategy that adds the update to the model in float32.
