@@ -20,13 +20,16 @@ _ACCURACY = re.compile(r"(?:(?<![a-zA-Z])a|A)(?i:cc(?:uracy)?)(?![a-z])")
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 _SPREAD = re.compile(
-    "std.*|sd|var|variance|variation|deviation|iqr|range|spread|gap|disparity|dispersion|gini", re.I
+    "std.*|sd|sigma|var|varia(nce|tion|bility)|deviation|iqr|range|spread|gap|disparity|dispersion|gini",
+    re.I,
 )
-_SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|diff.*", re.I)
+_SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|pm|err.*|diff.*", re.I)
 """These mark a spread except as the first word, where "dev" and "cv" name the evaluation data."""
 
 _NEUTRAL = re.compile(
-    "val|valid.*|test|eval.*|dev|cv|mean|avg|average|overall|total|global|central.*|server", re.I
+    "val|valid.*|test|eval.*|dev|cv|mean|avg|average|overall|total|global|central.*|server"
+    "|balanced|macro|micro|weighted",
+    re.I,
 )
 """Words that do not narrow an accuracy down, so that it still counts as the overall accuracy."""
 
@@ -38,9 +41,11 @@ def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
     the first of them that exists is returned anyway.
     """
     names = {name for metrics in evaluations for name in metrics}
-    options = [name for name in LOSSES if name in names] + best_accuracies(names)[:1]
-    useful = (name for name in options if _varies([m.get(name, math.nan) for m in evaluations]))
-    return next(useful, options[0] if options else "")
+    varying = {name for name in names if _varies([m.get(name, math.nan) for m in evaluations])}
+    for usable in (varying, names):
+        if options := [name for name in LOSSES if name in usable] + best_accuracies(usable):
+            return options[0]
+    return ""
 
 
 def best_accuracies(names: Collection[str]) -> list[str]:
@@ -56,6 +61,11 @@ def best_accuracies(names: Collection[str]) -> list[str]:
     return sorted(best, key=lambda name: (len(name), name))
 
 
+def is_overall(accuracy: str) -> bool:
+    """Return whether no word of this name narrows the accuracy down, as "0" does in "acc_0"."""
+    return all(map(_NEUTRAL.fullmatch, _other_words(accuracy)))
+
+
 def without_spreads(names: Collection[str]) -> list[str]:
     """Return the names that do not denote a spread such as "acc_std"."""
     return [name for name in names if not _is_spread(_WORD.findall(name))]
@@ -67,8 +77,11 @@ def _is_spread(words: list[str]) -> bool:
 
 def _rank(name: str) -> tuple[bool, ...]:
     """Return a sort key that prefers "accuracy" to "val_acc", "acc_0" and "train_acc" in turn."""
-    words = _WORD.findall(_ACCURACY.sub(" ", name))
-    return "train" in name.lower(), not all(map(_NEUTRAL.fullmatch, words)), bool(words)
+    return "train" in name.lower(), not is_overall(name), bool(_other_words(name))
+
+
+def _other_words(accuracy: str) -> list[str]:
+    return _WORD.findall(_ACCURACY.sub(" ", accuracy))
 
 
 def _varies(values: Sequence[float]) -> bool:

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import SearchResult, Teleportation, TeleportationSearch
-from flwr_gossip.strategies.search_metric import best_accuracies
+from flwr_gossip.strategies.search_metric import best_accuracies, default_metric
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import (
     Calls,
@@ -362,7 +362,8 @@ def test_a_search_warns_if_its_metric_is_the_same_for_all_candidates(caplog) -> 
         ("dev_accuracy train_accuracy acc_dev", ["dev_accuracy"]),
         ("acc_mean worst_acc class0_acc", ["acc_mean"]),
         ("acc_0 acc_1", ["acc_0", "acc_1"]),
-        ("acc_std accuracy_variance acc_gap", []),
+        ("acc_0 balanced_accuracy", ["balanced_accuracy"]),
+        ("acc_std accuracy_variance acc_gap acc_sigma acc_variability acc_pm acc_err", []),
     ],
 )
 def test_the_overall_accuracy_among_parts_and_spreads(names, likely) -> None:
@@ -383,6 +384,18 @@ def test_an_accuracy_beats_a_loss_that_tells_nothing(loss, n, caplog) -> None:
         trial.evaluate_metrics[ROUNDS]["val_acc"] for trial in result.trials
     ]
     assert caplog.text.count("has maximized 'val_acc', but the evaluation also returns 'test") == 1
+
+
+@pytest.mark.parametrize("useless", [0.0, float("nan")])
+def test_an_accuracy_that_tells_nothing_does_not_hide_one_that_does(useless) -> None:
+    evaluations = [{"loss": 0.0, "accuracy": useless, "test_acc": value} for value in (0.5, 0.6)]
+    assert default_metric(evaluations) == "test_acc"
+
+
+def test_a_search_warns_if_its_only_accuracy_may_be_a_part(caplog) -> None:
+    run(Teleportation("auto"), searched_app(names=("", "acc_0")), n=FEW)
+    (warning,) = warnings_in(caplog)
+    assert "'acc_0', which may not be the overall accuracy" in warning
 
 
 def test_a_search_neither_takes_nor_advises_a_spread() -> None:
