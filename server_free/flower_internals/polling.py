@@ -8,7 +8,7 @@ gets the real grid, so its own pushes and polls are unaffected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from inspect import signature
 from typing import Any
 
@@ -26,6 +26,16 @@ OWN_POLLING = (
     "grid.send_and_receive(messages, timeout=timeout) instead."
 )
 """The warning for a project's own polling loop, whose wall-clock deadline never comes."""
+
+
+def known_timeout(arguments: Mapping[str, Any]) -> Any:
+    """Return the ``timeout`` among the arguments of a ``start``, or 0 if its deadline is unknown.
+
+    A ``start`` that lacks this argument, or leaves it at Flower's default, may have a deadline of
+    its own, of any length.
+    """
+    timeout = arguments.get("timeout", 0.0)
+    return 0.0 if timeout == _START["timeout"].default else timeout
 
 
 def start_without_polling(

@@ -23,7 +23,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx, Result, Strategy
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import content_of, record_with
-from flwr_gossip.server_free.flower_internals.polling import start_without_polling
+from flwr_gossip.server_free.flower_internals.polling import known_timeout, start_without_polling
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.loop.evaluating import EvaluateFn
 from flwr_gossip.strategies.loop.start_arguments import OnRound, ShouldStop
@@ -90,8 +90,7 @@ class MessageApiStrategy(Facade):
             config = arguments.get("train_config")
             run_arguments["train_config"] = ConfigRecord() if config is None else config
             run_arguments["train_config"].update(mu)
-        # A custom start without a timeout argument may have its own deadline, of any length.
-        timeout = arguments.get("timeout", 0.0 if has_network else None)
+        timeout = known_timeout(arguments) if has_network else arguments.get("timeout")
         grid = StrategyGrid(flower_run, real_grid, inf if timeout is None else timeout)
         swaps: dict[int, object] = {id(real_grid): grid}
         if evaluate_fn:

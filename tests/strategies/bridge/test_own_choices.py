@@ -54,6 +54,11 @@ class PollingByAttribute(Polling):
         return super().start(grid, initial_arrays, num_rounds, 5)
 
 
+class PollingBesideFlowersDefault(Polling):
+    def start(self, grid, initial_arrays, num_rounds, timeout=3600):
+        return super().start(grid, initial_arrays, num_rounds, 5)
+
+
 def polling_warnings(strategy, caplog, *arguments):
     network = Network(compute_s=[1, 1, 100], server_bytes_per_s=1e9)
     with InProcessGrid(shifting_app(), 3, network=network) as grid:
@@ -73,6 +78,7 @@ def test_a_polling_loop_that_outlasts_its_timeout_gets_one_warning(wrap, timeout
 
 
 @pytest.mark.parametrize("wrap", [lambda strategy: strategy, serverless])
-def test_so_does_a_loop_whose_timeout_is_unknown(wrap, caplog):
-    strategy = wrap(PollingByAttribute(fraction_evaluate=0.0))
+@pytest.mark.parametrize("kind", [PollingByAttribute, PollingBesideFlowersDefault])
+def test_so_does_a_loop_whose_timeout_is_unknown(wrap, kind, caplog):
+    strategy = wrap(kind(fraction_evaluate=0.0))
     assert len(polling_warnings(strategy, caplog)) == 1
