@@ -32,7 +32,7 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -127,6 +127,8 @@ class Table:
         Alternative names for ``columns``. Pass them only for tables whose header is optional.
     tolerant : bool
         Whether to accept short rows, and doubtful rows with a warning, as files of losses need.
+    split_bare : callable, optional
+        Replaces :func:`bare_cells`, which splits a line if there is no header.
 
     Attributes
     ----------
@@ -142,7 +144,9 @@ class Table:
         synonyms: Sequence[Sequence[str]] = (),
         *,
         tolerant: bool = False,
+        split_bare: Callable[[str], list[str]] | None = None,
     ) -> None:
+        self._split_bare = split_bare or bare_cells
         self._tolerant = tolerant
         self._warned: set[str] = set()
         self.path = path
@@ -160,7 +164,7 @@ class Table:
             is_skipped = number <= self._header_line or ("#" in line and COMMENT.match(line))
             if is_skipped and not self._is_row(number, line):
                 continue
-            cells = self._cells(number, line, lines) if self.header else _bare_cells(line)
+            cells = self._cells(number, line, lines) if self.header else self._split_bare(line)
             if any(cells) and cells != self.header:  # joined files repeat their header
                 if self._tolerant and self.separator == "," and len(cells) > 1:
                     cells += [""] * (len(self.header) - len(cells))
@@ -225,9 +229,9 @@ class Table:
             keys = [column_key(cell) for cell in cells]
             for names in ([column_key(name) for name in option] for option in (columns, *synonyms)):
                 indices = [keys.index(name) for name in names if name in keys]
-                # "Links from A to B" is a title.
+                # "Links from A to B" is a title, and "j i" may be an edge, but "i j t" is a header.
                 is_title = synonyms and separator == " " and indices != list(range(len(names)))
-                if len(indices) < len(names) or is_title:
+                if len(indices) < len(names) or (is_title and not len(cells) == len(names) > 2):
                     continue
                 if duplicates := [cells[i] for i in indices if keys.count(keys[i]) > 1]:
                     exact = {cell: i for i, cell in enumerate(cells)}
@@ -332,8 +336,8 @@ def split_cells(line: str, separator: str) -> list[str]:
     return [cell.strip().strip("'") for cell in cells]
 
 
-def _bare_cells(line: str) -> list[str]:
+def bare_cells(line: str, comment: re.Pattern[str] = _BARE_COMMENT) -> list[str]:
     """Return the cells of a line in a table without a header, where lines may differ in form."""
-    line = _BARE_COMMENT.sub("", line.strip()).strip()
+    line = comment.sub("", line.strip()).strip()
     after_first = re.match(r'(?:"[^"]*"|[^\s,;|]*)\s*([,;|]?)', line)
     return split_cells(line, after_first[1] if after_first and after_first[1] else " ")

@@ -8,6 +8,7 @@ be the end of a contact, or its real time.
 from __future__ import annotations
 
 import re
+import unicodedata
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import product
@@ -26,8 +27,11 @@ from flwr_gossip.server_free.support.tables import (
     MAX_HEADER_LENGTH,
     Row,
     Table,
+    bare_cells,
     column_key,
     is_number,
+    parse_number,
+    split_cells,
 )
 
 from .graph_files import MAX_BYTES, in_order
@@ -43,7 +47,13 @@ _PAIRS += [
     for first, second in ("12", "ab", "ij")
 ]
 _HEADERS = [(time, *pair) for time, pair in product(_TIMES, _PAIRS)]
-_INTERVAL = re.compile("(t|time|contact)?(end|stop|finish|duration)(time)?(s|sec|seconds)?")
+_INTERVAL = re.compile(
+    "(t|time|contact)?(end|stop|finish|until|duration)(time|timestamp)?"
+    "(ms|s|sec|seconds|min|minutes|h|hours)?"
+)
+_COMMENT = re.compile(r"\s#.*|^%.*")  # "phone#1" is a name
+_NO_IDS = ("", "nan", "na", "n/a", "null", "none", "inf", "-inf")
+_MAX_TIME_S = 1e11  # Unix times in milliseconds are larger
 _ONE_MOMENT = "a row is a contact at one moment. Write a row for each window of a contact"
 _ADVICE = f"add the header {','.join(_COLUMNS)}, in the order of your columns"
 
@@ -66,8 +76,10 @@ def read_rows(rows: Iterable[Sequence[Any]]) -> Trace:
 
 
 def _with_time_first(frame: Any) -> Any:
-    """Return a data frame with the time first, if the name of a column says which that is."""
+    """Return a data frame with the time first, which named columns must identify."""
     times = [name for name in frame.columns if column_key(str(name)) in _TIMES]
+    if not times and any(isinstance(name, str) for name in frame.columns):
+        raise PlanError(f"contacts must have a column 'time', got {list(frame.columns)!r:.80}.")
     return frame[[*times, *(name for name in frame.columns if name not in times)]]
 
 
@@ -94,7 +106,8 @@ def read_file(path: str) -> Trace:
     # Trying all headers on each line would take seconds, so try only headers whose words occur.
     letters = column_key(text[:MAX_HEADER_LENGTH])
     possible = [names for names in _HEADERS if all(name in letters for name in names)]
-    table = Table(path, text, _COLUMNS, possible or [_COLUMNS])
+    text = _with_header_uncommented(text, possible)
+    table = Table(path, text, _COLUMNS, possible or [_COLUMNS], split_bare=_split_bare)
     for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
         raise PlanError(f"{path} has the column {sanitize(name)!r}, but {_ONE_MOMENT}, without it.")
     id_cache: dict[str, DeviceId] = {}
@@ -105,6 +118,25 @@ def read_file(path: str) -> Trace:
     return trace
 
 
+def _with_header_uncommented(text: str, headers: Sequence[tuple[str, ...]]) -> str:
+    """Turn a comment such as numpy's "# i j t" into the header, unless the time is first anyway."""
+    for comment in re.finditer(r"(?<![^\r\n])#([^\r\n]*)", text[:MAX_HEADER_LENGTH]):
+        keys = [column_key(name) for name in re.split(r"[\s,;|]+", comment[1].strip())]
+        if keys[0] not in _TIMES and sorted(keys) in map(sorted, headers):
+            return text[: comment.start()] + text[comment.start(1) :]
+    return text
+
+
+def _split_bare(line: str) -> list[str]:
+    """Split a row that has no header. Between tabs, a cell may have spaces or be empty."""
+    line = _COMMENT.sub("", line.strip())
+    return (
+        split_cells(line, "\t")
+        if re.match(r"[^\s,;|]+\t(?![,;|])", line)
+        else bare_cells(line, _COMMENT)
+    )
+
+
 def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
     """Return a row's time and two ids; ``id_cache`` maps texts to parsed ids."""
     cells = row.cells
@@ -113,7 +145,7 @@ def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId
     ):
         cause = f"{' '.join(cells)[:60]!r} is not a time in seconds and two ids"
         raise row.table.error(row.line, f"{cause}; correct it, or {_ADVICE}")
-    if cells[-1].lower() == "down":
+    if "down" in map(str.lower, cells):
         raise row.table.error(row.line, f"a link goes down here, but {_ONE_MOMENT}")
     time = row.number("time")
     if not 0 <= time < inf:
@@ -127,13 +159,15 @@ def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId
 def _device_id(row: Row, column: str) -> DeviceId:
     """Return an id, in which "7" and "7.0" are the same number."""
     text = row.text(column)
-    if not text or ERROR_CELL.fullmatch(text) or text.lower() == "nan":
+    if text.lower() in _NO_IDS or ERROR_CELL.fullmatch(text):
         raise row.error(column, "the name or the number of a device")
-    if text.isdecimal():  # a float would merge long ids
+    if text.removeprefix("-").isdecimal():  # a float would merge long ids
         return int(text)
-    # A hexadecimal id such as "1e10" is a name.
-    is_numeric = is_number(text) and not text.isalnum()
-    return row.number(column, whole=True) if is_numeric else text
+    # "1e10" is a hexadecimal name. As numbers, "1_12" would equal "11_2", and "1.1" equal "1.10".
+    is_numeric = is_number(text) and not text.isalnum() and "_" not in text
+    if is_numeric and (number := row.number(column, whole=True)).is_integer():
+        return number
+    return unicodedata.normalize("NFC", text)
 
 
 def _build_trace(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) -> Trace:
@@ -144,6 +178,8 @@ def _build_trace(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) 
         devices.extend([index_of.setdefault(id, len(index_of)) for id in ids])
     if not times:
         raise PlanError(f"{source} must have rows with a time and two ids, but has none.")
+    if (latest := max(times)) > _MAX_TIME_S:
+        raise PlanError(f"{source} must have times in seconds, got {latest:.0f}. Convert them.")
     ids = [id if isinstance(id, str) or id != int(id) else int(id) for id in index_of]
     if len(set(map(str, ids))) < len(ids):
         raise PlanError(f"{source} has an id both as a number and as text. Use one type.")
@@ -152,9 +188,10 @@ def _build_trace(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) 
 
 def _third_is_not_id(trace: Trace) -> bool:
     """Guess whether the third column is a time (``i j t``) or an edge weight, and not an id."""
-    if any(isinstance(id, str) for id in trace.ids):
+    numbers = np.array([parse_number(str(id))[0] for id in trace.ids])
+    if np.isnan(numbers).any():
         return False
-    second, third = np.array(trace.ids, float)[trace.pairs.T]
+    second, third = numbers[trace.pairs.T]
     if (np.diff(third) >= 0).all() and (np.diff(trace.times) < 0).any():
         return True
     # Both id columns draw from the same devices, so their values should overlap.

@@ -34,8 +34,23 @@ def links(topology):
         b"Badges\n\nt;i;j\n180;1400;1336\n20;1336;99\n59,5;99;1400\n",
         b"# t i j\n2.0e+01 1.336e+03 9.9e+01\n5.9e+01 99 1400.0\n1.8e+02 1400 1336\n",
         b"t,i,j\n1385982020,n1336,n99\n1385982059,n99,n1400\n1385982180,n1400,n1336\n",
+        b"# i j t\n99 1336 20\n99 1400 59\n1336 1400 180\n",
+        b"j t i\n99 20 1336\n99 59 1400\n1336 180 1400\n",
+        b"20\tAnn Lee\tAnn Ray\n59\tAnn Lee\tBo\n180\tAnn Ray\tBo # late\n",
+        b"20 ap phone#1\n59 ap phone#2\n180 phone#1 phone#2\n",
     ],
-    ids=["published", "gzipped with labels", "csv", "spreadsheet", "numpy", "unix times and names"],
+    ids=[
+        "published",
+        "gzipped with labels",
+        "csv",
+        "spreadsheet",
+        "numpy",
+        "unix times and names",
+        "header in a comment",
+        "header with spaces",
+        "names with spaces",
+        "names with signs",
+    ],
 )
 def test_a_file_gives_the_links_of_each_window(content, tmp_path):
     (tmp_path / "a,b.dat").write_bytes(content)
@@ -59,13 +74,35 @@ def test_a_file_gives_the_links_of_each_window(content, tmp_path):
         ("t,i,j,t_end\n20,1,2,900\n", "column 't_end'"),
         ("time,end,i,j\n20,900,1,2\n", "column 'end'"),
         ("t i j\n", "has none"),
-        ("0 1 2\n1e12 1 2\n", "at most 1,000,000 windows"),
+        ("0 1 2\n1e10 1 2\n", "at most 1,000,000 windows"),
+        ("1385982020000 1 2\n", "times in seconds, got 1385982020000"),
+        ("20\t1\t2\tMED\n40\t\t2\tMED\n", "line 2, column id1"),
+        ("t,i,j\n20,1,2\n40,NA,2\n", "line 3, column id1"),
+        ("t,i,j\n20,1,-inf\n", "line 2, column id2"),
+        ("t,i,j,Duration (ms)\n20,1,2,900\n", "column 'Duration"),
+        ("t,i,j,state,room\n20,1,2,down,a\n", "line 2: a link goes down"),
+        ("5 7 0.5\n7 9 0.25\n9 5 0.5\n9 3 0.25\n", "like a time or a weight"),
     ],
 )
 def test_a_file_that_cannot_be_read_names_its_line(content, error, tmp_path):
     (tmp_path / "trace").write_text(content)
     with pytest.raises(PlanError, match=error):
         from_contacts(tmp_path / "trace", 60)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "count"),
+    [
+        ("1_12", "11_2", 3),
+        ("1.1", "1.10", 3),
+        ("-9223372036854775807", "-9223372036854775806", 3),
+        ("7", "7.0", 2),
+        ("Zo\u00eb", "Zoe\u0308", 2),
+    ],
+)
+def test_only_equal_ids_are_one_device(first, second, count, tmp_path):
+    (tmp_path / "trace").write_text(f"t,i,j\n0,hub,{first}\n0,hub,{second}\n", encoding="utf-8")
+    assert from_contacts(tmp_path / "trace", 60).num_nodes == count
 
 
 def test_the_size_limit_is_that_of_the_unpacked_text(tmp_path, monkeypatch):
@@ -93,6 +130,8 @@ def test_a_small_trace_may_count_times_and_devices_from_zero(tmp_path):
 def test_a_data_frame_may_have_the_time_in_any_column():
     frame = pytest.importorskip("pandas").DataFrame(ROWS, columns=["t", "i", "j"])
     assert from_contacts(frame[["i", "j", "t"]], 60) == from_contacts(ROWS, 60)
+    with pytest.raises(PlanError, match="must have a column 'time'"):
+        from_contacts(frame[["i", "j", "t"]].rename(columns={"t": "when"}), 60)
 
 
 def test_a_window_has_metropolis_weights():
