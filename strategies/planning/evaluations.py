@@ -35,6 +35,7 @@ from flwr_gossip.server_free.plans import VACANT, Plan, batches_of, num_first_no
 from flwr_gossip.server_free.schedules import batch_size
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.rng import sample
+from flwr_gossip.server_free.topologies.live import is_given_sequence
 from flwr_gossip.strategies.nodes.client_errors import NO_EVALUATE, lacks_evaluate
 from flwr_gossip.strategies.nodes.replies import ByRound
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -75,8 +76,8 @@ class Evaluators:
         During a run, these are the nodes that train next, with the models that they start from.
         After the last round, or to evaluate certain ``slots``, all live nodes can be sampled, and
         node i evaluates the model of slot i mod k, counted within the k slots. If that slot is
-        vacant, the node gets an occupied one. A device of a contact trace evaluates only its own
-        model.
+        vacant, the node gets an occupied one, except on a user's sequence of graphs, where it might
+        never have met that slot. A device of a contact trace evaluates only its own model.
         """
         if round < plan.num_rounds and not slots:
             return {node: slot for slot, node in enumerate(plan.active(round + 1))}
@@ -91,6 +92,8 @@ class Evaluators:
         assigned = {node: slots[node % len(slots)] for node in self.roster.live}
         if self.settings.secure:  # all slots have the same model, so a holder need not fetch one
             assigned |= {active[slot]: slot for slot in slots if active[slot] in assigned}
+        if is_given_sequence(plan.topology) and not plan.has_idle_nodes:
+            return {node: slot for node, slot in assigned.items() if active[slot] != VACANT}
         return {
             node: occupied[node % len(occupied)] if active[slot] == VACANT else slot
             for node, slot in assigned.items()

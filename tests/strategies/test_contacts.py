@@ -292,3 +292,51 @@ def test_the_frame_by_node_has_the_time_and_the_bytes_of_each_device(is_ordered,
     if not is_ordered:
         assert frame["seconds"].tolist() == [100] * 3 + [200] * 3
         assert (frame["bytes_sent"] / frame["bytes_sent"][0]).tolist() == [1, 1, 0, 1, 2, 1]
+
+
+def test_a_device_that_left_a_given_sequence_evaluates_no_strangers_model():
+    devices = Devices(3)
+    online = OnlineTrace({0: [(0, inf)], 1: [(0, inf)], 2: [(0, 1.5)]})
+    strategy = Gossip(topologies.from_matrix(np.array([np.eye(3)] * 2)))
+    devices.run(strategy, rounds=4, network=Network(availability=online))
+    assert {node: model.tolist() for (_, node), model in devices.evaluated.items()} == {
+        0: [4, 0, 0],
+        1: [0, 4, 0],
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("period", [9, None])
+def test_the_vectorized_simulation_keeps_the_links_of_a_function_too(period):
+    import torch
+
+    from flwr_gossip.server_free.simulation import simulate
+
+    weights = np.array([np.eye(3)] * 9)
+    weights[4, :2, :2] = weights[8, 1:, 1:] = 0.5  # node 2 meets nobody in the six rounds
+
+    def row(node, phase):
+        return {int(j): weights[phase, node, j] for j in np.flatnonzero(weights[phase, node])}
+
+    model = torch.nn.Linear(3, 1, bias=False, dtype=torch.float64)
+    torch.nn.init.zeros_(model.weight)
+    inputs = torch.eye(3, dtype=torch.float64)
+    data = [(inputs[[node, node]], torch.zeros(2, dtype=torch.float64)) for node in range(3)]
+    online = OnlineTrace({0: [(0, inf)], 1: [(0, inf)], 2: [(0, 30), (70, inf)]})
+
+    def models(topology):
+        return simulate(
+            model,
+            lambda outputs, targets: -outputs.mean(),
+            data,
+            Gossip(topology),
+            num_rounds=6,
+            learning_rate=1.0,
+            network=Network(compute_s=20, availability=online),
+            replan_every=1,
+        ).models.numpy()[:, :3]
+
+    of_function = models(topologies.Topology("mine", 3, period, row, None, 1, True))
+    np.testing.assert_allclose(of_function, models(topologies.from_matrix(weights)))
+    np.testing.assert_allclose(of_function[0], [3.5, 2.5, 0])
+    assert not of_function[2, :2].any()
