@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import GossipError, causes
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.sites.approved_site import is_approving
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tracebacks import is_from_user_code
+from flwr_gossip.server_free.support.tracebacks import is_from_app_code
 
 _REDACTED = "(its text is only in the site's log)"
 _PHRASES = (
@@ -32,11 +32,11 @@ def withheld_error(error: BaseException) -> str:
     """Return an exception's redacted text, or "" if the coordinator may see the full text."""
     if not is_approving():
         return ""
-    from_user = [cause for cause in causes(error) if is_from_user_code(cause)]
-    if isinstance(error, GossipError) and not from_user:
+    from_app = [cause for cause in causes(error) if is_from_app_code(cause)]
+    if isinstance(error, GossipError) and not from_app:
         return ""
     # This package's errors about a script quote the exception that caused them.
-    raised = next((cause for cause in from_user if not isinstance(cause, GossipError)), error)
+    raised = next((cause for cause in from_app if not isinstance(cause, GossipError)), error)
     return _redact(str(error), type(raised).__name__)
 
 

@@ -15,7 +15,10 @@ from flwr_gossip.server_free.errors import one_line
 
 _MAX_FRAMES = 3
 _FRAMEWORKS = frozenset({"flwr", "flwr_gossip"})
-_LIBRARIES = ("site-packages", "dist-packages", sysconfig.get_path("stdlib"))
+_DEPENDENCIES = frozenset({"cryptography", "google", "grpc", "isal", "msgspec", "numpy"})
+"""The libraries whose errors a client of this package quotes in its own."""
+_INSTALLED = ("site-packages", "dist-packages")
+_LIBRARIES = (*_INSTALLED, sysconfig.get_path("stdlib"))
 
 
 def last_frame(error: BaseException) -> traceback.FrameSummary | None:
@@ -33,6 +36,16 @@ def is_from_user_code(error: BaseException) -> bool:
         if not is_library and not file.startswith("<"):  # such as "<frozen os>"
             return True
     return False
+
+
+def is_from_app_code(error: BaseException) -> bool:
+    """Return True if an exception has passed through the user's files or the app's libraries."""
+    return is_from_user_code(error) or any(
+        any(part in frame.f_code.co_filename for part in _INSTALLED)
+        and (frame.f_globals.get("__package__") or "").partition(".")[0]
+        not in _FRAMEWORKS | _DEPENDENCIES
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
 
 
 def is_of_project(target: type | FunctionType | ModuleType) -> bool:

@@ -1,21 +1,24 @@
 """An error's text may quote a record. No other site gets it, and with --app no coordinator."""
 
 import logging
+import sys
 
+import numpy as np
 import pytest
-from flwr.app import Error, Message, MetricRecord, RecordDict
+from flwr.app import Context, Error, Message, MetricRecord, RecordDict
 from flwr.client import Client, NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.common import Code, FitRes, Status
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Gossip, Mixer, gossip_mod, serverless
-from flwr_gossip.clients import session
+from flwr_gossip.clients import mod, session
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.clients.user import withheld_errors
-from flwr_gossip.server_free.errors import ModError, NoNodesLeft
+from flwr_gossip.server_free.errors import ModError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.client import channels
 from flwr_gossip.server_free.peers.types import Missing
+from flwr_gossip.server_free.rules import MixerSpec
 from flwr_gossip.strategies.loop import carrier
 from support.apps import over_grpc, peers, play
 
@@ -139,6 +142,53 @@ def test_a_failed_mixer_is_still_recognized(approving, heard):
     with pytest.raises(NoNodesLeft, match="the mixer has failed: ValueError") as raised:
         deploy(Gossip(mixer=Broken()), app_with(lambda message: 1 / 0))
     assert SECRET not in str(raised.value) + repr(heard)
+
+
+LIBRARIES = {
+    "import": f"raise TypeError({SECRET!r})",
+    "constructor": (
+        "from flwr_gossip import Mixer\n"
+        f"class Mine(Mixer):\n    def __init__(self):\n        raise TypeError({SECRET!r})"
+    ),
+}
+
+
+@pytest.fixture(params=LIBRARIES)
+def library_mixer(request, tmp_path, monkeypatch):
+    folder = tmp_path / "site-packages"
+    folder.mkdir()
+    (folder / "failing_library.py").write_text(LIBRARIES[request.param])
+    monkeypatch.syspath_prepend(folder)
+    yield MixerSpec("failing_library:Mine")
+    sys.modules.pop("failing_library", None)
+
+
+def test_a_librarys_text_in_our_error_is_withheld(approving, library_mixer):
+    with pytest.raises(PlanError, match=SECRET) as raised:
+        library_mixer.make()
+    reason = withheld_errors.withheld_error(raised.value)
+    assert reason == "TypeError (its text is only in the site's log)"
+
+
+def test_the_reply_to_the_initial_model_has_only_the_type(
+    approving, library_mixer, monkeypatch, caplog
+):
+    monkeypatch.setattr(mod, "read", lambda *given: library_mixer.make())
+    report = mod._take_initial({}, RecordDict(), Context(1, 1, {}, RecordDict(), {}))
+    assert report.failure == "TypeError (its text is only in the site's log)"
+    assert SECRET in caplog.text
+
+
+def test_our_own_reason_arrives_if_a_dependency_has_caused_it(approving):
+    with pytest.raises(PlanError) as raised:
+        try:
+            np.stack([])
+        except ValueError as error:
+            raise PlanError("there are no arrays") from error
+    raised.value.__traceback__ = None  # this file counts as the user's code
+    cause = raised.value.__cause__
+    cause.__traceback__ = cause.__traceback__.tb_next
+    assert cause.__traceback__ and withheld_errors.withheld_error(raised.value) == ""
 
 
 @pytest.mark.parametrize("address", ["unix:/run/own.sock", "unix-abstract:own", "dns:///a:1"])
