@@ -27,7 +27,7 @@ from flwr_gossip.server_free.support.versions import TESTED_FLOWER, flower_versi
 from .lookup import module_at
 
 FUNCTION, SERVER_APP = "_pull_and_store_message", "flwr-serverapp"
-_PARAMETERS = {"get_run", "get_fab", "trusted_entities"}
+_PARAMETERS = {"receive", "get_run", "get_fab", "trusted_entities"}
 _SIGNER = "site"
 _UNSIGNED = {"valid_license": "Valid"}  # without this entry, Flower's log blames the SuperLink
 
@@ -87,12 +87,19 @@ def check_flower(allows_untested: bool = False) -> None:
         )
 
 
-def admit_runs(approved: SignedBundle, decide: Decide) -> None:
+def admit_runs(
+    approved: SignedBundle, decide: Decide, on_message: Callable[[], None] = lambda: None
+) -> None:
     """Patch this process's SuperNode to run ``approved`` in the runs that ``decide`` admits."""
     pull = getattr(supernode_module(), FUNCTION)
 
-    def pull_approved(*, get_run: Any, get_fab: Any, **kwargs: Any) -> Any:
+    def pull_approved(*, receive: Any, get_run: Any, get_fab: Any, **kwargs: Any) -> Any:
         bundles = {}
+
+        def receive_and_notify() -> Any:
+            if (received := receive()) is not None:
+                on_message()
+            return received
 
         def get_approved_run(run_id: int) -> Any:
             run = get_run(run_id)
@@ -112,7 +119,10 @@ def admit_runs(approved: SignedBundle, decide: Decide) -> None:
             return replace(run, **names, override_config=config)
 
         return pull(
-            get_run=get_approved_run, get_fab=lambda _hash, run_id: bundles[run_id], **kwargs
+            receive=receive_and_notify,
+            get_run=get_approved_run,
+            get_fab=lambda _hash, run_id: bundles[run_id],
+            **kwargs,
         )
 
     setattr(supernode_module(), FUNCTION, pull_approved)

@@ -33,7 +33,7 @@ from flwr_gossip.tools.convert.packaging.dependency import COPY
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
 
 from .app_content import AppContent, approvable, is_code
-from .decisions import PROJECT_DIR, RECORD, SCRIPT_KEYS, Decision, judge
+from .decisions import PROJECT_DIR, RECORD, SCRIPT_KEYS, judge
 from .restoring import restore
 
 _FILE, _TRUSTED = "approval.json", "trusted.yaml"
@@ -141,11 +141,27 @@ class Approval(msgspec.Struct, frozen=True):
         self.test_guard()
         approved = AppContent.of(self.bundle.content)
         logged: deque[str] = deque(maxlen=16)  # Flower asks again for each message of a refused run
+        installed: Path | None = None
+
+        def restore_copy() -> None:
+            nonlocal installed
+            folder = install(self.bundle.content)
+            restore(folder, self._installed_files(), echo)
+            installed = folder
+
+        def keep_guard() -> None:
+            # Flower would reinstall a deleted copy without the guard. OSError ends the SuperNode.
+            if installed and not (installed / WRAPPER_FILE).exists():
+                restore_copy()
 
         def decide(run: ArrivingRun) -> UserConfig | None:
             decision = judge(approved, run, self.allowed, self.has_project_dir)
             if not decision.objections:
-                decision = self._after_restoring(decision, echo)
+                try:
+                    restore_copy()
+                except OSError as error:
+                    reason = f"the site's own copy cannot be installed: {one_line(error)}"
+                    decision = replace(decision, objections=(reason,))
             if (text := decision.describe(self.folder)) not in logged:
                 logged.append(text)
                 echo(text)
@@ -155,16 +171,7 @@ class Approval(msgspec.Struct, frozen=True):
                     echo(f"This decision is missing from {home / RECORD}: {error.strerror}.")
             return None if decision.objections else decision.changes
 
-        admit_runs(self.bundle, decide)
-
-    def _after_restoring(self, decision: Decision, echo: Callable[[str], None]) -> Decision:
-        """Make the installed copy equal to the app; if that fails, return a refusal."""
-        try:
-            restore(install(self.bundle.content), self._installed_files(), echo)
-        except OSError as error:
-            reason = f"the site's own copy cannot be installed: {one_line(error)}"
-            return replace(decision, objections=(reason,))
-        return decision
+        admit_runs(self.bundle, decide, keep_guard)
 
     def _installed_files(self) -> dict[str, bytes]:
         """Return the app with its guard. The bundle lacks that, since its hash names the folder."""

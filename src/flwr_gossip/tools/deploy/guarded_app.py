@@ -11,10 +11,11 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterable, Sequence
+from functools import reduce
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from logging import WARNING
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any
 
 from flwr.app import Context, Message
@@ -48,7 +49,9 @@ class GuardedApp(ClientApp):
         guard = _ImportGuard(self._installed, self._closed, project)
         sys.meta_path.insert(0, guard)
         try:
-            return screened(resolve_name(self._reference)(message, context))
+            module, _, attribute = self._reference.partition(":")
+            app: Any = reduce(getattr, attribute.split("."), import_module(module))
+            return screened(app(message, context))
         except Exception as error:
             return error_reply(error, message)
         finally:
@@ -65,8 +68,7 @@ class _ImportGuard:
         self._installed = os.path.realpath(installed)
         self._closed = _real([installed, *closed])  # a link may lead out of the installed copy
         self._project = _real([project] if project else [])
-        caches = [os.environ.get(name) for name in _CACHE_VARIABLES]
-        self._generated = _real([tempfile.gettempdir(), "~/.cache", *filter(None, caches)])
+        self._generated = _cache_folders()
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return the result of the later finders; raise ``ImportError`` if it is refused."""
@@ -77,11 +79,10 @@ class _ImportGuard:
             return None
         if name.partition(".")[0] == _OURS or not (spec.origin and spec.has_location):
             return spec
-        # A script's modules are read from the installed copy, but have paths in project-dir.
-        file = Path(getattr(spec.loader, "source_file", spec.origin))
-        # An editable install has a finder of its own, and a package decides on its modules' place.
-        package = getattr(sys.modules.get(name.partition(".")[0]), "__file__", None)
-        if self._allows(name, file, is_vouched_for=finder is not PathFinder or bool(package)):
+        file = _source_file(spec.loader, spec.origin)
+        # An editable install has a finder of its own, and a library decides on its modules' place.
+        is_vouched_for = finder is not PathFinder or self._is_library(name.partition(".")[0])
+        if self._allows(name, file, is_vouched_for):
             return spec
         text = (
             f"{file} is not part of the app that this site has approved. Move it to a place in the "
@@ -90,9 +91,18 @@ class _ImportGuard:
         log(WARNING, "%s", text)  # the app may catch the error
         raise ImportError(text, name=name)
 
+    def _is_library(self, package: str) -> bool:
+        module = sys.modules.get(package)
+        if not (path := getattr(module, "__file__", None)):
+            return False
+        return not self._is_installed(_source_file(getattr(module, "__loader__", None), path))
+
+    def _is_installed(self, file: Path) -> bool:
+        return Path(os.path.realpath(file)).is_relative_to(self._installed)
+
     def _allows(self, name: str, file: Path, is_vouched_for: bool) -> bool:
-        if Path(os.path.realpath(file)).is_relative_to(self._installed):
-            return True
+        if self._is_installed(file):
+            return file.is_file()  # or it is in a zip file, which no bundle has
         # With links, a file lies in the folders on its way, and in those of its target.
         parents = Path(os.path.abspath(file)).parents
         folders = {*_real(parents), *Path(os.path.realpath(file)).parents}
@@ -105,7 +115,18 @@ class _ImportGuard:
             return True
         if folders.intersection(self._project):
             return False
-        return is_vouched_for or bool(folders.intersection(self._generated))
+        # The app may have chosen other caches by now.
+        return is_vouched_for or bool(folders.intersection([*self._generated, *_cache_folders()]))
+
+
+def _source_file(loader: object, path: str) -> Path:
+    # A script's modules are read from the installed copy, but have paths in project-dir.
+    return Path(getattr(loader, "source_file", path))
+
+
+def _cache_folders() -> list[Path]:
+    caches = [os.environ.get(name) for name in _CACHE_VARIABLES]
+    return _real([tempfile.gettempdir(), "~/.cache", *filter(None, caches)])
 
 
 def _real(folders: Iterable[str | Path]) -> list[Path]:
