@@ -35,7 +35,7 @@ _OUTPUTS = (
     ),
     (
         "run.jsonl",
-        re.compile(rb'[0-9a-f]{8} \{.*"training":".*"run":\{'),
+        re.compile(rb'[0-9a-f]{8} \{.*"training":".*"run":\{|\Z'),  # empty until a run begins
         re.compile(r"(|.*/)(run\.jsonl|state/\d+\.json|peer/[0-9a-f]{32}/training\.json)"),
     ),
 )
@@ -62,19 +62,21 @@ def without_outputs(app: App, folder: Path | None = None) -> App:
         if PurePosixPath(name).name == RESULT:
             return _is_compare_result(app.files[name])
         return any(
-            (match := files.fullmatch(name)) and head.match(_head(app, folder, f"{match[1]}{mark}"))
+            (match := files.fullmatch(name))
+            and (content := _head(app, folder, f"{match[1]}{mark}")) is not None
+            and head.match(content)
             for mark, head, files in _OUTPUTS
         )
 
     return App({name: content for name, content in app.files.items() if not is_output(name)})
 
 
-def _head(app: App, folder: Path | None, name: str) -> bytes:
+def _head(app: App, folder: Path | None, name: str) -> bytes | None:
     if folder is None:
-        return app.files.get(name, b"")[:_HEAD_BYTES]
+        return app.files[name][:_HEAD_BYTES] if name in app.files else None
     with suppress(OSError), (folder / name).open("rb") as file:
         return file.read(_HEAD_BYTES)
-    return b""
+    return None
 
 
 def _is_compare_result(content: bytes) -> bool:
