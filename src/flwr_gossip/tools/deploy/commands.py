@@ -213,8 +213,11 @@ def revoke_site(name: str) -> None:
 
 def _same_flower() -> str:
     version = flower_version()
+    text = "The sites need this machine's release of Flower"
+    if "+" in version or not version[0].isdigit():  # PyPI has no such release
+        return f"{text}."
     package = "flwr-nightly" if ".dev" in version else "flwr"
-    return f"The sites need this machine's release of Flower: pip install {package}=={version}"
+    return f"{text}: pip install {package}=={version}"
 
 
 def _make_private(file: Path) -> None:

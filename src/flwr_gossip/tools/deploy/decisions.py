@@ -34,10 +34,7 @@ SCRIPT_KEYS = (
 
 _MAX_NAMED = 20
 _UPDATE = " To approve a new version, update that folder and restart join."
-_EXCLUDE = (
-    " If a file is no part of the app, add it to fab-exclude = [...] under [tool.flwr.app] in "
-    f"{PROJECT}, on each machine that has it."
-)
+_EXCLUDE = " If a file is no part of the app, name it in the app's .gitignore on all machines."
 
 
 @dataclass(frozen=True, slots=True)
