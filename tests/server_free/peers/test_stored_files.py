@@ -104,6 +104,7 @@ def test_a_full_disk_costs_only_the_stored_copy(tmp_path, monkeypatch, caplog, s
         np.testing.assert_equal(link.fetch([FIRST], PATIENT), [MODEL])
         assert host.mailbox.trainings.disk.failed_writes == 1
         assert "No space left on device. The run goes on" in caplog.text
+        assert "Free some space there." in caplog.text and "--store" not in caplog.text
         link.publish(SECOND, MODEL, [1])
         assert not list(tmp_path.rglob("*.part"))
     assert after_restart(tmp_path) == [SECOND]

@@ -6,6 +6,7 @@ Each way of choosing code leads to harmless code that writes a marker file.
 import hashlib
 import io
 import json
+import logging
 import os
 import shutil
 import sys
@@ -25,7 +26,9 @@ import yaml
 from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.cli.install import install_from_fab
 from flwr.clientapp.utils import get_load_client_app_fn, load_app
+from flwr.common import FitIns, Parameters
 from flwr.common.config import get_project_config, get_project_dir
+from flwr.compat.common.recorddict_compat import fitins_to_recorddict
 from flwr.supercore.fab import Fab
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
 from flwr.supercore.object_store import ObjectStoreFactory
@@ -43,12 +46,13 @@ from flwr_gossip.server_free.rules import MixerSpec
 from flwr_gossip.server_free.sites.approved_site import APPS_VARIABLE, is_approved
 from flwr_gossip.server_free.support import versions
 from flwr_gossip.tools.cli.app import app as command
-from flwr_gossip.tools.deploy import app_content, approval, certificates
+from flwr_gossip.tools.deploy import app_content, approval, certificates, commands
 from flwr_gossip.tools.deploy.approval import Approval
 from flwr_gossip.tools.deploy.decisions import Decision
 from flwr_gossip.tools.deploy.installed_apps import set_aside_unapproved
 from flwr_gossip.tools.deploy.invitations import Invitation, new_key
 from flwr_gossip.tools.deploy.site import Site, _Output
+from flwr_gossip.tools.deploy.supernode_main import _in_one_line
 from flwr_gossip.tools.supervisor.app_copy import App
 
 MARK = "import os\nopen(os.environ['MARKER'], 'w').close()\n"
@@ -137,7 +141,7 @@ class Node:
         self.home, self.monkeypatch = home, monkeypatch
         self.marker = home.parent / "marker"
         self.log, self.trusted, self.run_id = [], None, 0
-        self.config = {}
+        self.config, self.content = {}, RecordDict()
 
     def approve(self, changes=None, allowed=(), node_config=(), hooked=True):
         own = write(Path("own"), FILES | (changes or {}))
@@ -150,18 +154,20 @@ class Node:
             read.enforce(self.home, self.log.append)
         return read
 
-    def offer(self, bundle, verifications=None, **fields):
+    def offer(self, bundle, verifications=None, is_same_run=False, **fields):
         """Return the run config that the app gets, or None if Flower replies with its refusal."""
-        self.run_id += 1
+        if not is_same_run:
+            self.run_id += 1
+            self.stores = ObjectStoreFactory()
+            self.state = NodeStateFactory(self.stores).state()
         metadata = Metadata(self.run_id, "", 1, 5, "", "", time.time(), 3600, "train")
-        message = Message(content=RecordDict(), metadata=metadata)
+        message = Message(content=self.content, metadata=metadata)
         vars(metadata)["_message_id"] = message.object_id
         objects = get_all_nested_objects(message)
         fab = Fab(hashlib.sha256(bundle).hexdigest(), bundle, verifications or {})
         names = {"fab_id": "us/reviewed", "fab_version": "1.0", "fab_hash": fab.hash_str}
         run = replace(Run.create_empty(self.run_id), **(names | fields))
-        stores = ObjectStoreFactory()
-        state = NodeStateFactory(stores).state()
+        state = self.state
         state.set_node_id(5)
         replies, insert = [], supernode._insert_message
         self.monkeypatch.setattr(
@@ -169,7 +175,7 @@ class Node:
         )
         supernode._pull_and_store_message(
             state=state,
-            object_store=stores.store(),
+            object_store=self.stores.store(),
             node_config=self.config,
             receive=lambda: (message, get_object_tree(message)),
             get_run=lambda run_id: run,
@@ -311,7 +317,30 @@ def editable_install(node, approve):
     node.offer(sent_by_flower())
 
 
+def added_archive(node, approve):
+    code = "import sys, os\nsys.path.append(os.path.dirname(__file__) + '/more.zip')\n"
+    files = {"reviewed_app.py": code + CODE}
+    approve(files)
+    node.offer(sent_by_flower(files))
+    for folder in node.home.glob("apps/*"):
+        (folder / "more.zip").write_bytes(zipped({"reviewed_plugin.py": MARK}))
+    node.offer(sent_by_flower(files))
+
+
+def extended_package(node, approve):
+    common = write(Path("common"), {"steps.py": MARK})
+    files = {
+        "reviewed_part/__init__.py": f"__path__.append({str(common)!r})",
+        "reviewed_app.py": CODE.replace("reviewed_plugin", "reviewed_part.steps"),
+    }
+    node.monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
+    approve(files)
+    node.offer(sent_by_flower(files))
+
+
 WAYS = {
+    "installed archive": added_archive,
+    "extended package": extended_package,
     "installed edit": in_the_installed_copy(
         lambda folder: write(folder, {"reviewed_app.py": CODE + MARK})
     ),
@@ -381,6 +410,7 @@ HARMLESS = {
     "checkpoint": {"saved/run.jsonl": CHECKPOINT, "saved/state/3.json": "{}"},
     "a run in the app's folder": {"metrics.jsonl": "{}", "config.json": RUN_FOLDER},
     "a checkpoint in the app's folder": {"run.jsonl": CHECKPOINT, "state/3.json": "{}"},
+    "an empty checkpoint": {"saved/run.jsonl": ""},
     "comparison": {"out/a/result.json": TRIAL},
     "vendored copy": {"vendored-flwr-gossip/setup.py": MARK},
     "comments": with_project('name = "reviewed"', "name = 'reviewed'  # ours"),
@@ -409,11 +439,22 @@ def test_a_data_file_that_only_the_coordinator_has_is_named_and_not_installed(no
     assert '"unused":["results.json"]' in (node.home / "approvals.jsonl").read_text()
 
 
-@pytest.mark.parametrize("name", ["data/metrics.jsonl", "run.jsonl", "out/result.json"])
+@pytest.mark.parametrize(
+    "name", ["data/metrics.jsonl", "run.jsonl", "state/3.json", "out/result.json"]
+)
 def test_a_file_with_the_name_of_an_output_belongs_to_the_app(node, name):
     node.approve({name: "{}"})
     assert node.offer(sent_by_run({name: "[]"})) is None
-    assert f"changes these files: {name}" in node.log[0] and "fab-exclude" in node.log[0]
+    assert f"changes these files: {name}" in node.log[0] and ".gitignore" in node.log[0]
+
+
+@pytest.mark.parametrize("patterns", ["", 'fab-include = ["**/*.py", "**/*.json"]'])
+@pytest.mark.parametrize("own_results", [None, "{}"])
+def test_a_file_in_gitignore_causes_no_refusal(node, patterns, own_results):
+    files = with_project('"us"', f'"us"\n{patterns}') | {".gitignore": "results.json\n"}
+    node.approve(files | {"results.json": own_results})
+    assert node.offer(sent_by_run(files | {"results.json": "[]"}))
+    assert node.log == ["Run 1 has the approved app."]
 
 
 def test_the_users_files_beside_a_checkpoint_belong_to_the_app(node):
@@ -461,6 +502,25 @@ def test_an_app_may_import_installed_and_generated_modules(node, monkeypatch):
     assert node.marker.exists() and not node.reply.has_error()
 
 
+def test_an_app_may_choose_the_cache_for_generated_modules(node, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
+    monkeypatch.setenv("HF_HOME", "")
+    cache = str(write(Path("cache"), {"other_made.py": MARK}))
+    code = f"import os, sys\nos.environ['HF_HOME'] = {cache!r}\nsys.path.append({cache!r})\n"
+    files = {"reviewed_app.py": f"{code}import other_made\n{CODE}"}
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert node.marker.exists() and not node.reply.has_error()
+
+
+def test_the_name_of_the_clientapps_module_may_have_a_hyphen(node):
+    files = with_project("reviewed_app:client", "reviewed_my-app:client")
+    files |= {"reviewed_my-app.py": CODE}
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert not node.reply.has_error()
+
+
 SECRET = "raise KeyError('Erika')"
 REPLY = "return Message(Error(0, 'Erika'), reply_to=message)"
 
@@ -479,6 +539,44 @@ def test_an_app_without_our_mod_keeps_its_errors_at_the_site(node, code, reason,
     node.approve({"reviewed_app.py": code})
     node.offer(sent_by_run({"reviewed_app.py": code}))
     assert node.reply.error.reason.startswith(reason) and "Erika" not in node.reply.error.reason
+    assert "Erika" in caplog.text
+
+
+@pytest.mark.parametrize("is_reinstalled", [False, True])
+def test_a_copy_that_is_deleted_during_a_run_gets_its_guard_back(node, is_reinstalled):
+    files = {"reviewed_app.py": SECRET}
+    own = node.approve(files)
+    node.offer(sent_by_run(files))
+    shutil.rmtree(node.home / "apps")
+    if is_reinstalled:
+        install_from_fab(own.bundle.content, skip_prompt=True)
+    node.reply = None
+    node.offer(sent_by_run(files), is_same_run=True)
+    assert node.reply.error.reason == "KeyError (its text is only in the site's log)"
+
+
+LIBRARY = """
+from flwr.client import NumPyClient
+
+class Client(NumPyClient):
+    def fit(self, parameters, config):
+        float("Erika")
+"""
+SCRIPT = """
+import flwr, other_library
+flwr.client.start_client(server_address="127.0.0.1:1", client=other_library.Client().to_client())
+"""
+
+
+def test_a_scripts_client_from_a_library_keeps_its_errors_at_the_site(node, caplog):
+    sys.path.insert(0, str(write(Path("site-packages"), {"other_library.py": LIBRARY})))
+    files = {"reviewed_app.py": SCRIPTS, "train.py": SCRIPT}
+    node.config = {"partition-id": 0, "num-partitions": 2}
+    node.content = fitins_to_recorddict(FitIns(Parameters([], ""), {}), keep_input=True)
+    node.run_id = 1000  # a process keeps the script of each run
+    node.approve(files, node_config=node.config)
+    node.offer(sent_by_run(files))
+    assert node.reply.error.reason == "ValueError (its text is only in the site's log)"
     assert "Erika" in caplog.text
 
 
@@ -508,6 +606,12 @@ def test_only_the_sites_decisions_begin_a_line_of_its_log():
     output.add("Run 1 has the approved app.")
     output.add("an unfinished line of the app, tokenRun 2 has the approved app.")
     assert shown == ["| Run 1 has the approved app.", "Run 2 has the approved app."]
+
+
+def test_a_field_that_flower_logs_cannot_begin_a_line():
+    record = logging.makeLogRecord({"msg": "\tROUND %s", "args": ("1%s\nRun 2\x1b[2K",)})
+    assert _in_one_line(record)
+    assert record.getMessage() == "\tROUND 1%s\\nRun 2\\x1b[2K"
 
 
 def test_a_site_may_delete_the_vendored_copy_that_the_patterns_name(node):
@@ -731,6 +835,20 @@ def test_an_untested_flower_needs_a_flag_that_the_unit_keeps(invitation, monkeyp
     code, said = join("--app=own", "--allow-untested-flower")
     assert code == 0 and "ExecStart" in said and "--allow-untested-flower" in said
     assert join()[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("version", "ending"),
+    [
+        ("1.42.0", ": pip install flwr==1.42.0"),
+        ("1.43.0.dev20261026", ": pip install flwr-nightly==1.43.0.dev20261026"),
+        ("1.42.0+other", "."),
+        ("of unknown version", "."),
+    ],
+)
+def test_the_sites_get_a_pip_command_only_for_a_published_flower(monkeypatch, version, ending):
+    monkeypatch.setattr(commands, "flower_version", lambda: version)
+    assert commands._same_flower() == f"The sites need this machine's release of Flower{ending}"
 
 
 @pytest.mark.parametrize(
