@@ -51,8 +51,9 @@ _INTERVAL = re.compile(
     "(t|time|contact)?(end|stop|finish|until|duration)(time|timestamp)?"
     "(ms|s|sec|seconds|min|minutes|h|hours)?"
 )
-_COMMENT = re.compile(r"\s#.*|^%.*")  # "phone#1" is a name
-_NO_IDS = ("", "nan", "na", "n/a", "null", "none", "inf", "-inf")
+_COMMENT = re.compile(r"(\s#|#\s|^%).*")  # "phone#1" is a name
+_NUMBER_AND_MORE = re.compile(r"[\d.]+[\s#]")
+_NO_ID = re.compile("|NA|(?i:nan|n/a|null|none|-?inf)")
 _MAX_TIME_S = 1e11  # Unix times in milliseconds are larger
 _ONE_MOMENT = "a row is a contact at one moment. Write a row for each window of a contact"
 _ADVICE = f"add the header {','.join(_COLUMNS)}, in the order of your columns"
@@ -106,8 +107,11 @@ def read_file(path: str) -> Trace:
     # Trying all headers on each line would take seconds, so try only headers whose words occur.
     letters = column_key(text[:MAX_HEADER_LENGTH])
     possible = [names for names in _HEADERS if all(name in letters for name in names)]
-    text = _with_header_uncommented(text, possible)
-    table = Table(path, text, _COLUMNS, possible or [_COLUMNS], split_bare=_split_bare)
+    headers = possible or [_COLUMNS]
+    table = Table(path, text, _COLUMNS, headers, split_bare=_split_bare)
+    if not table.header:
+        text = _with_header_uncommented(text, headers)
+        table = Table(path, text, _COLUMNS, headers, split_bare=_split_bare)
     for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
         raise PlanError(f"{path} has the column {sanitize(name)!r}, but {_ONE_MOMENT}, without it.")
     id_cache: dict[str, DeviceId] = {}
@@ -120,9 +124,9 @@ def read_file(path: str) -> Trace:
 
 def _with_header_uncommented(text: str, headers: Sequence[tuple[str, ...]]) -> str:
     """Turn a comment such as numpy's "# i j t" into the header, unless the time is first anyway."""
-    for comment in re.finditer(r"(?<![^\r\n])#([^\r\n]*)", text[:MAX_HEADER_LENGTH]):
+    for comment in re.finditer(r"(?<![^\r\n]) *#([^\r\n]*)", text[:MAX_HEADER_LENGTH]):
         keys = [column_key(name) for name in re.split(r"[\s,;|]+", comment[1].strip())]
-        if keys[0] not in _TIMES and sorted(keys) in map(sorted, headers):
+        if keys[0] not in _TIMES and sorted(keys[:3]) in map(sorted, headers):
             return text[: comment.start()] + text[comment.start(1) :]
     return text
 
@@ -130,36 +134,40 @@ def _with_header_uncommented(text: str, headers: Sequence[tuple[str, ...]]) -> s
 def _split_bare(line: str) -> list[str]:
     """Split a row that has no header. Between tabs, a cell may have spaces or be empty."""
     line = _COMMENT.sub("", line.strip())
-    return (
-        split_cells(line, "\t")
-        if re.match(r"[^\s,;|]+\t(?![,;|])", line)
-        else bare_cells(line, _COMMENT)
-    )
+    has_tabs = re.match(r"[^\s,;|]+\t(?![,;|]).*\t", line)
+    return split_cells(line, "\t") if has_tabs else bare_cells(line, _COMMENT)
 
 
 def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
     """Return a row's time and two ids; ``id_cache`` maps texts to parsed ids."""
     cells = row.cells
-    if not row.table.header and (
-        len(cells) < 3 or not is_number(cells[0]) or any(map(is_number, cells[3:]))
+    if (
+        not row.table.header
+        and (
+            len(cells) < 3
+            or not is_number(cells[0])
+            or any(map(_NUMBER_AND_MORE.match, cells[1:3]))  # "2 MED" may be an id and a label
+            or any(map(is_number, cells[3:]))
+        )
     ):
         cause = f"{' '.join(cells)[:60]!r} is not a time in seconds and two ids"
         raise row.table.error(row.line, f"{cause}; correct it, or {_ADVICE}")
-    if "down" in map(str.lower, cells):
+    ids = [row.text(column) for column in _COLUMNS[1:]]
+    if any(cell.lower() == "down" and cell not in ids for cell in cells):
         raise row.table.error(row.line, f"a link goes down here, but {_ONE_MOMENT}")
     time = row.number("time")
     if not 0 <= time < inf:
         raise row.error("time", "0 or more seconds")
-    for column in _COLUMNS[1:]:
-        if row.text(column) not in id_cache:
-            id_cache[row.text(column)] = _device_id(row, column)
-    return time, id_cache[row.text("id1")], id_cache[row.text("id2")]
+    for column, text in zip(_COLUMNS[1:], ids, strict=True):
+        if text not in id_cache:
+            id_cache[text] = _device_id(row, column)
+    return time, id_cache[ids[0]], id_cache[ids[1]]
 
 
 def _device_id(row: Row, column: str) -> DeviceId:
     """Return an id, in which "7" and "7.0" are the same number."""
     text = row.text(column)
-    if text.lower() in _NO_IDS or ERROR_CELL.fullmatch(text):
+    if _NO_ID.fullmatch(text) or ERROR_CELL.fullmatch(text):
         raise row.error(column, "the name or the number of a device")
     if text.removeprefix("-").isdecimal():  # a float would merge long ids
         return int(text)

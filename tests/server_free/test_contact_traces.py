@@ -38,6 +38,10 @@ def links(topology):
         b"j t i\n99 20 1336\n99 59 1400\n1336 180 1400\n",
         b"20\tAnn Lee\tAnn Ray\n59\tAnn Lee\tBo\n180\tAnn Ray\tBo # late\n",
         b"20 ap phone#1\n59 ap phone#2\n180 phone#1 phone#2\n",
+        b"20\t99 1336# first\n59\t99 1400\n180\t1336 1400\n",
+        b"# source, target, time\nt,i,j\n20,99,1336\n59,99,1400\n180,1336,1400\n",
+        b" # id1,id2,time (s),room\n99,1336,20,a\n99,1400,59,b\n1336,1400,180,a\n",
+        b"t,i,j,room\n20,Ann,Down,a\n59,Ann,Na,b\n180,Down,Na,a\n",
     ],
     ids=[
         "published",
@@ -50,6 +54,10 @@ def links(topology):
         "header with spaces",
         "names with spaces",
         "names with signs",
+        "a tab, a space and a comment",
+        "header below a comment",
+        "header with a unit in a comment",
+        "names like keywords",
     ],
 )
 def test_a_file_gives_the_links_of_each_window(content, tmp_path):
@@ -78,6 +86,9 @@ def test_a_file_gives_the_links_of_each_window(content, tmp_path):
         ("1385982020000 1 2\n", "times in seconds, got 1385982020000"),
         ("20\t1\t2\tMED\n40\t\t2\tMED\n", "line 2, column id1"),
         ("t,i,j\n20,1,2\n40,NA,2\n", "line 3, column id1"),
+        ("20\t1\t2 MED\n", "line 1: '20 1 2 MED' is not a time"),
+        ("20 1 2#first\n", "line 1: '20 1 2#first' is not a time"),
+        ("# i j t room\n5 7 6 a\n", "line 1: 'i j t room' is not a time"),
         ("t,i,j\n20,1,-inf\n", "line 2, column id2"),
         ("t,i,j,Duration (ms)\n20,1,2,900\n", "column 'Duration"),
         ("t,i,j,state,room\n20,1,2,down,a\n", "line 2: a link goes down"),
