@@ -33,6 +33,7 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.run_forecast import WORTHWHILE
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.support.logs import format_count, time_text
+from flwr_gossip.server_free.topologies.base import has_users_rows
 
 from . import ChosenOptions, OptionScope, refuse
 
@@ -58,6 +59,8 @@ def switched_plan(plan: Plan, options: ChosenOptions, *scopes: OptionScope) -> P
         return replace(plan, algorithm=Momentum(beta) if beta else DSGD())
     # Further rounds would not fit into a privacy budget.
     if not isinstance(plan.schedule, AllActive) or plan.has_idle_nodes or "max_epsilon" in options:
+        return None
+    if not plan.topology.period and has_users_rows(plan.topology):  # it may end with the run
         return None
     try:
         refuse({**options, "overlap": True, "topology": plan.topology}, *scopes)

@@ -21,14 +21,18 @@ from flwr_gossip.server_free.schedules import VACANT, Chosen, Listed
 from flwr_gossip.server_free.support.logs import format_count, log
 from flwr_gossip.server_free.support.validation import check_size
 from flwr_gossip.server_free.topologies import Topology
-from flwr_gossip.server_free.topologies.base import MAX_WEIGHTS, Weights, has_original_rows
+from flwr_gossip.server_free.topologies.base import (
+    MAX_WEIGHTS,
+    Weights,
+    has_original_rows,
+    has_users_rows,
+)
 from flwr_gossip.server_free.topologies.explicit import from_rows
 from flwr_gossip.server_free.topologies.live import num_parts_in_run
 
 from . import Plan
 from .contact_runs import check_contacts
 
-_PACKAGE = __name__.partition(".")[0] + "."
 _MAX_ROWS = MAX_WEIGHTS // 100
 """The maximum number of rows to tabulate: nodes times phases."""
 _MAX_ROUNDS = 1000
@@ -57,7 +61,7 @@ def as_data(plan: Plan, chooses_nodes: bool) -> Plan:
                 "round, as with np.random.default_rng(round), or use configure_round."
             )
     topology = plan.topology
-    if has_original_rows(topology) or (topology.payload and not _has_users_rows(topology)):
+    if has_original_rows(topology) or (topology.payload and not has_users_rows(topology)):
         return plan
     phases = topology.period or max(1, plan.num_rounds)
     label = f"{topology.spec}: nodes times phases"
@@ -75,11 +79,6 @@ def warn_of_dropped(plan: Plan, algorithm: Algorithm, robust: int) -> None:
         log(WARNING, text, f"the strategy's algorithm or momentum, {algorithm!r}")
     if robust and not plan.robust:
         log(WARNING, text, f"robust={robust}")
-
-
-def _has_users_rows(topology: Topology) -> bool:
-    """Return whether the rows of W come from a function outside this package."""
-    return not getattr(topology.row_of, "__module__", "").startswith(_PACKAGE)
 
 
 def _tabulate(topology: Topology, num_phases: int) -> Topology:
@@ -101,7 +100,7 @@ def check_graph(plan: Plan, options: ChosenOptions) -> None:
     Raises ``PlanError`` if the graph does not work with the run's ``options`` or algorithm.
     """
     topology, is_push_sum = plan.topology, isinstance(plan.algorithm, PushSum)
-    if _has_users_rows(topology) and not is_push_sum:  # the vectorized simulation does not tabulate
+    if has_users_rows(topology) and not is_push_sum:  # the vectorized simulation does not tabulate
         phases = min(topology.period or plan.num_rounds, _MAX_ROWS // topology.num_nodes)
         topology = _tabulate(topology, max(1, phases))
     if not topology.payload:

@@ -223,6 +223,12 @@ def has_original_rows(topology: Topology) -> bool:
     return origin == (topology.spec, topology.num_nodes, topology.payload)
 
 
+def has_users_rows(topology: Topology) -> bool:
+    """Return whether the rows of W come from a function outside this package."""
+    package = __name__.partition(".")[0]
+    return not getattr(topology.row_of, "__module__", "").startswith(f"{package}.")
+
+
 def built_in(make: Callable[_Arguments, Topology]) -> Callable[_Arguments, Topology]:
     """Decorate a function whose topologies can be rebuilt from their spec or payload."""
     return wraps(make)(lambda *arguments, **options: register_rows(make(*arguments, **options)))

@@ -18,7 +18,7 @@ from math import lcm
 
 from flwr_gossip.server_free.errors import PlanError
 
-from .base import Topology, Weights
+from .base import Topology, Weights, has_users_rows
 from .explicit import balanced, connected_parts
 from .specs import LAZY, from_spec
 
@@ -46,12 +46,13 @@ def rebuilt(topology: Topology, num_nodes: int) -> Topology | None:
     A static random graph stays, since another draw would have almost none of its links.
     """
     is_drawn_once = topology.spec.removeprefix(f"{LAZY}:").startswith(_DRAWN_ONCE)
-    return None if is_drawn_once else resized(topology, num_nodes)
+    return None if is_drawn_once or is_given_sequence(topology) else resized(topology, num_nodes)
 
 
 def is_given_sequence(topology: Topology) -> bool:
     """Return whether the user has supplied a graph for each round, and no other links exist."""
-    return bool(topology.payload and (topology.period != 1 or topology._gossip_window_s))
+    is_given = topology.payload or has_users_rows(topology)
+    return bool(is_given and (topology.period != 1 or topology._gossip_window_s))
 
 
 def num_parts(topology: Topology, live: Sequence[int]) -> int:

@@ -307,7 +307,8 @@ def test_a_device_that_left_a_given_sequence_evaluates_no_strangers_model():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("period", [9, None])
-def test_the_vectorized_simulation_keeps_the_links_of_a_function_too(period):
+@pytest.mark.parametrize("spec", ["mine", "ring"])
+def test_the_vectorized_simulation_keeps_the_links_of_a_function_too(spec, period):
     import torch
 
     from flwr_gossip.server_free.simulation import simulate
@@ -336,7 +337,7 @@ def test_the_vectorized_simulation_keeps_the_links_of_a_function_too(period):
             replan_every=1,
         ).models.numpy()[:, :3]
 
-    of_function = models(topologies.Topology("mine", 3, period, row, None, 1, True))
+    of_function = models(topologies.Topology(spec, 3, period, row, None, 1, True))
     np.testing.assert_allclose(of_function, models(topologies.from_matrix(weights)))
     np.testing.assert_allclose(of_function[0], [3.5, 2.5, 0])
     assert not of_function[2, :2].any()

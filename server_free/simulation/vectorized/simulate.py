@@ -32,7 +32,6 @@ from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import OptionScope, overlap_advice, refuse
 from flwr_gossip.server_free.plans import Plan, auto_period
-from flwr_gossip.server_free.plans.custom import as_data
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.verdict import Verdict, few_trainers
 from flwr_gossip.server_free.simulation.network.distributions import Floats
@@ -265,9 +264,6 @@ def simulate(
         if max_seconds is not None:
             num_rounds = _rounds_within(max_seconds, plan, partial(new_timeline, network))
             plan = replace(plan, num_rounds=num_rounds)
-        if replan_every and network.availability and plan.topology.period != 1:
-            # Only a stored sequence of graphs keeps its rounds and links when nodes are absent.
-            plan = as_data(plan, chooses_nodes=True)
         timeline = new_timeline(network, plan)
         timeline.states = DeviceStates(plan.num_nodes, network.online) if folder else None
     elif network is not None:
