@@ -3,6 +3,7 @@
 Each way of choosing code leads to harmless code that writes a marker file.
 """
 
+import errno
 import hashlib
 import io
 import json
@@ -502,15 +503,27 @@ def test_an_app_may_import_installed_and_generated_modules(node, monkeypatch):
     assert node.marker.exists() and not node.reply.has_error()
 
 
-def test_an_app_may_choose_the_cache_for_generated_modules(node, monkeypatch):
+@pytest.mark.parametrize(("below", "is_open"), [("modules", True), ("common", False)])
+def test_an_app_may_choose_the_cache_for_generated_modules(node, monkeypatch, below, is_open):
     monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
     monkeypatch.setenv("HF_HOME", "")
-    cache = str(write(Path("cache"), {"other_made.py": MARK}))
-    code = f"import os, sys\nos.environ['HF_HOME'] = {cache!r}\nsys.path.append({cache!r})\n"
+    cache = str(write(Path("cache"), {f"{below}/other_made.py": MARK}))
+    code = f"import os, sys\nos.environ['HF_HOME'] = {cache!r}\n"
+    code += f"sys.path.append(os.path.join({cache!r}, {below!r}))\n"
     files = {"reviewed_app.py": f"{code}import other_made\n{CODE}"}
     node.approve(files)
     node.offer(sent_by_run(files))
-    assert node.marker.exists() and not node.reply.has_error()
+    assert (node.marker.exists(), node.reply.has_error()) == (is_open, not is_open)
+
+
+def test_an_intact_copy_is_not_written_again(node, monkeypatch):
+    def write_to_full_disk(path, parts):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    node.approve()
+    node.offer(sent_by_run({}))
+    monkeypatch.setattr("flwr_gossip.tools.deploy.restoring.write_atomic", write_to_full_disk)
+    assert node.offer(sent_by_run({})) and not node.reply.has_error()
 
 
 def test_the_name_of_the_clientapps_module_may_have_a_hyphen(node):

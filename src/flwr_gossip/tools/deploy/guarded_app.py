@@ -25,8 +25,8 @@ from flwr_gossip.clients.user.withheld_errors import error_reply, screened
 from flwr_gossip.server_free.support.logs import log
 
 _PACKAGES = {"site-packages", "dist-packages"}
-_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_MODULES_CACHE", "TORCH_HOME")
-"""Libraries generate modules in these folders, and in the temporary one."""
+_MODULE_CACHES = {"HF_HOME": "modules", "HF_MODULES_CACHE": "", "TORCH_HOME": "hub"}
+"""Variables that an app may set, and their subfolders in which libraries generate modules."""
 
 _OURS = __name__.partition(".")[0]
 
@@ -68,7 +68,8 @@ class _ImportGuard:
         self._installed = os.path.realpath(installed)
         self._closed = _real([installed, *closed])  # a link may lead out of the installed copy
         self._project = _real([project] if project else [])
-        self._generated = _cache_folders()
+        cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+        self._generated = _real([tempfile.gettempdir(), "~/.cache", cache])
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         """Return the result of the later finders; raise ``ImportError`` if it is refused."""
@@ -115,8 +116,7 @@ class _ImportGuard:
             return True
         if folders.intersection(self._project):
             return False
-        # The app may have chosen other caches by now.
-        return is_vouched_for or bool(folders.intersection([*self._generated, *_cache_folders()]))
+        return is_vouched_for or bool(folders.intersection([*self._generated, *_module_caches()]))
 
 
 def _source_file(loader: object, path: str) -> Path:
@@ -124,9 +124,9 @@ def _source_file(loader: object, path: str) -> Path:
     return Path(getattr(loader, "source_file", path))
 
 
-def _cache_folders() -> list[Path]:
-    caches = [os.environ.get(name) for name in _CACHE_VARIABLES]
-    return _real([tempfile.gettempdir(), "~/.cache", *filter(None, caches)])
+def _module_caches() -> list[Path]:
+    chosen = ((os.environ.get(name), below) for name, below in _MODULE_CACHES.items())
+    return _real(Path(folder, below) for folder, below in chosen if folder)
 
 
 def _real(folders: Iterable[str | Path]) -> list[Path]:

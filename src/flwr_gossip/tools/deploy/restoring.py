@@ -31,8 +31,9 @@ def restore(folder: Path, files: Mapping[str, bytes], echo: Callable[[str], None
             name = path.relative_to(folder).as_posix()
             if path.name == "__pycache__" and not path.is_symlink() and path.is_dir():
                 shutil.rmtree(path)  # Python would trust bytecode with the right size and time
-            elif name in (PROJECT, WRAPPER_FILE):  # Flower's version, or an earlier one of ours
-                path.unlink()
+            elif name in (PROJECT, WRAPPER_FILE):  # replaced in one step, so never missing
+                if _is_foreign(path, files[name], is_parent=False):
+                    write_atomic(path, [files[name]])
             elif _is_foreign(path, files.get(name), name in parents):
                 (backup / name).parent.mkdir(parents=True, exist_ok=True)
                 path.rename(backup / name)
