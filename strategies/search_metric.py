@@ -23,15 +23,16 @@ _SPREAD = re.compile(
     "std.*|sd|sigma|var|varia(nce|tion|bility)|deviation|iqr|range|spread|gap|disparity|dispersion|gini",
     re.I,
 )
-_SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|pm|err.*|diff.*", re.I)
+_SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|pm|err|diff.*", re.I)
 """These mark a spread except as the first word, where "dev" and "cv" name the evaluation data."""
 
 _NEUTRAL = re.compile(
-    "val|valid.*|test|eval.*|dev|cv|mean|avg|average|overall|total|global|central.*|server"
-    "|balanced|macro|micro|weighted",
-    re.I,
+    "val|valid.*|test|eval.*|dev|cv|mean|avg|average|overall|total|global|central.*|server", re.I
 )
 """Words that do not narrow an accuracy down, so that it still counts as the overall accuracy."""
+
+_VARIANT = re.compile("balanced|macro|micro|weighted|sparse|categorical|binary", re.I)
+"""Words for the way in which an overall accuracy is computed."""
 
 
 def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
@@ -63,7 +64,8 @@ def best_accuracies(names: Collection[str]) -> list[str]:
 
 def is_overall(accuracy: str) -> bool:
     """Return whether no word of this name narrows the accuracy down, as "0" does in "acc_0"."""
-    return all(map(_NEUTRAL.fullmatch, _other_words(accuracy)))
+    words = _other_words(accuracy)
+    return all(_NEUTRAL.fullmatch(word) or _VARIANT.fullmatch(word) for word in words)
 
 
 def without_spreads(names: Collection[str]) -> list[str]:
@@ -77,7 +79,9 @@ def _is_spread(words: list[str]) -> bool:
 
 def _rank(name: str) -> tuple[bool, ...]:
     """Return a sort key that prefers "accuracy" to "val_acc", "acc_0" and "train_acc" in turn."""
-    return "train" in name.lower(), not is_overall(name), bool(_other_words(name))
+    words = _other_words(name)
+    is_variant = any(map(_VARIANT.fullmatch, words))
+    return "train" in name.lower(), not is_overall(name), is_variant, bool(words)
 
 
 def _other_words(accuracy: str) -> list[str]:

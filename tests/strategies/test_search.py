@@ -363,6 +363,8 @@ def test_a_search_warns_if_its_metric_is_the_same_for_all_candidates(caplog) -> 
         ("acc_mean worst_acc class0_acc", ["acc_mean"]),
         ("acc_0 acc_1", ["acc_0", "acc_1"]),
         ("acc_0 balanced_accuracy", ["balanced_accuracy"]),
+        ("macro_acc val_accuracy", ["val_accuracy"]),
+        ("acc_0 sparse_categorical_accuracy acc_error", ["sparse_categorical_accuracy"]),
         ("acc_std accuracy_variance acc_gap acc_sigma acc_variability acc_pm acc_err", []),
     ],
 )

@@ -29,7 +29,8 @@ These rules hold in both APIs, and the old API's ``History`` has ``simulated_sec
   the next reply, and a ``sleep`` between two polls passes on the clock. At ``max_seconds``,
   ``OutOfTime`` unwinds the loop, up to the grid's ``with`` block or out of the ServerApp. A
   ``start`` of your own returns its ``Result`` as it is then. A deadline on the real clock never
-  comes, so the run warns if such a loop outlasts the ``timeout`` of its ``start``.
+  comes, so the run warns if such a loop outlasts the ``timeout`` of its ``start``, or at once if
+  that is missing or Flower's default.
 
 A ``Server`` of the old API that calls its clients in its own threads, without Flower's
 ``fit_clients``, also gets replies that come too late; a warning says so. The times do not depend on
