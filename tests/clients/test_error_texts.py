@@ -158,7 +158,7 @@ def library_mixer(request, tmp_path, monkeypatch):
     folder = tmp_path / "site-packages"
     folder.mkdir()
     (folder / "failing_library.py").write_text(LIBRARIES[request.param])
-    monkeypatch.syspath_prepend(folder)
+    monkeypatch.setattr(sys, "path", [str(folder), *sys.path])
     yield MixerSpec("failing_library:Mine")
     sys.modules.pop("failing_library", None)
 

@@ -319,7 +319,7 @@ def editable_install(node, approve):
 
 
 def added_archive(node, approve):
-    code = "import sys, os\nsys.path.append(os.path.dirname(__file__) + '/more.zip')\n"
+    code = "import site, os\nsite.addsitedir(os.path.dirname(__file__) + '/more.zip')\n"
     files = {"reviewed_app.py": code + CODE}
     approve(files)
     node.offer(sent_by_flower(files))
@@ -508,8 +508,8 @@ def test_an_app_may_choose_the_cache_for_generated_modules(node, monkeypatch, be
     monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
     monkeypatch.setenv("HF_HOME", "")
     cache = str(write(Path("cache"), {f"{below}/other_made.py": MARK}))
-    code = f"import os, sys\nos.environ['HF_HOME'] = {cache!r}\n"
-    code += f"sys.path.append(os.path.join({cache!r}, {below!r}))\n"
+    code = f"import os, site\nos.environ['HF_HOME'] = {cache!r}\n"
+    code += f"site.addsitedir(os.path.join({cache!r}, {below!r}))\n"
     files = {"reviewed_app.py": f"{code}import other_made\n{CODE}"}
     node.approve(files)
     node.offer(sent_by_run(files))
@@ -582,7 +582,7 @@ flwr.client.start_client(server_address="127.0.0.1:1", client=other_library.Clie
 
 
 def test_a_scripts_client_from_a_library_keeps_its_errors_at_the_site(node, caplog):
-    sys.path.insert(0, str(write(Path("site-packages"), {"other_library.py": LIBRARY})))
+    addsitedir(str(write(Path("site-packages"), {"other_library.py": LIBRARY})))
     files = {"reviewed_app.py": SCRIPTS, "train.py": SCRIPT}
     node.config = {"partition-id": 0, "num-partitions": 2}
     node.content = fitins_to_recorddict(FitIns(Parameters([], ""), {}), keep_input=True)
