@@ -45,6 +45,10 @@ from .refusals import Refusals
 from .rounds import Reply, Rounds, Sampling, Sent
 
 _ABANDONED = "the Server has ended with an error of its own; see the ServerApp's log."
+_OWN_MINIMUM = (
+    "%s itself waits for %d nodes, but the run has only %d. To go on with these, stop the run and "
+    "also lower the strategy's own minimums, such as min_available_nodes."
+)
 _SELECTION = (
     "%s selects %d of %d nodes in round %d. That selection still applies under Gossip, so the "
     "other nodes do not train. To train all of them, remove it from the strategy."
@@ -312,6 +316,9 @@ class FlowerLoopRun:
         self._offered = run.runtime.time.offered(
             offered + absent[: max(0, min_nodes - len(offered))]
         )
+        if len(offered) + len(absent) < min_nodes and not info.selects:
+            details = info.name, min_nodes, len(offered) + len(absent)
+            warn_once(self.arguments.warned, "own minimum", _OWN_MINIMUM, *details)
         return list(self._offered)
 
     def drawn(

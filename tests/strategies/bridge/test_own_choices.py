@@ -82,3 +82,14 @@ def test_a_polling_loop_that_outlasts_its_timeout_gets_one_warning(wrap, timeout
 def test_so_does_a_loop_whose_timeout_is_unknown(wrap, kind, caplog):
     strategy = wrap(kind(fraction_evaluate=0.0))
     assert len(polling_warnings(strategy, caplog)) == 1
+
+
+def test_a_strategy_that_waits_for_more_nodes_than_the_run_has_gets_a_warning(monkeypatch, caplog):
+    def give_up(seconds):
+        raise TimeoutError
+
+    monkeypatch.setattr("flwr.serverapp.strategy.strategy_utils.sleep", give_up)
+    strategy = serverless(FedAvg(min_available_nodes=4), min_available_nodes=3)
+    with pytest.raises(TimeoutError):
+        play(strategy, shifting_app(), 3, 2, ArrayRecord([np.zeros(2)]))
+    assert caplog.text.count("FedAvg itself waits for 4 nodes, but the run has only 3.") == 1
