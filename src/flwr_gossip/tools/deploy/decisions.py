@@ -35,8 +35,8 @@ SCRIPT_KEYS = (
 _MAX_NAMED = 20
 _UPDATE = " To approve a new version, update that folder and restart join."
 _EXCLUDE = (
-    " If a file is no part of the app, name it in the app's .gitignore on all machines, and move "
-    "any patterns of fab-exclude there too."
+    " If a file is no part of the app, name it in the app's .gitignore on all machines. If the "
+    "app has fab-exclude, move its patterns there too."
 )
 
 
