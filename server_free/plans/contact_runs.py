@@ -48,7 +48,10 @@ def check_contacts(plan: Plan) -> None:
         ids_text(topology._names),
     )
     if unnamed := [node for node, name in enumerate(topology._names) if not name]:
-        log(WARNING, "The trace has no device for %s, so they meet nobody.", node_list(unnamed))
+        log(WARNING, "The trace has no device, and so no contacts, for %s.", node_list(unnamed))
+    if (first_round := min(contacts.links, default=0) + 1) > plan.num_rounds > 0:
+        text = "The run ends before the first contact, in round %d. Let the trace begin at time 0."
+        log(WARNING, text, first_round)
     if plan.num_rounds > contacts.num_windows:
         text = "The run has %d rounds, but the contacts span only %s. They repeat from round %d on."
         log(WARNING, text, plan.num_rounds, windows, contacts.num_windows + 1)
@@ -70,7 +73,7 @@ def warn_if_behind(warned: set[str], plan: Plan, round: int, start_s: float) -> 
     if window_s and start_s >= round * window_s:
         text = (
             "Round %d begins after %s, when its window of contacts is over. While the run is "
-            "behind, its contacts and its outages are of different times. Choose a longer window, "
-            "or keep a device online."
+            "behind, its contacts and its outages are of different times. Choose a longer window "
+            "or, if all devices were offline, keep one online."
         )
         warn_once(warned, "behind", text, round, time_text(start_s))

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans.contact_runs import check_contacts
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.topologies import contact_rows, from_contacts, from_spec
 from flwr_gossip.tools.cli.app import app
@@ -198,3 +199,17 @@ def test_the_command_describes_a_trace(tmp_path):
     ]
     described = CliRunner().invoke(app, ["topology", spec, "--json"]).stdout
     assert json.loads(described)["contacts_per_window"] == [2, 0, 0]
+
+
+@pytest.mark.parametrize(("rows", "is_split"), [("0 0 1\n9 2 3\n", True), ("0 4 4\n", False)])
+def test_the_command_counts_the_groups_of_a_split_trace(rows, is_split, tmp_path):
+    (tmp_path / "trace").write_text(f"t i j\n{rows}0 5 5\n")
+    described = CliRunner().invoke(app, ["topology", f"contacts:{tmp_path / 'trace'},window=5"])
+    assert described.exit_code == 0
+    assert ("groups that never reach each other: 2\n" in described.stdout) == is_split
+
+
+@pytest.mark.parametrize("num_rounds", [480, 481])
+def test_a_run_that_ends_before_the_first_contact_gets_a_warning(num_rounds, caplog):
+    check_contacts(Plan(from_contacts([(28800, 0, 1)], 60), AllActive(2), num_rounds))
+    assert ("before the first contact, in round 481." in caplog.text) == (num_rounds == 480)

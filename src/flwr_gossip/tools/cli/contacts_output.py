@@ -14,6 +14,7 @@ from flwr_gossip.server_free.plans.contact_runs import ids_text
 from flwr_gossip.server_free.support.logs import format_list, sanitize, time_text
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.server_free.topologies.contacts import contacts_of
+from flwr_gossip.server_free.topologies.explicit import connected_parts
 
 
 def contact_facts(topology: Topology) -> dict[str, Any]:
@@ -23,6 +24,7 @@ def contact_facts(topology: Topology) -> dict[str, Any]:
     for window in contacts.links:
         counts[window] = len(contacts.pairs(window))
         has_met[contacts.pairs(window)] = True
+    pairs = np.concatenate([contacts.pairs(window) for window in (0, *contacts.links)])
     return {
         "spec": topology.spec,
         "num_nodes": topology.num_nodes,
@@ -33,6 +35,9 @@ def contact_facts(topology: Topology) -> dict[str, Any]:
         "start_s": contacts.start_s,
         "contacts_per_window": counts,
         "never_meet": np.flatnonzero(~has_met).tolist(),
+        "num_parts": len(
+            set(connected_parts(topology.num_nodes, pairs[:, 0], pairs[:, 1], "weak"))
+        ),
     }
 
 
@@ -47,3 +52,5 @@ def print_contacts(facts: dict[str, Any]) -> None:
     )
     print(f"contacts per window: {np.mean(counts):,.1f} on average, at most {max(counts):,}")
     print(f"devices that never meet anyone: {format_list(isolated, 20) or 'none'}")
+    if (num_groups := facts["num_parts"] - len(isolated)) > 1:
+        print(f"groups that never reach each other: {num_groups:,}")
