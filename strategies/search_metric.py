@@ -20,7 +20,8 @@ _ACCURACY = re.compile(r"(?:(?<![a-zA-Z])a|A)(?i:cc(?:uracy)?)(?![a-z])")
 
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+")
 _SPREAD = re.compile(
-    "std.*|sd|sigma|var|varia(nce|tion|bility)|deviation|iqr|range|spread|gap|disparity|dispersion|gini",
+    "std.*|sd|sigma|var|varia(nce|tion|bility)|deviation"
+    "|iqr|range|spread|gap|disparity|dispersion|gini",
     re.I,
 )
 _SPREAD_AT_END = re.compile("dev|cv|sem?|mad|ci|pm|err|diff.*", re.I)

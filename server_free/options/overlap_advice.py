@@ -60,7 +60,8 @@ def switched_plan(plan: Plan, options: ChosenOptions, *scopes: OptionScope) -> P
     # Further rounds would not fit into a privacy budget.
     if not isinstance(plan.schedule, AllActive) or plan.has_idle_nodes or "max_epsilon" in options:
         return None
-    if not plan.topology.period and has_users_rows(plan.topology):  # it may end with the run
+    # The advice looks at later rounds, for which a user's function may have no graph.
+    if not plan.topology.period and has_users_rows(plan.topology):
         return None
     try:
         refuse({**options, "overlap": True, "topology": plan.topology}, *scopes)

@@ -229,9 +229,11 @@ class Table:
             keys = [column_key(cell) for cell in cells]
             for names in ([column_key(name) for name in option] for option in (columns, *synonyms)):
                 indices = [keys.index(name) for name in names if name in keys]
-                # "Links from A to B" is a title, and "j i" may be an edge, but "i j t" is a header.
+                # Between spaces, names out of order are no header: "Links from A to B" is a title,
+                # and "j i" may be an edge. Three names alone, as in "i j t", leave no doubt.
                 is_title = synonyms and separator == " " and indices != list(range(len(names)))
-                if len(indices) < len(names) or (is_title and not len(cells) == len(names) > 2):
+                has_only_names = len(cells) == len(names) > 2
+                if len(indices) < len(names) or (is_title and not has_only_names):
                     continue
                 if duplicates := [cells[i] for i in indices if keys.count(keys[i]) > 1]:
                     exact = {cell: i for i, cell in enumerate(cells)}

@@ -77,7 +77,7 @@ def read_rows(rows: Iterable[Sequence[Any]]) -> Trace:
 
 
 def _with_time_first(frame: Any) -> Any:
-    """Return a data frame with the time first, which named columns must identify."""
+    """Return a data frame with the time first. If its columns have names, one must be the time."""
     times = [name for name in frame.columns if column_key(str(name)) in _TIMES]
     if not times and any(isinstance(name, str) for name in frame.columns):
         raise PlanError(f"contacts must have a column 'time', got {list(frame.columns)!r:.80}.")
@@ -138,18 +138,20 @@ def _split_bare(line: str) -> list[str]:
     return split_cells(line, "\t") if has_tabs else bare_cells(line, _COMMENT)
 
 
+def _is_time_and_ids(cells: list[str]) -> bool:
+    """Return whether a row without a header can only mean ``t i j``, followed by any labels."""
+    return (
+        len(cells) >= 3
+        and is_number(cells[0])
+        and not any(map(_NUMBER_AND_MORE.match, cells[1:3]))  # "2 MED" may be an id and a label
+        and not any(map(is_number, cells[3:]))
+    )
+
+
 def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
     """Return a row's time and two ids; ``id_cache`` maps texts to parsed ids."""
     cells = row.cells
-    if (
-        not row.table.header
-        and (
-            len(cells) < 3
-            or not is_number(cells[0])
-            or any(map(_NUMBER_AND_MORE.match, cells[1:3]))  # "2 MED" may be an id and a label
-            or any(map(is_number, cells[3:]))
-        )
-    ):
+    if not row.table.header and not _is_time_and_ids(cells):
         cause = f"{' '.join(cells)[:60]!r} is not a time in seconds and two ids"
         raise row.table.error(row.line, f"{cause}; correct it, or {_ADVICE}")
     ids = [row.text(column) for column in _COLUMNS[1:]]

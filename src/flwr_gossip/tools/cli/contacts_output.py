@@ -20,11 +20,12 @@ from flwr_gossip.server_free.topologies.explicit import connected_parts
 def contact_facts(topology: Topology) -> dict[str, Any]:
     """Return the properties of a trace as a JSON object. A pair counts once in a window."""
     contacts = contacts_of(topology)
-    counts, has_met = [0] * contacts.num_windows, np.zeros(topology.num_nodes, np.bool_)
+    counts = [0] * contacts.num_windows
     for window in contacts.links:
         counts[window] = len(contacts.pairs(window))
-        has_met[contacts.pairs(window)] = True
+    # Window 0 keeps the list from being empty.
     pairs = np.concatenate([contacts.pairs(window) for window in (0, *contacts.links)])
+    parts = connected_parts(topology.num_nodes, pairs[:, 0], pairs[:, 1], "weak")
     return {
         "spec": topology.spec,
         "num_nodes": topology.num_nodes,
@@ -34,10 +35,8 @@ def contact_facts(topology: Topology) -> dict[str, Any]:
         "window_s": contacts.window_s,
         "start_s": contacts.start_s,
         "contacts_per_window": counts,
-        "never_meet": np.flatnonzero(~has_met).tolist(),
-        "num_parts": len(
-            set(connected_parts(topology.num_nodes, pairs[:, 0], pairs[:, 1], "weak"))
-        ),
+        "never_meet": np.setdiff1d(np.arange(topology.num_nodes), pairs).tolist(),
+        "num_parts": len(set(parts)),
     }
 
 

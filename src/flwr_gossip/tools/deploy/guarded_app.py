@@ -11,10 +11,10 @@ import sys
 import sysconfig
 import tempfile
 from collections.abc import Iterable, Sequence
-from functools import reduce
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from logging import WARNING
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -49,8 +49,9 @@ class GuardedApp(ClientApp):
         guard = _ImportGuard(self._installed, self._closed, project)
         sys.meta_path.insert(0, guard)
         try:
+            # pkgutil.resolve_name would refuse a hyphen in the module's name, which Flower accepts.
             module, _, attribute = self._reference.partition(":")
-            app: Any = reduce(getattr, attribute.split("."), import_module(module))
+            app = attrgetter(attribute)(import_module(module))
             return screened(app(message, context))
         except Exception as error:
             return error_reply(error, message)
@@ -68,6 +69,7 @@ class _ImportGuard:
         self._installed = os.path.realpath(installed)
         self._closed = _real([installed, *closed])  # a link may lead out of the installed copy
         self._project = _real([project] if project else [])
+        # Libraries generate modules in the temporary folder and in the user's cache.
         cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
         self._generated = _real([tempfile.gettempdir(), "~/.cache", cache])
 
@@ -103,7 +105,7 @@ class _ImportGuard:
 
     def _allows(self, name: str, file: Path, is_vouched_for: bool) -> bool:
         if self._is_installed(file):
-            return file.is_file()  # or it is in a zip file, which no bundle has
+            return file.is_file()  # False inside a zip file, which no bundle has
         # With links, a file lies in the folders on its way, and in those of its target.
         parents = Path(os.path.abspath(file)).parents
         folders = {*_real(parents), *Path(os.path.realpath(file)).parents}

@@ -31,7 +31,9 @@ def restore(folder: Path, files: Mapping[str, bytes], echo: Callable[[str], None
             name = path.relative_to(folder).as_posix()
             if path.name == "__pycache__" and not path.is_symlink() and path.is_dir():
                 shutil.rmtree(path)  # Python would trust bytecode with the right size and time
-            elif name in (PROJECT, WRAPPER_FILE):  # replaced in one step, so never missing
+            elif name in (PROJECT, WRAPPER_FILE):
+                # Flower's version or an earlier one of ours needs no backup. It is replaced
+                # atomically, so that a full disk cannot leave the app without its guard.
                 if _is_foreign(path, files[name], is_parent=False):
                     write_atomic(path, [files[name]])
             elif _is_foreign(path, files.get(name), name in parents):

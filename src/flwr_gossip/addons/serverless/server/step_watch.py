@@ -5,7 +5,10 @@ update. If a codec has rounded whole models, the optimizer takes the rounding er
 
 Flower's optimizers are known by their classes before round 1. Any other one is recognized by its
 first step that differs from plain averaging. Such runs get a warning instead of an error, since
-earlier releases ran them. So do replies from which an update codec cannot subtract the weights.
+earlier releases ran them.
+
+An update codec gets a warning if the optimizer is likely to overshoot, or if the replies are
+neither weights nor changes, so that it cannot isolate the update.
 """
 
 from __future__ import annotations
@@ -76,9 +79,11 @@ def warn_of_high_gain(name: str, settings: Settings, optimizer: FedAdagrad) -> N
         log(WARNING, _HIGH_GAIN, name, gain, settings.codec)
 
 
-def warn_of_hidden_updates(name: str, settings: Settings, *models: ArrayRecord) -> None:
-    """Warn if the codec rounds the weights after all; see :func:`is_optimizer_step` for models."""
-    if _may_round_updates(settings) and any(map(_hides_update, _samples(*models))):
+def warn_of_hidden_updates(
+    name: str, settings: Settings, start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
+) -> None:
+    """Warn if the replies make an update codec round the weights instead of the small update."""
+    if _may_round_updates(settings) and any(map(_hides_update, _samples(start, mean, result))):
         log(WARNING, _HIDDEN_UPDATES, name, settings.codec)
 
 
