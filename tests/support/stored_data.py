@@ -446,10 +446,10 @@ def numbers():
     }
 
 
-def write_archive(path):
+def write_archive(path, write=write_samples):
     socket.gethostname = lambda: "example"
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
-        write_samples()
+        write()
         with tarfile.open(path, "w:xz") as archive:
             for file in sorted(Path().rglob("[!.]*.*")):
                 member = tarfile.TarInfo(file.as_posix())  # without the name of a user
