@@ -38,6 +38,7 @@ from flwr_gossip.server_free.flower_internals import (
 )
 from flwr_gossip.server_free.flower_internals.record_contents import OWN_BYTES, WatchedValues
 from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT
+from flwr_gossip.server_free.migrations.pickles import state_of_release
 from flwr_gossip.server_free.options.needs_server import SECAGG_WORKFLOW
 from flwr_gossip.server_free.support.logs import format_list, log
 from flwr_gossip.server_free.topologies import Topology
@@ -93,7 +94,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         return type(self._strategy)  # a Server of the project may use isinstance
 
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
-        state = {"gossip_result": self.gossip_result}
+        state = state_of_release({"gossip_result": self.gossip_result})
         return facade_of, (self._strategy, *self._arguments, self._planner), state
 
     @property

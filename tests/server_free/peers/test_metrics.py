@@ -64,6 +64,17 @@ def scraped(host: PeerHost) -> dict[str, float]:
     return {name.removeprefix("flwr_gossip_peer_"): float(value) for name, value in lines}
 
 
+def test_dashboards_find_their_metrics_and_labels(host: PeerHost) -> None:
+    outcomes = ("challenged", "dropped", "gone", "later", "left", "refused", "relayed", "served")
+    bounds = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 900.0, "+Inf")
+    assert scraped(host).keys() >= {
+        *(f'fetches_total{{outcome="{outcome}"}}' for outcome in outcomes),
+        *(f'wait_seconds_bucket{{le="{bound}"}}' for bound in bounds),
+        *("mailbox_bytes", "mailbox_limit_bytes", "mailbox_models", "waiting_fetches"),
+        *("published_bytes_total", "sent_bytes_total", "wait_seconds_count", "wait_seconds_sum"),
+    }
+
+
 def test_counters_and_gauges(host: PeerHost) -> None:
     with connect(host.local_address, member(host, 0, last=3)) as holder:
         holder.publish(INITIAL, MODEL, readers=[])

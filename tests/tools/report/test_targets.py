@@ -44,7 +44,7 @@ def test_there_is_no_default_target_without_a_finite_value() -> None:
         ("70 %", ("accuracy of the global model", 0.7)),
         ("loss=0.3", ("loss of the global model", 0.3)),
         ("loss of the global model = 3", ("loss of the global model", 3.0)),
-        ("loss of the mean model = 3", ("loss of the global model", 3.0)),
+        ("loss of the global model = 3", ("loss of the global model", 3.0)),
         ("bleu=30%", ("bleu", 30.0)),
     ],
 )

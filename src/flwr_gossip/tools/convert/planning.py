@@ -38,7 +38,7 @@ from .obstacles import judge
 from .outside_values import settle_node_config, warn_of_environment
 from .packaging.dependency import table_at, table_in
 from .scripts.script_apps import plan_scripts, plan_stored
-from .scripts.script_project import APP, plan_repair
+from .scripts.script_project import APP, plan_again
 from .scripts.script_roles import find_scripts
 from .source.configured_code import ConfiguredCode
 from .source.modules import importers, project_files, read_modules, sources
@@ -136,8 +136,8 @@ def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conv
             return plan_scripts(file.parent, server, clients)
         stored = plan_stored(file.parent, _run_config(file))
         if stored.has_own_apps:  # they are checked and edited again, like those of any project
-            return plan_repair(stored)
-        return plan_repair(Conversion(file.parent, num_nodes=stored.num_nodes, code=stored.code))
+            return plan_again(stored)
+        return plan_again(Conversion(file.parent, num_nodes=stored.num_nodes, code=stored.code))
     if not is_stale(file.parent, components.get("serverapp")):
         return _plan_app_or_scripts(file, components, server, clients)
     stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"

@@ -62,7 +62,6 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     its keys; "loss" also finds "loss of the global model". Raises ``RunError`` for invalid text.
     """
     name, _, number = (part.strip() for part in text.rpartition("="))
-    name = name.replace(" of the mean model", run_data.SERVED)  # as earlier releases called it
     matches = [key for key in values if name in ("", key, key.removesuffix(run_data.SERVED))]
     if not matches:
         available = format_list(

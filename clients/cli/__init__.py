@@ -1,1 +1,0 @@
-"""The former place of the command line, for scripts and installations that name it."""
