@@ -181,15 +181,15 @@ def test_arrays_that_begin_equal_and_stay_close_are_not_tied():
 
 
 @pytest.mark.parametrize("first", ["metrics", "train"])
-def test_aggregation_functions_find_all_metrics_under_the_usual_name(first):
+def test_aggregation_functions_get_the_records_as_they_were_sent(first):
     def aggregated(records, key):
         (one, _) = records
         assert {name: dict(values) for name, values in one.metric_records.items()} == sent
-        return MetricRecord({"a": one["metrics"]["acc"], "b": one.metric_records["metrics"]["acc"]})
+        return MetricRecord({"a": one["extra"]["acc"]})
 
     sent = {first: {"num-examples": 1}, "extra": {"acc": 0.5}}
     strategy = Gossip(fraction_evaluate=0.0, train_metrics_aggr_fn=aggregated)
     result = play(
         strategy, small_app({"w": 1.0}, sent), 2, 1, ArrayRecord({"w": Array(np.ones(2))})
     )
-    assert dict(result.train_metrics_clientapp[1]) == {"a": 0.5, "b": 0.5}
+    assert dict(result.train_metrics_clientapp[1]) == {"a": 0.5}
