@@ -20,6 +20,7 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from .errors import PlanError
+from .migrations.pickles import with_later_fields
 from .support.logs import log, node_list
 from .support.rng import check_seed, sample
 from .support.validation import as_int, check_int
@@ -98,17 +99,20 @@ class AllActive:
         return tuple(node if node in present else -1 for node in range(self.num_nodes))
 
 
+@with_later_fields
 @dataclass(frozen=True, slots=True)
 class Teleport:
     """In each round, k of the n nodes are drawn at random without replacement and in random order.
 
     :meth:`active` takes O(k) time and memory, independent of n. If fewer than k nodes are live, the
-    last slots have no node (-1) in that round.
+    last slots have no node (-1) in that round. The draws begin after ``offset`` rounds of the
+    seed's sequence.
     """
 
     num_nodes: int
     num_active: int
     seed: int = 0
+    offset: int = 0
 
     def __post_init__(self) -> None:
         nodes = check_int("num_nodes", self.num_nodes)
@@ -128,11 +132,12 @@ class Teleport:
         _check_round(round)
         population = self.num_nodes if live is None else len(live)
         count = min(self.num_active, population)
-        drawn = sample(self.seed, round, population, count, purpose="teleport")
+        drawn = sample(self.seed, self.offset + round, population, count, purpose="teleport")
         nodes = drawn if live is None else [live[index] for index in drawn]
         return (*nodes, *(-1 for _ in range(self.num_active - count)))
 
 
+@with_later_fields
 @dataclass(frozen=True, slots=True)
 class Batches:
     """The nodes are split at random, once, into batches, and one batch is active in each round.
@@ -149,13 +154,15 @@ class Batches:
       ``num_active`` of them, and then form a new batch.
 
     ``joined`` has the round before which each late node was admitted, as in :class:`.Plan`. The
-    last slots have no node (-1) in a round whose batch is smaller than the largest one.
+    last slots have no node (-1) in a round whose batch is smaller than the largest one. The turns
+    begin after ``offset`` rounds of the seed's sequence.
     """
 
     num_nodes: int
     num_active: int
     seed: int = 0
     joined: tuple[int, ...] = ()
+    offset: int = 0
 
     def __post_init__(self) -> None:
         nodes = check_int("num_nodes", self.num_nodes)
@@ -185,7 +192,7 @@ class Batches:
         _check_round(round)
         nodes: tuple[int, ...] = ()
         if batches := self._able(round, live):
-            cycle, turn = divmod(round - 1, len(batches))
+            cycle, turn = divmod(self.offset + round - 1, len(batches))
             nodes = batches[sample(self.seed, cycle, len(batches), turn + 1, purpose="turns")[turn]]
         return nodes + (-1,) * (self.num_slots - len(nodes))
 

@@ -134,9 +134,9 @@ INVITATION = Format("invitation", 1, RunError)
 HISTORY = Format("history", 1, PlanError, unnumbered=_format_1)
 PLAN = Format(
     "plan",
-    5,
+    6,
     PlanError,
-    {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict, 4: dict},
+    {0: fields.plan_0_to_1, 1: dict, 2: dict, 3: dict, 4: dict, 5: dict},
     fields.plan_number,
 )
 TOPOLOGY = Format("topology", 2, PlanError, {1: dict}, _format_1)  # only contact traces use 2

@@ -685,23 +685,26 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
 }
 
 
-def refuse(options: ChosenOptions, *scopes: OptionScope) -> None:
-    """Raise ``PlanError`` if the table refuses the options together, or in one of the scopes."""
-    for _, rule, message in _matches(options, scopes):
-        if isinstance(rule, Refused):
+def refuse(options: ChosenOptions, *scopes: OptionScope, only: str = "") -> None:
+    """Raise ``PlanError`` if the table refuses the options together, or in one of the scopes.
+
+    ``only`` limits that to the rules of one option.
+    """
+    for option, rule, message in _matches(options, scopes):
+        if isinstance(rule, Refused) and only in ("", option):
             raise PlanError(message)
 
 
-def obstacle_to_averages(plan: Plan, opts: ChosenOptions) -> str:
+def obstacle_to_averages(options: ChosenOptions) -> str:
     """Return the name of an option that rules out periodic averages, or ""."""
-    opts = {**opts, "topology": plan.topology}
     conflicts = (rule.where for rule in _AGAINST_AVERAGES if isinstance(rule.where, Option))
-    return next((option.name for option in conflicts if option.is_in(opts)), "")
+    return next((option.name for option in conflicts if option.is_in(options)), "")
 
 
 def warn_without_averages(plan: Plan, options: ChosenOptions) -> None:
     """Warn if a conflict has turned ``average_every="auto"`` off, unless all rounds are exact."""
-    obstacle = options.get("average_every") == "auto" and obstacle_to_averages(plan, options)
+    is_wanted = options.get("average_every") == "auto"
+    obstacle = is_wanted and obstacle_to_averages({**options, "topology": plan.topology})
     is_exact = plan.is_complete and plan._is_linear and not plan.algorithm.overlaps
     if obstacle and not (is_exact and plan.is_known_ahead):
         text = (

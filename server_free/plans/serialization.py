@@ -44,6 +44,10 @@ _WITH_TURNS = 3
 _WITH_RULES = 4
 """The first format that has a user's own rules, and ``speeds``."""
 
+_WITH_AVERAGES = 5
+"""The first format that has ``average_every``, ``rested`` and ``in_phase_from``."""
+
+_Offset = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 _Speed = Annotated[float, msgspec.Meta(gt=0)]
 
 P = TypeVar("P", bound=BasePlan)
@@ -80,19 +84,21 @@ class PlanContent(msgspec.Struct):
     also_averaged: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     rested: tuple[Decision, ...] | msgspec.UnsetType = msgspec.UNSET
     in_phase_from: int | msgspec.UnsetType = msgspec.UNSET
+    offset: _Offset | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(plan: BasePlan, rounds: range | None = None) -> PlanContent:
         """Return the content of ``plan``, with a custom schedule and speeds only for ``rounds``."""
         schedule = plan.schedule
         is_custom = plan._has_own_schedule
+        drawn = schedule if isinstance(schedule, Teleport | Batches) else None
         rounds = range(1, plan.num_rounds + 1) if rounds is None else rounds
         return PlanContent(
             topology=plan.topology.spec,
             rows=plan.topology.payload.decode(),
             num_nodes=plan.num_nodes,
             num_active=None if type(schedule) is AllActive else schedule.num_slots,
-            seed=schedule.seed if isinstance(schedule, Teleport | Batches) else 0,
+            seed=drawn.seed if drawn else 0,
             num_rounds=plan.num_rounds,
             lost=[(first, _complement(nodes, plan.num_nodes)) for first, nodes in plan.live],
             algorithm=name_of(plan.algorithm),
@@ -109,19 +115,21 @@ class PlanContent(msgspec.Struct):
             also_averaged=plan.also_averaged or msgspec.UNSET,
             rested=plan.decided if plan.decided and plan.is_known_ahead else msgspec.UNSET,
             in_phase_from=plan.in_phase_from or msgspec.UNSET,
+            offset=drawn.offset if drawn and drawn.offset else msgspec.UNSET,
         )
 
     def to_plan(self, kind: type[P], algorithm: Algorithm | None = None) -> P:
         """Return a plan of class ``kind``, with ``algorithm`` if given; raises ``PlanError``."""
         schedule: Schedule = AllActive(self.num_nodes)
+        offset = 0 if self.offset is msgspec.UNSET else self.offset
         if self.listed is not msgspec.UNSET:
             schedule = Listed(self._chosen(self.listed))
         elif self.turns is not msgspec.UNSET:
             schedule = self._chosen(self.turns)
         elif self.batch_size is not msgspec.UNSET:
-            schedule = Batches(self.num_nodes, self.batch_size, self.seed, self.joined)
+            schedule = Batches(self.num_nodes, self.batch_size, self.seed, self.joined, offset)
         elif self.num_active is not None:
-            schedule = Teleport(self.num_nodes, self.num_active, seed=self.seed)
+            schedule = Teleport(self.num_nodes, self.num_active, self.seed, offset)
         if self.rows:
             topology = topologies.from_bytes(self.rows.encode())
         elif "edges:" in self.topology or CONTACTS in self.topology:
@@ -161,11 +169,14 @@ class PlanContent(msgspec.Struct):
 
 def plan_to_json(plan: BasePlan) -> str:
     """Return the plan as JSON, in the oldest format that can express it."""
-    text = to_json(PlanContent.of(plan)).decode()
+    content = PlanContent.of(plan)
+    text = to_json(content).decode()
     # The plans below get a format number, since earlier releases would recompute them wrongly.
     # Those releases can read all other plans.
-    if plan.average_every or plan.in_phase_from or (plan.decided and plan.is_known_ahead):
+    if content.offset is not msgspec.UNSET:
         format_number = PLAN.number
+    elif plan.average_every or plan.in_phase_from or (plan.decided and plan.is_known_ahead):
+        format_number = _WITH_AVERAGES
     elif plan.mixer or plan.speeds or plan._has_own_schedule or not plan.is_known_ahead:
         format_number = _WITH_RULES
     elif isinstance(plan.schedule, Chosen | Batches):

@@ -113,7 +113,7 @@ class RunProgress:
             elif isinstance(row, SegmentRow):
                 self._apply_segment(row)
             elif isinstance(row, EvaluationRow):
-                self.evaluated, self.evaluated_after = self._as_logged(row.metrics), row.round
+                self.evaluated, self.evaluated_after = weighted(row.metrics), row.round
             elif isinstance(row, ServerEvaluationRow):
                 self.global_metrics, self.global_after = row.metrics, row.round
             elif isinstance(row, SimulatedRow):
@@ -123,13 +123,9 @@ class RunProgress:
             elif isinstance(row, EndRow):
                 self.seconds, self.end = row.seconds, row
 
-    def _as_logged(self, metrics: Metrics) -> Metrics:
-        """Return the means as the log shows them: weighted if the run has a server (no plan)."""
-        return metrics if self.config.plan_json else weighted(metrics)
-
     def _apply_round(self, row: RoundRow) -> None:
         self.round, self.seconds = row.round, row.seconds
-        self.train = self._as_logged(row.train)
+        self.train = weighted(row.train)
         if row.active is not None:  # nodes may have joined or returned since the last segment
             self.active = row.active
             self.live = max(self.live, row.active)

@@ -112,9 +112,6 @@ def metric_cells(metrics: Mapping[str, Any]) -> Cells:
     label = "accuracy" if accuracy else "loss" if loss else sanitize(main, 16)
     worst, best = ("-max", "-min") if is_loss(main) else ("-min", "-max")
     columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
-    if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
-        del columns["best"]
-        columns["active"] = f"{main}-active"
     values = {column: numbers[name] for column, name in columns.items() if name in numbers}
     cells = dict(zip(values, metric_texts(main, [*values.values()]), strict=True))
     return cells | ({"loss": metric_text(loss, numbers[loss])} if accuracy and loss else {})

@@ -1,8 +1,4 @@
-"""Aggregation of the nodes' metrics into one mapping per round.
-
-Decentralized training gives every node the same weight, while Flower's FedAvg weights nodes by
-their number of examples. Both means are reported, so runs of either kind can be compared.
-"""
+"""Aggregation of the nodes' metrics into one mapping per round, as Flower's FedAvg does it."""
 
 from __future__ import annotations
 
@@ -15,15 +11,13 @@ from .logs import log
 
 
 def aggregate(
-    nodes: Sequence[Mapping[str, Any]],
-    weighted_by_key: str,
-    spread: bool = False,
-    by_examples: bool = False,
+    nodes: Sequence[Mapping[str, Any]], weighted_by_key: str, spread: bool = False
 ) -> dict[str, Any]:
-    """Return each metric as ``key``, the mean over nodes, and ``key-weighted``, by examples.
+    """Return each metric as ``key``, its mean by examples, which is NaN if any node's value is.
 
-    Nodes without examples and values that are NaN are left out, unless there are no others. If the
-    nodes report a metric with a name such as ``key-weighted`` themselves, it keeps that name.
+    ``key-weighted`` has the same value. If a node has no number of examples, ``key`` is the plain
+    mean, and ``key-weighted`` is left out. If the nodes report a metric with such a name
+    themselves, it keeps that name.
 
     Parameters
     ----------
@@ -32,11 +26,8 @@ def aggregate(
     weighted_by_key : str
         The metric with a node's number of examples. It is not in the result.
     spread : bool (default: False)
-        Whether to add ``key-min`` and ``key-max`` over the nodes.
-    by_examples : bool (default: False)
-        Whether ``key`` is the weighted mean too, as in FedAvg.
+        Whether to add ``key-min`` and ``key-max`` over the nodes that have examples.
     """
-    nodes = with_examples(nodes, weighted_by_key)
     merged: dict[str, Any] = {}
     for key in dict.fromkeys(key for node in nodes for key in node):
         if key == weighted_by_key:
@@ -46,35 +37,23 @@ def aggregate(
         if len({len(value) if isinstance(value, list) else -1 for value in values}) > 1:
             log(WARNING, "metric %r is left out: its values differ in length between nodes.", key)
             continue
-        merged[key] = _mean(values, [1.0] * len(values))
         weights = [node.get(weighted_by_key) for node in reporters]
         examples = [float(w) for w in weights if isinstance(w, int | float) and w >= 0]
-        if len(examples) == len(values) and sum(examples) > 0:
-            merged.setdefault(f"{key}-weighted", _mean(values, examples))
-            if by_examples:
-                merged[key] = _mean(values, examples)
+        is_weighted = len(examples) == len(values) and sum(examples) > 0
+        if not is_weighted:
+            examples = [1.0] * len(values)
+        merged[key] = _mean(values, examples)
+        if is_weighted:
+            merged.setdefault(f"{key}-weighted", merged[key])
         if spread and not isinstance(values[0], list):
-            numbers = [value for value in values if not has_nan(value)] or values
-            merged.setdefault(f"{key}-min", min(numbers))
-            merged.setdefault(f"{key}-max", max(numbers))
+            counted = [value for value, count in zip(values, examples, strict=True) if count]
+            counted = [math.nan] if any(map(math.isnan, counted)) else counted
+            merged.setdefault(f"{key}-min", min(counted))
+            merged.setdefault(f"{key}-max", max(counted))
     return merged
-
-
-def with_examples(
-    nodes: Sequence[Mapping[str, Any]], weighted_by_key: str
-) -> Sequence[Mapping[str, Any]]:
-    """Drop the nodes that report nothing or 0 examples, unless no node would remain."""
-    return [node for node in nodes if node and node.get(weighted_by_key) != 0] or nodes
-
-
-def has_nan(value: Any) -> bool:
-    """Return whether a metric is NaN, or is a list with a NaN."""
-    return any(map(math.isnan, value)) if isinstance(value, list) else math.isnan(value)
 
 
 def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
     if isinstance(values[0], list):
         return [_mean(column, weights) for column in zip(*values, strict=True)]
-    pairs = [(v, w) for v, w in zip(values, weights, strict=True) if not math.isnan(v)]
-    total = sum(w for _, w in pairs)
-    return float(sum(v * w for v, w in pairs) / total) if total else math.nan
+    return float(sum(v * w for v, w in zip(values, weights, strict=True)) / sum(weights))

@@ -30,10 +30,7 @@ def adapt(planner: Decentralized, strategy: Any | None) -> Any:
         from .old_api import take_place_of
 
         return take_place_of(planner)
-    options: Any = dict(planner.settings.changed())
-    if not planner._sizes.is_due:  # the user chose a weighting (even the default) or custom mixing
-        options["weighting"] = planner.settings.weighting
-    return facade_for(strategy, "auto", options, planner)
+    return facade_for(strategy, "auto", planner._written_options(), planner)
 
 
 def facade_for(

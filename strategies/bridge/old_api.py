@@ -250,10 +250,8 @@ def take_place_of(planner: Decentralized) -> OldApiStrategy:
             f"the strategy is a {type(caller.owner.strategy).__name__} around {name}. Write it "
             f"the other way round: {name}(strategy=...) takes the outermost strategy."
         )
-    options: Any = {**planner.settings.changed(), "weighting": planner.settings.weighting}
+    options = planner._written_options()
     fraction = options.pop("fraction_evaluate", 1.0)
-    if fraction and not planner.settings.average_every:
-        options["evaluate_every"] = planner._evaluate_every(caller.config.num_rounds)
     for option in options.keys() & OF_THE_STRATEGY:
         raise PlanError(
             f"{option} is for Flower's Message API. With its old one, leave it out, and write "

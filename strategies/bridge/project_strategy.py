@@ -18,7 +18,6 @@ from flwr_gossip.server_free.algorithms.algorithm import Algorithm
 from flwr_gossip.server_free.arrays.layouts import DROP
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages.reports import Report
-from flwr_gossip.server_free.options import obstacle_to_averages
 from flwr_gossip.server_free.plans import Plan, num_first_nodes
 from flwr_gossip.server_free.schedules import Chosen, Schedule
 from flwr_gossip.server_free.sections.secure_sums import OwnAggregation
@@ -121,15 +120,6 @@ class ProjectStrategy(Decentralized):
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the plan in which Gossip or Teleportation rehearses."""
         return self._inner(num_nodes).rehearsal_plan(num_nodes, num_rounds)
-
-    def allows_auto_averages(self, plan: Plan) -> bool:
-        """Return whether the user can add ``average_every="auto"``, for any number of rounds."""
-        if not self.imposes_nodes or self.searches or self.settings.evaluate_every:
-            return False
-        return not obstacle_to_averages(plan, self._chosen(plan))
-
-    def log_evaluations(self, plan: Plan, arguments: StartArguments) -> None:
-        """Log what the evaluations cost, or which of the project's evaluations are skipped."""
 
     def orders_models(self, plan: Plan) -> bool:
         """Return whether the run is server-directed: nodes do exactly what the strategy does."""

@@ -7,6 +7,7 @@ round, and so whether rounds can be planned in advance.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -171,14 +172,14 @@ class StrategyInfo:
         return self.setting.has_callbacks or self._has_any((*_EVALUATE_METRICS, "evaluate_fn"))
 
     @property
-    def evaluation_code(self) -> list[str]:
-        """The names of the project's methods and callbacks that expect an evaluation each round."""
-        names = ["start", "evaluate", "evaluate_fn"]
+    def has_evaluation_code(self) -> bool:
+        """True if methods or callbacks of the project expect an evaluation in each round."""
+        methods, callbacks = {"start", "evaluate"}, ["evaluate_fn"]
         if self.evaluates:
-            names += ["configure_evaluate", "aggregate_evaluate", "on_evaluate_config_fn"]
-            names += _EVALUATE_METRICS
-        callbacks = (n for n in names if n in _EVALUATE_CALLBACKS and self._has_any((n,)))
-        return [*(f"{self.name}.{n}" for n in names if n in self.overridden), *callbacks]
+            methods |= {"configure_evaluate", "aggregate_evaluate"}
+            callbacks += _EVALUATE_CALLBACKS
+        has_loop = self.setting.has_callbacks or self.setting.has_own_server
+        return has_loop or bool(self.overridden & methods) or self._has_any(callbacks)
 
     @property
     def may_average(self) -> bool:
@@ -239,7 +240,7 @@ class StrategyInfo:
         unit = "clients" if self.is_old else "nodes"
         return int(getattr(self.strategy, f"min_{kind}_{unit}", 0)) if self.extends_fedavg else 0
 
-    def _has_any(self, callbacks: tuple[str, ...]) -> bool:
+    def _has_any(self, callbacks: Iterable[str]) -> bool:
         functions = (getattr(self.strategy, name, None) for name in callbacks)
         return any(function is not None and not _is_flowers(function) for function in functions)
 

@@ -10,7 +10,7 @@ round, but ``super()`` returns messages only every ``evaluate_every`` rounds; ea
 costs a further order. Both can add records, and the metrics of the previous round are there by
 then. These things differ from FedAvg:
 
-- They cannot change the model, name an action, or add a slot. The log warns.
+- They cannot change the model, name an action, or add a slot. The run stops if they try.
 - ``arrays`` is not the current model. It is the initial one until the last round has been trained,
   or with ``evaluate_fn`` the model of the latest evaluation.
 - They are not called for the rounds before a resumed checkpoint, or for the training of
@@ -21,8 +21,8 @@ The ``aggregate`` methods cost nothing. ``aggregate_evaluate`` is called for eac
 the records that the clients returned. ``aggregate_train`` is called once for all rounds of a
 segment, and each metric in a reply is a list with one value per round. It is for metrics only:
 ``super().aggregate_train(...)`` usually returns None for the arrays, and always if the clients run
-one after another in one process. Arrays that it returns reach neither the nodes nor the result, and
-the log warns of this before the first round.
+one after another in one process. The run stops if an override returns other arrays, since they
+would reach neither the nodes nor the result.
 
 The metrics that these methods return go into the result; those of ``aggregate_train`` count for the
 segment's last round. If a method returns none, the result keeps those of ``super()``.
@@ -44,29 +44,13 @@ from flwr_gossip.server_free.support.logs import warn_once
 from flwr_gossip.strategies.planning.resting import refilled
 from flwr_gossip.strategies.values.order import EvaluationOrder, SegmentOrder, UserRecords
 
-from .contract import SegmentStrategy, overrides, reads_trainings
+from .contract import CHANGES_ARRAYS, SegmentStrategy, overrides, reads_trainings
 from .start_arguments import StartArguments
 from .training_run import TrainingRun
 
-_ONE_ROUND = (
-    "%s overrides configure_train, so in each round all nodes wait for the ServerApp. "
-    "That takes a round trip to their peers, or seconds if it cannot call them. To avoid it, "
-    'compute the values in the train function from config["server-round"], and log with on_round.'
-)
-_OLD_ARRAYS = (
-    "Unlike with FedAvg, the argument arrays is the initial model until the last round has been "
-    "trained, or with evaluate_fn the model of the latest evaluation."
-)
-_NO_MODELS = (
-    "%s overrides aggregate_train, but the replies do not have each node's model, and super() "
-    "usually or always returns None for the arrays. Arrays that it returns do not reach the nodes. "
-    "To save the model, use evaluate_fn or result.arrays; to change it, do so in the ClientApp. "
-    "Metrics that it returns count for the last of the rounds in the replies; with "
-    "rounds_per_message=1 that is each round."
-)
 _UNSENT = (
-    "returns messages that are not sent as written: the plan chooses the nodes and the rounds, and "
-    "a node gets one message, without an action. Edit or leave out the messages of super()."
+    "returns messages that cannot be sent as written: the plan chooses the nodes and the rounds, "
+    "and a node gets one message, without an action. Edit or leave out the messages of super()."
 )
 
 
@@ -86,8 +70,6 @@ class Hooks:
         self._last_evaluated = self.run.state.last
         self._first_configs = deepcopy((self.arguments.train, self.arguments.evaluate))
         spec = self.run.spec
-        if reads_trainings(self.strategy):
-            self._warn(_NO_MODELS)
         is_unused = reads_trainings(self.strategy) or overrides(self.strategy, "configure_evaluate")
         if is_unused and self.strategy.metrics_at_end:
             self._warn(
@@ -97,11 +79,6 @@ class Hooks:
         names = [
             n for n in ("configure_train", "configure_evaluate") if overrides(self.strategy, n)
         ]
-        is_slower = not self.run.runtime.sequential and spec.settings.rounds_per_message != 1
-        if "configure_train" in names and is_slower:
-            self._warn(f"{_ONE_ROUND} {_OLD_ARRAYS}")
-        elif names:
-            self._warn(f"%s overrides {' and '.join(names)}. {_OLD_ARRAYS}")
         hooks = " or ".join(names)
         if names and spec.resumed and not self.arguments.resuming.has_restored_code:
             self._warn(
@@ -180,14 +157,11 @@ class Hooks:
         if unplanned and name == "configure_train":
             unplanned -= set(refilled(self.run.state.plan, round, by_node.keys()))
         if has_actions or unplanned or len(by_node) < len(messages):
-            self._warn(f"%s.{name} {_UNSENT}")
+            raise PlanError(f"{type(self.strategy).__name__}.{name} {_UNSENT}")
         key = self.strategy.settings.arrayrecord_key
         sent = {id(content[key]): content[key] for content in by_node.values() if key in content}
         if any(record != arrays for record in sent.values()):
-            self._warn(
-                f"%s.{name} changes the arrays, which has no effect: the nodes get their models "
-                "from each other. Change them in the ClientApp."
-            )
+            raise PlanError(f"{type(self.strategy).__name__}.{name} {CHANGES_ARRAYS}")
         return by_node
 
     def _warn(self, text: str) -> None:

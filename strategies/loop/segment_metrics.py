@@ -9,7 +9,10 @@ from __future__ import annotations
 from bisect import bisect_left
 from dataclasses import dataclass, field
 
+from flwr.app import ArrayRecord
+
 from flwr_gossip.server_free.arrays.sketches import estimate
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.order import SegmentOrder
@@ -20,7 +23,7 @@ from flwr_gossip.strategies.values.outcome import (
     ProgressChange,
 )
 
-from .contract import SegmentStrategy, reads_trainings
+from .contract import CHANGES_ARRAYS, SegmentStrategy, reads_trainings
 from .evaluating import Evaluated, add_evaluation, evaluated_within
 from .training_run import TrainingRun
 
@@ -35,6 +38,11 @@ def add_training(strategy: SegmentStrategy, run: TrainingRun, first: int, answer
     returned = strategy.aggregate_train(first, list(answers.replies.values()))
     if not reads_trainings(strategy) or strategy.metrics_at_end:
         return
+    match returned:
+        case (ArrayRecord() as arrays, _) if arrays:
+            served = run.mean_model()
+            if served is None or arrays != served.arrays:
+                raise PlanError(f"{type(strategy).__name__}.aggregate_train {CHANGES_ARRAYS}")
     match returned:  # a method that only looks at the replies may return nothing
         case (_, metrics) if metrics is not None:
             last = max(run.metrics_by_round(answers.replies.values()), default=answers.last)

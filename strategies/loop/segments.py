@@ -492,7 +492,7 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
     if state.is_over or policy.waits_for_metrics:
         evaluations = run.evaluations
         nodes = evaluations.evaluators.sample(state.plan, state.last) if evaluations.enabled else {}
-        order = evaluation_order(run, nodes)
+        order = evaluation_order(run, nodes, policy.evaluates_mean)
         records = hooks.evaluate_records(order)
         if order.tasks:
             evaluated = evaluate_at_nodes(run, order, records)

@@ -54,12 +54,15 @@ class Resuming:
         The earlier run's state.
     outcome : sequence of Change
         The earlier run's accumulated changes.
+    weighting : str
+        That option of the earlier run.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
     """
 
     state: RunState | None = None
     outcome: Sequence[Change] = ()
+    weighting: str = ""
     store: Path | None = None
 
     @property

@@ -16,7 +16,7 @@ from logging import WARNING
 from math import isclose
 
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
-from flwr_gossip.server_free.decisions import Decision, checked_row
+from flwr_gossip.server_free.decisions import Decision, checked_row, occupied_slots_in
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import metrics_of
 from flwr_gossip.server_free.plans import VACANT, Plan
@@ -79,7 +79,11 @@ class Steering:
         is_fitted = bool(rows) and answer.weights == planned.weights
         if rows and not is_fitted:
             self._warn_of_resting(Round(active, answer.weights), planned, round)
-        if rows:
+        if is_fitted and plan._has_complete_graph and self.run.spec.settings.weighting == EXAMPLES:
+            # FedAvg's mean of the nodes that train, which no node's own weight may distort.
+            occupied = occupied_slots_in(active)
+            rows = (dict.fromkeys(occupied, 1 / len(occupied)),) * plan.num_slots
+        elif rows:
             self._check_shares(rows, active, round, where)
         elif active == planned.active:
             return plan
@@ -150,9 +154,9 @@ class Steering:
             is_symmetric = all(isclose(w, rows[other].get(slot, 0.0)) for slot, other, w in entries)
             if not (is_symmetric and isinstance(self.run.state.plan.schedule, AllActive)):
                 raise PlanError(
-                    f"{where} changes the weights or empties a slot, but weighting='examples' "
-                    "allows that only in Gossip, with symmetric weights. Leave weighting out, and "
-                    "use the nodes' metric 'num-examples' in your weights."
+                    f"{where} changes the weights or empties a slot, but weights by examples "
+                    "allow that only in Gossip, with symmetric weights. Write weighting='equal', "
+                    "and use the nodes' metric 'num-examples' in your weights."
                 )
         sums = dict.fromkeys(occupied, 0.0)
         for _, other, weight in entries:

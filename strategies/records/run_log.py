@@ -1,7 +1,7 @@
 """The ServerApp's human-readable log of a run: a short header, a growing table, and the result.
 
-The table shows the accuracy, or else another metric. In Teleportation, the column "active" replaces
-the best node: it is the mean without idle nodes. The column "global" is what ``evaluate_fn``
+The header says how the nodes count, and which models they evaluate. The table shows their accuracy,
+or else another metric. The column "global" is what ``evaluate_fn``
 returns, and replaces the loss. Traffic and time are measured when a round ends; without leases,
 they are interpolated within its segment. On a simulated network, both come from the simulation. The
 last lines give the result, the traffic, the failures by cause and the command for the report. To
@@ -25,6 +25,7 @@ import numpy as np
 
 from flwr_gossip.server_free.algorithms.for_devices import ForDevices
 from flwr_gossip.server_free.arrays.models import Signature, short, signature_bytes
+from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import relay_advice, relayed_text
 from flwr_gossip.server_free.runs.display import epsilon_text
@@ -42,7 +43,13 @@ from flwr_gossip.server_free.support.causes import by_cause, summary
 from flwr_gossip.server_free.support.logs import format_count, log, node_list, sanitize, size_text
 from flwr_gossip.server_free.support.names import current_names, naming
 from flwr_gossip.server_free.support.shells import shell_line
+from flwr_gossip.strategies.planning.mean_model import (
+    evaluates_global_model,
+    is_between_averages,
+    is_shared,
+)
 from flwr_gossip.strategies.results import GossipResult, SearchResult, lateness, storable
+from flwr_gossip.strategies.values.order import Policy
 from flwr_gossip.strategies.values.outcome import (
     Change,
     ClockChange,
@@ -51,6 +58,7 @@ from flwr_gossip.strategies.values.outcome import (
     ProgressChange,
     merged,
 )
+from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState
 
 from .stalled_loss import CHECKED_AFTER, warn_if_stalled
@@ -67,9 +75,13 @@ _MIN_REPEATED_S = 10.0
 """Warn of repeated averaging if it takes at least this share of a run's time and these seconds."""
 
 _REPEATED = (
-    "Repeating means took %.0f %% of the run's time, since models were lost while the nodes "
-    "averaged them. If devices often go offline, use Teleportation.for_devices(strategy=...) with "
-    "few evaluations; see docs/edge-devices.md."
+    "Repeating global averages took %.0f %% of the run's time, since models were lost while the "
+    'nodes computed them. If devices often go offline, use Gossip("one-peer-exponential") or '
+    "Teleportation.for_devices(), with few evaluations; see docs/edge-devices.md."
+)
+_COST_OF_MEAN = (
+    "The nodes compute the global model for each evaluation, also after a round of gossip. That "
+    "costs each about three more models; evaluate_every sets how often."
 )
 
 
@@ -125,7 +137,7 @@ class RunLog:
         self._advice = ""  # from the simulated clock
         self._repeated_s = 0.0  # the time that the nodes have spent repeating averages
         self._shows_evaluations = True
-        self._counts_idle = False
+        self._final_models = ""  # says in the last line if the nodes end with models of their own
         self._resumed = 0
         self._names: dict[int, str] = {}
         self._state: RunState  # of the current run
@@ -143,9 +155,29 @@ class RunLog:
             text += f"; evaluation after {noun} {listed} (evaluate_every={every})"
         log(INFO, "%s", text)
 
-    def begin(
-        self, plan: Plan, history: Outcome, shows_evaluations: bool, counts_idle: bool
+    def explain(
+        self, case: str, spec: RunSpec, plan: Plan, policy: Policy, nodes_evaluate: bool
     ) -> None:
+        """Log the ``case`` of the defaults, how the nodes count, and which models they evaluate."""
+        is_global = evaluates_global_model(spec, plan, policy)
+        if spec.as_sent and is_global and not case:  # the project's strategy decides on both
+            return
+        is_weighted = spec.settings.weighting == EXAMPLES
+        text = "nodes count by their examples" if is_weighted else "nodes have equal weight"
+        if nodes_evaluate and is_global:
+            text += ", and evaluate the global model"
+        elif nodes_evaluate and is_shared(spec, plan):
+            text += ", and evaluate their own models until the last round"
+        elif nodes_evaluate:
+            text += ", and evaluate their own models"
+            self._final_models = " for their own models"
+        log(INFO, "%s.", f"{case}: {text}" if case else f"The {text}")
+        is_extra = not plan.average_every or is_between_averages(plan, policy.evaluate_every)
+        is_extra = is_extra and policy.evaluates_mean and not plan.is_complete
+        if is_extra and policy.pauses and self._evaluates_early:
+            log(INFO, _COST_OF_MEAN)
+
+    def begin(self, plan: Plan, history: Outcome, shows_evaluations: bool) -> None:
         """Begin the rows of a run, which continues from the changes in ``history``.
 
         The time counts from now, when the nodes have joined, as in the run folder. A search adds
@@ -160,7 +192,6 @@ class RunLog:
         if shows_evaluations and not self._shows_evaluations:  # the run after a search
             self._table, self._last = LogTable(self.num_rounds), 0
         self._shows_evaluations = shows_evaluations
-        self._counts_idle = counts_idle
         self._names = current_names()  # the result is logged after the run's block has ended
         self._state = RunState(plan, GossipResult())
         self._state.apply(*history)
@@ -225,10 +256,9 @@ class RunLog:
         if self._last_row and not (result.alone or isinstance(result, SearchResult)):
             last = self._last_row  # with strategy=, the result has that strategy's means instead
         for name, value in list(metric_cells(last).items())[:1]:
-            text += f"{lead} {name} {value}"
-            weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
-            if (by_examples := metric_cells(weighted).get(name, value)) != value:
-                text += f" ({by_examples} weighted by examples, as FedAvg reports it)"
+            if self._final_models:
+                lead = ". The nodes measured"
+            text += f"{lead} {name} {value}{self._final_models}"
         if result.alone and (tests or last):  # the table above is that of the nodes alone
             text += " after training together"
         log(INFO, "%s.", text)
@@ -295,12 +325,6 @@ class RunLog:
             rounds = range(self._last + 1, done + 1)
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
-            if (
-                self._counts_idle
-                and self._evaluates_early
-                and self._previous_report[0] == self._resumed
-            ):
-                log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
             cells = evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
             self._add_row(round, cells, now)

@@ -15,7 +15,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord
 
 from flwr_gossip.server_free.arrays.models import Signature, signature
-from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import Codec, coded_sizes
 from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.flower_internals import from_record
@@ -97,6 +96,10 @@ class RunSpec:
     totals: OwnAggregation = field(default_factory=OwnAggregation)
     compares_sizes: bool = False
     """True if the run should warn when nodes with very different data sizes have equal weight."""
+    weighs_by_default: bool = False
+    """True if nodes count by their examples only by default, so that they need not report any."""
+    draw_offset: int = 0
+    """The rounds that the run's random draws skip; see :mod:`..planning.draws`."""
     models_folder: str = ""
     """The folder in which all nodes of a simulation save their final models, if they do."""
 
@@ -161,7 +164,7 @@ class RunSpec:
         if not settings.secure:
             return None
         # Flower's strategies weight metrics by examples, and so does the usual function of a user.
-        by_examples = self.as_sent or settings.weighting == EXAMPLES
+        by_examples = True
         return Secure(
             count_key=settings.weighted_by_key,
             site_metrics=settings.site_metrics,

@@ -24,7 +24,6 @@ from flwr_gossip.server_free.runs.log_table import (
     metric_text,
     time_cell,
     training_cells,
-    weighted,
 )
 from flwr_gossip.server_free.runs.reader import RunConfig
 from flwr_gossip.server_free.runs.rows import (
@@ -95,9 +94,9 @@ class ServerLog:
         segment = None
         for row in rows:
             if isinstance(row, RoundRow):
-                trained = weighted(row.train)
+                trained = row.train
             elif isinstance(row, EvaluationRow):
-                on_nodes = weighted(row.metrics)
+                on_nodes = row.metrics
             elif isinstance(row, ServerEvaluationRow):
                 on_server = row.metrics
             elif isinstance(row, SegmentRow):

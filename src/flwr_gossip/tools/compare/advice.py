@@ -117,7 +117,7 @@ def _switch(
         f"evaluations run {_evaluations(leaderboard, winner)}."
     )
     mixing = leaderboard.mixing(winner)
-    if (mixing.average_every or mixing.for_devices) and "weighting" not in strategy.kept:
+    if mixing.for_devices and "weighting" not in strategy.kept:
         price += " All nodes get equal weight."
     num_rounds = max(leaderboard.rounds(winner))
     # The trials have had lower minimums if the project's own are never reached.

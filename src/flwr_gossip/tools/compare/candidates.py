@@ -86,7 +86,7 @@ def _steps(predictor: Predictor, base: Candidate) -> list[Candidate]:
     quantized = _changed(sampled, codec="update:int8", keeps_evaluations=True)
     # Trials get more rounds, which must not change the period.
     every = auto_period(strategy.num_rounds)
-    gossip = _changed(sampled, topology="one-peer-exponential", average_every=every, codec="bf16")
+    gossip = _changed(sampled, topology="base-graph:1", average_every=every, codec="bf16")
     steps = [
         quantized,
         _if_worthwhile(predictor, quantized, _changed(quantized, codec="update:int4")),

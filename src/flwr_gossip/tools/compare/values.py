@@ -290,7 +290,7 @@ def call_of(
     arguments = mixing.arguments()
     if mixing.average_every:
         del arguments["topology"]
-        return "Gossip", arguments
+        return "Gossip", arguments | {"evaluate_every": mixing.average_every}
     if mixing.for_devices:
         arguments = {"num_active": active}
         arguments |= {"codec": mixing.codec} if mixing.codec != "none" else {}
@@ -300,8 +300,6 @@ def call_of(
     if is_exact or strategy.has_central_dp:
         return "serverless", arguments
     arguments = {"topology": mixing.topology} | arguments
-    if not ("weighting" in strategy.kept or strategy.kept.get("robust")):
-        arguments["weighting"] = "examples"  # like the rivals with a server
     if active < num_nodes:
         return "Teleportation", {"num_active": active} | arguments
     return "Gossip", arguments

@@ -121,9 +121,7 @@ def sites(together: RunData, baseline: RunData, metric: str) -> list[SiteCompari
     return comparisons
 
 
-def overall(
-    comparisons: Sequence[SiteComparison], metric: str, weighted: bool = False
-) -> SiteComparison | None:
+def overall(comparisons: Sequence[SiteComparison], metric: str) -> SiteComparison | None:
     """Return the mean over the sites that evaluated both models; None if there are none.
 
     If all sites have the same clear verdict, so has their mean. Otherwise two margins bound the
@@ -137,7 +135,7 @@ def overall(
         return None
     rows = [(s.examples, s.alone.value, s.together.value) for s in valid]
     sizes, alone, together = np.array(rows).T
-    weights = sizes if weighted and np.isfinite(sizes).all() else np.ones(len(valid))
+    weights = sizes if np.isfinite(sizes).all() else np.ones(len(valid))
     weights = weights / weights.sum()
     mean_alone, mean_together = float(weights @ alone), float(weights @ together)
     verdict = valid[0].verdict

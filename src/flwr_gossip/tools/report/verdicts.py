@@ -39,7 +39,7 @@ from flwr_gossip.server_free.support.logs import (
 from flwr_gossip.server_free.support.names import naming
 
 from .faults import failure_texts, failures
-from .run_data import SERVED, Evaluation, RunData, is_finite, logs_weighted_means, plain, sign
+from .run_data import Evaluation, RunData, is_finite, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 
@@ -206,9 +206,7 @@ def _mean_site(runs: Sequence[RunData], run_data: RunData, metric: str) -> SiteC
     They differ if a site evaluated only one model, or if the app aggregates the metrics itself.
     """
     alone = baseline(runs, run_data)
-    if not alone or not (
-        mean := overall(sites(run_data, alone, metric), metric, alone.is_weighted)
-    ):
+    if not alone or not (mean := overall(sites(run_data, alone, metric), metric)):
         return None
     results = _result(run_data, metric), _result(alone, metric)
     return mean if np.allclose(results, (mean.together.value, mean.alone.value)) else None
@@ -322,7 +320,7 @@ def _site_remark(runs: Sequence[RunData], run_data: RunData, metric: str) -> str
     """Return what the sites of a run gained, without what the verdict says; "" if nothing."""
     alone = baseline(runs, run_data)
     per_site = sites(run_data, alone, metric) if alone else []
-    if not (mean := overall(per_site, metric, run_data.is_weighted)):
+    if not (mean := overall(per_site, metric)):
         return ""
     texts = [summary(per_site)] if len(per_site) > 1 else []
     gain = _gain_text(mean, len(per_site), f"with {run_data.name}")
@@ -346,12 +344,6 @@ def remarks(runs: Sequence[RunData], metric: str) -> list[str]:
     """Return what else to know about the result, and what to do if nodes do not agree."""
     texts = []
     best, *others = ranked(runs, metric)
-    differ = best.is_weighted and not all(logs_weighted_means(run.run) for run in runs)
-    if differ and not metric.endswith(SERVED):
-        texts.append(
-            "Means over the nodes are weighted by examples here, as in at least one of the runs. "
-            "So they can differ from those in the logs."
-        )
     for run_data in runs:
         name, row = f" ({run_data.name})" if others else "", run_data.run.end
         if row and row.planned_rounds:

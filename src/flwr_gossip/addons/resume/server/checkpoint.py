@@ -15,7 +15,8 @@ sites have finished since are *adopted* (reused); see :mod:`.adoption`.
 - Sites that still train for the earlier run stop within two rounds, or three quick ones.
   ``join_timeout`` counts only from then on.
 - A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
-  once the new run has reached them. ``Gossip()`` without a topology takes that of the checkpoint.
+  once the new run has reached them. A call without a topology keeps the weights, the graph and the
+  averages of the checkpoint.
 - While the checkpoint cannot be written, the run goes on with a warning, and the checkpoint stays
   at its last round. A full disk at a site does not hold it back: that site's models are then only
   in its peer's memory.
@@ -42,6 +43,7 @@ from flwr_gossip.addons.resume.migrations import CHECKPOINT, FIRST_WITH_STATES
 from flwr_gossip.addons.resume.section import section_in
 from flwr_gossip.server_free.arrays.model_files import to_parts
 from flwr_gossip.server_free.arrays.serialization import EncodedModel, stream
+from flwr_gossip.server_free.arrays.weighting import EQUAL
 from flwr_gossip.server_free.errors import CheckpointError, RunError
 from flwr_gossip.server_free.files import (
     FolderInUse,
@@ -181,6 +183,13 @@ class Checkpoint:
         """Let a resumed run train the current segment again, since it has ended in an error."""
         with suppress(OSError):  # that error is the one to report
             self._append(Abandoned())
+
+    def weigh_equally(self) -> None:
+        """Correct the header of a run whose strategy turns out to take a plain mean."""
+        with self._required():
+            header, *entries = Journal(self.folder / _JOURNAL).records
+            header["run"]["weighting"] = EQUAL
+            self._journal.replace([header, *entries])
 
     def note_caller(self, spec: RunSpec, members: Sequence[Member]) -> None:
         """Record this run's credentials and its peers' addresses, if they have changed."""

@@ -108,6 +108,11 @@ class RunCheckpointer(Checkpointer):
         if self._checkpoint:
             self._checkpoint.abandon_order()
 
+    def weigh_equally(self) -> None:
+        """Let a resumed run give all nodes equal weight."""
+        if self._checkpoint:
+            self._checkpoint.weigh_equally()
+
     def note_before_stop(self) -> None:
         """Snapshot the state of the user's code before ``should_stop`` is called."""
         if self._checkpoint and self._own_state:

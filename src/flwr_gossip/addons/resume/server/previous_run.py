@@ -71,6 +71,7 @@ class EarlierRun(Resuming):
         self.store = checkpoint.folder / "peer" if checkpoint else None
         if self._saved:
             self.state, self.outcome = self._saved.state, self._saved.outcome
+            self.weighting = self._saved.header.run["weighting"]
 
     def close(self) -> None:
         """Stop watching the user's code."""

@@ -107,7 +107,8 @@ class SecureSampling:
         count = num_first_nodes(plan)
         sample_size = info.num_evaluating(count) if self._evaluating else info.num_trained(count)
         size = batch_size(sample_size, count)
-        batches = batches_of(plan, size, self._run.spec.settings.seed)
+        spec = self._run.spec
+        batches = batches_of(plan, size, spec.settings.seed, spec.draw_offset)
         if self._size not in (0, size) or (self._is_planned and batches != plan.schedule):
             remedy = f"{_WHY} With secure=True, keep {self._fraction} as it was at the start."
             self._refusals.refuse("samples another number of nodes", round, remedy)

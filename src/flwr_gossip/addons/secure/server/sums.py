@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from itertools import islice, takewhile
 from logging import WARNING
 
+from flwr_gossip.server_free.arrays.weighting import EQUAL_WEIGHTS
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.runs.events import Event
@@ -41,11 +42,7 @@ _SWALLOWED = (
     "changes. For more precision at four times its bytes, write roles={%r: 'statistics'}. Or put "
     "numbers of such different sizes into separate arrays."
 )
-_UNEVEN = (
-    "Nodes have very different numbers of examples, but their models have equal weight. To weight "
-    "them as FedAvg does, write weighting='examples'; weighting='equal' ends this warning. With "
-    "secure=True, metrics such as 'accuracy-weighted' need site_metrics=True."
-)
+_UNEVEN = f"Nodes have very different numbers of examples, but {EQUAL_WEIGHTS}"
 
 Reported = Mapping[int, Mapping[int, SumReport]]
 """Round -> node -> its report on the sum."""

@@ -88,7 +88,7 @@ class Evaluators:
         key = getattr(unwrapped(self.strategy), "weighted_by_key", "num-examples")
         means = aggregate(measured, key)
         names = dict.fromkeys(name for metrics in measured for name in metrics if name != key)
-        return _numbers({name: means.get(f"{name}-weighted", means.get(name)) for name in names})
+        return _numbers({name: means.get(name) for name in names})
 
     def _request(self, round: int, model: Model) -> RecordDict:
         strategy = unwrapped(self.strategy)
