@@ -265,7 +265,7 @@ def learn(codec: str, rounds: int, seed: int, in_parts: bool) -> tuple[float, in
         first[f"b{layer}"] = np.zeros(shape[1])
     arrays = ArrayRecord({name: Array(one.astype(np.float32)) for name, one in first.items()})
     options = {"weighting": "examples", "fraction_evaluate": 0.0, "peer_timeout": 60.0}
-    strategy = Gossip(codec=codec, seed=seed, folder="", **options)
+    strategy = Gossip("complete", codec=codec, seed=seed, folder="", **options)
     with ExitStack() as stack:
         grid = over_grpc(stack.enter_context(peers(LEARNERS))) if in_parts else {}
         result = play(strategy, learner(data, seed), LEARNERS, rounds, arrays, grid=grid)

@@ -5,7 +5,8 @@ decides the sites' data, the initial model, the batches and the samples. The lea
 best of 0.03, 0.1 and 0.2 for the original, on seed 100.
 
 Each method gets a copy of the app, which goes through ``flwr-gossip convert --apply`` and
-``flwr-gossip simulate``. The two sparse apps then run with ``flwr-gossip run . --local 4``.
+``flwr-gossip simulate``. The apps with Gossip and Teleportation then run with
+``flwr-gossip run . --local 4``.
 
 The exit code is 1 if real sites do not end with the simulation's digest. With ``--float64``, it is
 also 1 if the plain conversion's mean accuracy is more than one point from the original's: both draw
@@ -59,8 +60,6 @@ class Method:
     strategy: str | None = None
     option: str = ""
     trains_all: bool = False
-    average_every: int | str = "auto"
-    evaluates_less: bool = False
 
 
 ORIGINAL = Method("FedAvg, the original")
@@ -68,18 +67,17 @@ REORDERED = Method("FedAvg, reordered sum")
 PLAIN = Method("plain conversion", "serverless")
 TELEPORTATION = Method("Teleportation", "teleportation")
 GOSSIP = Method("Gossip", "gossip")
-TEN_EVALUATIONS = Method("Gossip, ten evaluations", "gossip", evaluates_less=True)
+FEWER_EVALUATIONS = Method("Gossip, every fifth evaluation", "gossip", "evaluate_every=5")
 MOMENTUM = Method("Gossip, momentum", "gossip", "momentum=0.7")
 FEDAVG_ALL = Method("FedAvg, all", trains_all=True)
 FEDAVGM_ALL = Method("FedAvgM, all", option="server_momentum=0.7", trains_all=True)
 TELEPORTATION_ALL = Method("Teleportation, all", "teleportation", trains_all=True)
-WEIGHTED = Method("Gossip, weighted", "gossip", 'weighting="examples"')
+PUBLISHED = 'topology="one-peer-exponential"'
 ALWAYS = (ORIGINAL, REORDERED, PLAIN, TELEPORTATION, GOSSIP, FEDAVG_ALL, TELEPORTATION_ALL)
-IN_SHORT_RUNS = (WEIGHTED,)
-IN_LONG_RUNS = (TEN_EVALUATIONS, MOMENTUM, FEDAVGM_ALL)
+IN_LONG_RUNS = (FEWER_EVALUATIONS, MOMENTUM, FEDAVGM_ALL)
 ON_REQUEST = (
-    Method("Teleportation, exact", "teleportation", average_every=1),
-    Method("Teleportation, weighted", "teleportation", WEIGHTED.option),
+    Method("Gossip, as published", "gossip", PUBLISHED),
+    Method("Teleportation, as published", "teleportation", PUBLISHED),
     Method("Teleportation, momentum", "teleportation", "momentum=0.7"),
 )
 
@@ -130,8 +128,8 @@ def main() -> None:
 def methods(rounds: int, pattern: str) -> Sequence[Method]:
     """Return the original, and the usual methods or those whose labels match a pattern."""
     if not pattern:
-        return ALWAYS + (IN_SHORT_RUNS if rounds <= SHORT else IN_LONG_RUNS)
-    known = ALWAYS + IN_SHORT_RUNS + IN_LONG_RUNS + ON_REQUEST
+        return ALWAYS + (() if rounds <= SHORT else IN_LONG_RUNS)
+    known = ALWAYS + IN_LONG_RUNS + ON_REQUEST
     return [method for method in known if method == ORIGINAL or re.search(pattern, method.label)]
 
 
@@ -155,12 +153,8 @@ def prepare(method: Method, folder: Path) -> Path:
         edit(app / "pyproject.toml", "fraction-train = 0.5", "fraction-train = 1.0")
     if method.strategy:
         call(app, ["convert", "--apply", "--strategy", method.strategy], folder)
-        if method.evaluates_less:
-            edit(server, ", evaluate_every=1", "")
         if method.option:
-            edit(server, '"auto"', f'"auto", {method.option}')
-        if method.average_every != "auto":
-            edit(server, '"auto"', str(method.average_every))
+            edit(server, "strategy=strategy", f"strategy=strategy, {method.option}")
     elif method != ORIGINAL:
         shutil.copy(COMMON / "cnn_baseline.py", server.with_name("baseline.py"))
         name = "Reordered" if method == REORDERED else "Baseline"
@@ -222,7 +216,7 @@ def run_config(config: Config) -> str:
 
 
 def compare_digests(folder: Path, config: Config) -> list[str]:
-    """Train both sparse apps in a simulation and on real sites; return what differs."""
+    """Train Gossip and Teleportation in a simulation and on real sites; return what differs."""
     errors = []
     # In the plain conversion, Flower samples among the ids of real nodes, which are random.
     for method in (GOSSIP, TELEPORTATION):
@@ -255,17 +249,18 @@ def megabytes(runs: Sequence[Run]) -> tuple[float, float]:
 
 
 def table(rounds: int, results: Results) -> Table:
-    """Return the accuracies, their differences to the original's by seed, and the traffic."""
+    """Return the accuracies, their mean lead with its standard error, and the traffic."""
     columns = ("method", "accuracy", "against original", "each seed", "MB", "server's MB")
     shown = Table(*columns, title=f"{rounds} rounds")
     for method, runs in results.items():
         found = accuracies(runs)
         lead = leads(method, results)
+        error = lead.std(ddof=1) / np.sqrt(len(lead)) if len(lead) > 1 else np.nan
         total, server = megabytes(runs)
         shown.add_row(
             method.label,
             f"{found.mean():.1f} ± {found.std():.1f}",
-            f"{lead.mean():+.1f} ± {lead.std():.1f}",
+            f"{lead.mean():+.1f} ± {error:.1f}",
             " ".join(f"{value:.1f}" for value in found),
             f"{total:.1f}",
             f"{server:.1f}",

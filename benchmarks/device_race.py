@@ -113,7 +113,8 @@ def without_server(
     method: str, task: Task, net: Network, setting: Setting, rounds: int, **hooks: Any
 ) -> Any:
     """Run either kind of Teleportation."""
-    make = Teleportation.for_devices if method == "for_devices" else Teleportation
+    published = partial(Teleportation, topology="one-peer-exponential")
+    make = Teleportation.for_devices if method == "for_devices" else published
     strategy = make(setting.active, fraction_evaluate=0.0, seed=task.seed)
     with InProcessGrid(task.app(setting.rate), NODES, network=net, progress=False) as grid:
         return strategy.start(grid, task.initial(), rounds, **hooks)

@@ -113,7 +113,8 @@ def trial(method: str, case: Case, rate: float, seed: int) -> tuple[float, list[
     if method == "FedAvg":
         strategy, net = FedAvg(1e-9, 0.0, active), None
     else:
-        make = Teleportation.for_devices if method == "for_devices" else Teleportation
+        published = partial(Teleportation, topology="one-peer-exponential")
+        make = Teleportation.for_devices if method == "for_devices" else published
         strategy = make(active, fraction_evaluate=0.0, weighting="equal", seed=seed)
     try:
         with InProcessGrid(

@@ -38,11 +38,13 @@ from support.local_flower import SuperLink, run_app, simulation_superlink, super
 
 OPTIONS: dict[str, Callable[..., Any]] = {
     "ring": partial(Gossip, "ring"),
-    "teleportation": partial(Teleportation, 2),
-    "examples": partial(Gossip, weighting="examples"),
+    "teleportation": partial(Teleportation, 2, "one-peer-exponential"),
+    "examples": partial(Gossip, "complete", weighting="examples"),
     "robust": partial(Gossip, robust=1),
-    "secure": partial(Gossip, secure=True),
-    "wait_for": partial(Gossip, wait_for=0.75),
+    "secure": partial(Gossip, "complete", secure=True),
+    "wait_for": partial(Gossip, "complete", wait_for=0.75),
+    "default gossip": Gossip,
+    "default teleportation": partial(Teleportation, 2),
     "serverless": lambda **options: serverless(FedAvg(), **options),
     "sampling": lambda **options: serverless(FedAvg(fraction_train=0.75), seed=1, **options),
     "optimizer": lambda **options: serverless(FedAdam(), **options),

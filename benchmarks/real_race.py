@@ -12,8 +12,8 @@ The folder has a line for each finished training in ``curves.jsonl``, for each m
 missing there. So delete a file if its part has changed: the app or an algorithm, the speed of a
 deployment, or the simulated clock.
 
-``--real`` runs the original, its three steps and a tuned FedAvgM on twelve real sites, and in the
-simulation. ``--quick`` only checks the script: with three sites, one seed and a target that any
+``--real`` runs the original, its two steps, Gossip and a tuned FedAvgM on twelve real sites, and in
+the simulation. ``--quick`` only checks the script: with three sites, one seed and a target that any
 model reaches, or with the original and its first step on three real sites.
 """
 
@@ -63,15 +63,16 @@ PROBE = 4
 
 
 def gossip(rate: float, steps: int, period: int) -> Recipe:
-    """Return the third step without its codec."""
-    line = f"Gossip(strategy=strategy, average_every={period}, momentum=0.6)"
+    """Return Gossip with momentum, without a codec."""
+    options = f"average_every={period}, evaluate_every={period}, momentum=0.6"
+    line = f'Gossip("one-peer-exponential", strategy=strategy, {options})'
     return Recipe(line, rate=rate, steps=steps)
 
 
 def teleportation(rate: float, steps: int, active: int, momentum: float) -> Recipe:
     """Return Teleportation with a mean and an evaluation in every third round."""
-    options = f'average_every=3, momentum={momentum}, seed=config["seed"]'
-    line = f"Teleportation({active}, strategy=strategy, {options})"
+    options = f'average_every=3, evaluate_every=3, momentum={momentum}, seed=config["seed"]'
+    line = f'Teleportation({active}, "one-peer-exponential", strategy=strategy, {options})'
     return Recipe(line, rate=rate, steps=steps, sampled=active)
 
 

@@ -3,10 +3,9 @@
 Twelve nodes learn handwritten digits. Each is a thread with its own ``flwr-gossip peer``, a
 process with a gRPC server on 127.0.0.1, from which the others fetch its models. Flower's FedAvg
 calls the same clients directly, and its messages are counted. All methods have the same data,
-initial model, learning rate and number of local updates. Gossip and Teleportation have the options
-that ``flwr-gossip convert`` writes, except for ``evaluate_every=1``: all methods, FedAvg too,
-evaluate at most ten times. After convert, a run evaluates in every round, and sends more. The
-fetches in the table are counted by the peers.
+initial model, learning rate and number of local updates. Both strategies name a sparse topology,
+and so run the published algorithms, with a few global averages added. All methods evaluate at most
+ten times. The fetches in the table are counted by the peers.
 
 The runs and their report go to a new folder in runs/. ``make deploy-demo`` trains on a real
 SuperLink and SuperNodes instead.
@@ -16,7 +15,6 @@ from __future__ import annotations
 
 import argparse
 import logging
-import math
 import os
 import signal
 import sys
@@ -44,6 +42,7 @@ NUM_NODES = 12
 NUM_ACTIVE = 4
 LOCAL_UPDATES = 192
 SEED = 0
+TOPOLOGY = "one-peer-exponential"
 
 NOTES = """\
 Gossip and Teleportation take the traffic off the server. Fewer active nodes get
@@ -99,17 +98,19 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
     few_rounds, many_rounds = LOCAL_UPDATES // NUM_NODES, LOCAL_UPDATES // NUM_ACTIVE
     share = NUM_ACTIVE / NUM_NODES
     gossip = Gossip(
+        TOPOLOGY,
         strategy=FedAvg(),
+        weighting="equal",
         average_every="auto",
-        evaluate_every=math.ceil(few_rounds / 10),
         seed=SEED,
         folder=folder / "gossip",
     )
     teleportation = Teleportation(
         strategy=FedAvg(fraction_train=share),
         num_active="sampled",
+        topology=TOPOLOGY,
+        weighting="equal",
         average_every="auto",
-        evaluate_every=math.ceil(many_rounds / 10),
         seed=SEED,
         folder=folder / "teleportation",
     )

@@ -88,8 +88,9 @@ STEPS = {
     "1. serverless": Recipe(CONVERTED),
     "2. with update:int8": Recipe('serverless(strategy, codec="update:int8")'),
     # In the app's 30 rounds, "auto" is 3. The number keeps that period in shorter runs.
-    "3. Gossip with bf16": Recipe(
-        'Gossip(strategy=strategy, average_every=3, momentum=0.6, codec="bf16")'
+    "Gossip with bf16": Recipe(
+        'Gossip("one-peer-exponential", strategy=strategy, average_every=3, evaluate_every=3, '
+        'momentum=0.6, codec="bf16")'
     ),
 }
 

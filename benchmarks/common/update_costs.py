@@ -22,7 +22,9 @@ STRATEGIES: dict[str, Callable[[int], Any]] = {
     "FedAvg": lambda _: FedAvg(fraction_evaluate=0.0),
     "Gossip": lambda _: Gossip("ring", fraction_evaluate=0.0),
     "Gossip, complete": lambda _: Gossip("complete", fraction_evaluate=0.0),
-    "Teleportation": lambda active: Teleportation(active, fraction_evaluate=0.0),
+    "Teleportation": lambda active: Teleportation(
+        active, "one-peer-exponential", fraction_evaluate=0.0
+    ),
     "serverless": lambda _: serverless(FedAvg(fraction_evaluate=0.0)),
 }
 """Name -> the strategy for a number of trainings in each round."""

@@ -51,8 +51,8 @@ _ADVICE = {
     r"DPFedAvgFixed": f"is Flower's former central differential privacy. {_FIXED}",
     r"FedXgb\w+": "combines decision trees, which cannot be averaged. Keep the server for them.",
     r"QFedAvg": (
-        "weights each update by its loss and its norm, which needs a server. Gossip() gives all "
-        "nodes the same weight, whatever their data."
+        "weights each update by its loss and its norm, which needs a server. "
+        "serverless(FedAvg(), weighting='equal') gives all nodes the same weight."
     ),
     r"FedAvgAndroid": f"decodes the bytes of each node's model itself. {INSTEAD}",
 }

@@ -73,5 +73,5 @@ def train(message: Message, context: Context) -> Message:
 def main(grid: Grid, context: Context) -> None:
     """Train three rounds with the line that ``convert`` writes."""
     torch.manual_seed(0)
-    strategy = Gossip(strategy=FedAvg(fraction_evaluate=0.0), average_every="auto")
+    strategy = Gossip(strategy=FedAvg(fraction_evaluate=0.0))
     strategy.start(grid, ArrayRecord(resnet().state_dict()), num_rounds=3)

@@ -13,6 +13,8 @@ from flwr.serverapp.strategy import FedAvg
 from edge.task import make_net, test
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
+TOPOLOGY = "one-peer-exponential"  # naming one avoids global averages, for which phones wait
+
 app = ServerApp()
 
 
@@ -38,9 +40,11 @@ def train(grid, settings, rounds, **hooks):
 def choose(name, num_active, seed):
     """Return a strategy. Only the ServerApp evaluates, so the devices need no test images."""
     if name == "gossip":
-        return Gossip(fraction_evaluate=0.0, evaluate_every=1, seed=seed)
+        return Gossip(TOPOLOGY, fraction_evaluate=0.0, evaluate_every=1, seed=seed)
     if name == "teleportation":
-        return Teleportation(num_active, fraction_evaluate=0.0, evaluate_every=1, seed=seed)
+        return Teleportation(
+            num_active, TOPOLOGY, fraction_evaluate=0.0, evaluate_every=1, seed=seed
+        )
     if name == "devices":  # it pauses for each evaluation, so it has fewer of them
         return Teleportation.for_devices(
             num_active, fraction_evaluate=0.0, evaluate_every=2, seed=seed

@@ -32,7 +32,7 @@ class FedAvg(strategy.FedAvg):
 
 
 def over_nodes(contents: list[RecordDict], weighted_by: str) -> MetricRecord:
-    """Return each metric's mean, mean weighted by examples, minimum and maximum."""
+    """Return each metric's mean by examples, its minimum and its maximum."""
     records = [record for content in contents for record in content.metric_records.values()]
     weights = np.array([record[weighted_by] for record in records], dtype=float)
     summary = MetricRecord()
@@ -40,8 +40,7 @@ def over_nodes(contents: list[RecordDict], weighted_by: str) -> MetricRecord:
         if name == weighted_by:
             continue
         values = np.array([record[name] for record in records], dtype=float)
-        summary[name] = float(values.mean())
-        summary[f"{name}-weighted"] = float(np.average(values, weights=weights))
+        summary[name] = float(np.average(values, weights=weights))
         summary[f"{name}-min"] = float(values.min())
         summary[f"{name}-max"] = float(values.max())
     return summary

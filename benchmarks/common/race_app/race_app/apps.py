@@ -16,6 +16,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg, FedAvgM, Result
 
 from flwr_gossip import Gossip, gossip_mod
+from flwr_gossip.server_free.plans import auto_period
 
 from .task import BATCH, Evaluator, Trial
 
@@ -51,8 +52,13 @@ def start(trial: Trial, grid: Grid, evaluator: Evaluator, **options: Any) -> Res
     if trial.setting.sampled:
         strategy = Rival(trial)
     else:
-        options = {"average_every": "auto", "momentum": trial.setting.momentum, **options}
-        strategy = Gossip(strategy=FedAvg(fraction_evaluate=0.0), **options)
+        options = {
+            "average_every": "auto",
+            "evaluate_every": auto_period(trial.rounds),
+            "momentum": trial.setting.momentum,
+            **options,
+        }
+        strategy = Gossip("one-peer-exponential", strategy=FedAvg(fraction_evaluate=0.0), **options)
 
     def evaluate(round: int, arrays: ArrayRecord) -> MetricRecord:
         evaluator.see(round, arrays.to_numpy_ndarrays())

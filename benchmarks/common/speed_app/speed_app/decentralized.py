@@ -24,9 +24,9 @@ def main(grid: Grid, context: Context) -> None:
     if trial.evaluates:  # the most that a converted project can cost
         options = {"strategy": fedavg.strategy_of(trial), "average_every": 1}
     if trial.system == "gossip":
-        strategy = flwr_gossip.Gossip(**options)
+        strategy = flwr_gossip.Gossip("one-peer-exponential", **options)
     elif trial.system == "teleportation":
-        strategy = flwr_gossip.Teleportation(task.SITES, **options)
+        strategy = flwr_gossip.Teleportation(task.SITES, "one-peer-exponential", **options)
     else:
         strategy = flwr_gossip.serverless(fedavg.strategy_of(trial))
     fedavg.run(strategy, grid, trial)

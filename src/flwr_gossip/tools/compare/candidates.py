@@ -1,6 +1,6 @@
 """Chooses the candidates (strategies with their settings) that ``flwr-gossip compare`` simulates.
 
-Two configurations that the manual recommends, the *steps*, are included unless the strategy refuses
+Two configurations that often win, the *steps*, are included unless the strategy refuses
 them: ``serverless`` with an update codec, and Gossip with periodic averages, momentum and bf16. In
 the latter, "auto" gets the period for the app's own rounds. If the winner's rounds would give
 another period, the printed code has the number.
@@ -80,7 +80,7 @@ def _without_server(predictor: Predictor) -> list[Candidate]:
 
 
 def _steps(predictor: Predictor, base: Candidate) -> list[Candidate]:
-    """Return the manual's recommended configurations that apply, whatever their predicted times."""
+    """Return the two usual winners if they apply, whatever their predicted times."""
     strategy = predictor.strategy
     sampled = _sampled(predictor, base, strategy.num_active)
     quantized = _changed(sampled, codec="update:int8", keeps_evaluations=True)
