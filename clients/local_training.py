@@ -200,7 +200,7 @@ class LocalTrainer(Struct, frozen=True):
             examples = 1.0  # even without examples, since epsilon would not cover that difference
         elif run.ordered and not is_examples(metrics.get(key)):
             examples = 1.0  # the order has the weights, which may be based on any metric
-        elif key not in metrics and not run.options.needs_examples:
+        elif key not in metrics and not run.wishes.needs_examples:
             examples = 1.0
         else:
             examples = examples_in(metrics, key) if key else 0.0

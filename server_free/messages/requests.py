@@ -86,6 +86,8 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     awaits_vote : bool
         Whether the client reports at once, without calling the user's code, if a model is missing
         from a server-directed mean.
+    needs_examples : bool
+        Whether a training fails without the metric that weights it. Otherwise it counts as one.
     """
 
     measures: bool = False
@@ -94,6 +96,7 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     evaluate_records: bool = False
     as_sent: bool = False
     awaits_vote: bool = False
+    needs_examples: bool = True
 
 
 class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):

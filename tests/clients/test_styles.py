@@ -290,8 +290,7 @@ def test_a_node_without_examples_counts_with_weight_zero() -> None:
     app = metrics_app(lambda node, t: {"loss": float(node), "num-examples": 2 * node})
     result = play(Gossip("ring", fraction_evaluate=0.0), app, 3, 1)
     metrics = result.train_metrics_clientapp[1]
-    assert metrics["loss"] == 1.5
-    assert metrics["loss-weighted"] == pytest.approx((0 * 0 + 1 * 2 + 2 * 4) / 6)
+    assert metrics["loss"] == pytest.approx((0 * 0 + 1 * 2 + 2 * 4) / 6)
 
 
 def test_user_functions_aggregate_the_metrics() -> None:
@@ -344,10 +343,9 @@ def test_legacy_numpy_client_trains_and_evaluates() -> None:
     assert list(result.arrays) == ["w", "b"]
     assert result.arrays["b"].numpy().shape == ()
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), rtol=1e-12)
-    assert result.train_metrics_clientapp[1]["loss"] == 1.5
-    assert result.train_metrics_clientapp[1]["loss-weighted"] == pytest.approx(2.0)
+    assert result.train_metrics_clientapp[1]["loss"] == pytest.approx(2.0)
     evaluation = result.evaluate_metrics_clientapp[ROUNDS]
-    assert evaluation["accuracy"] == pytest.approx(0.375)
+    assert evaluation["accuracy"] == pytest.approx(0.5)
     assert evaluation["loss"] == pytest.approx(final[:, :3].sum(axis=1).mean())
     assert seen[0] == {"lr": 0.5, "server-round": 1}
     assert seen[-1] == {"server-round": ROUNDS}
@@ -374,7 +372,7 @@ def test_legacy_low_level_client() -> None:
     assert not result.failures
     final = dense(ring_plan(), np.ones(3), legacy_update, ROUNDS)
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), rtol=1e-12)
-    assert result.evaluate_metrics_clientapp[ROUNDS]["loss"] == 1.5
+    assert result.evaluate_metrics_clientapp[ROUNDS]["loss"] == 2.0
 
 
 def test_a_legacy_status_that_is_not_ok_is_a_failure_with_its_message() -> None:

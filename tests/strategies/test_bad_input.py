@@ -460,7 +460,8 @@ def test_metrics_of_the_others_and_of_earlier_rounds_stay() -> None:
     app = quadratic_app(before_train=failing(1, 3))
     result = play(Gossip("ring", fraction_evaluate=0.0), app, 4, 5)
     losses = {t: m["loss"] for t, m in result.train_metrics_clientapp.items()}
-    everybody, others = np.mean([0, 1, 2, 3]), np.mean([0, 2, 3])
+    everybody = np.average([0, 1, 2, 3], weights=[1, 2, 3, 4])
+    others = np.average([0, 2, 3], weights=[1, 3, 4])
     assert list(losses) == [1, 2, 3, 4, 5]
     assert losses[1] == pytest.approx(everybody + 1)
     assert losses[2] == pytest.approx(everybody + 2)
@@ -591,7 +592,9 @@ def test_a_failed_node_may_be_back_under_another_flower_node_id() -> None:
     result = play(strategy, app, 4, 6, initial("float64"), grid_type=Restarted)
     assert list(result.failures) == [1]
     assert {t for node, t in calls.trained if node == 1} == {1, 4, 5, 6}
-    assert result.train_metrics_clientapp[6]["loss"] == np.mean([6, 7, 8, 9])
+    assert result.train_metrics_clientapp[6]["loss"] == np.average(
+        [6, 7, 8, 9], weights=[1, 2, 3, 4]
+    )
 
 
 def test_failures_at_evaluation_do_not_stop_the_training() -> None:

@@ -188,7 +188,7 @@ def test_a_resume_restores_the_statuses_and_the_attributes(is_kept, tmp_path):
 def test_weights_by_examples_allow_a_choice_of_nodes_but_not_of_weights():
     assert not train(Counting(2, weighting="examples")).failures
     lonely = deciding(lambda _, planned, nodes: Round([0], {0: {0: 1.0}}), Teleportation)
-    with pytest.raises(PlanError, match="weighting='examples' allows that only in Gossip"):
+    with pytest.raises(PlanError, match="weights by examples allow that only in Gossip"):
         train(lonely(2, weighting="examples"))
 
 

@@ -102,8 +102,8 @@ def test_teleportation_gives_the_numbers_of_the_reference(
 @pytest.mark.parametrize(
     ("options", "spec"),
     [
-        ({}, "one-peer-exponential"),
-        ({"momentum": 0.9, "codec": "bf16"}, "one-peer-exponential"),
+        ({}, "base-graph:1"),
+        ({"momentum": 0.9, "codec": "bf16"}, "base-graph:1"),
         ({"codec": "choco:bf16"}, "ring"),
         ({"algorithm": "exact-diffusion"}, "ring"),
         ({"robust": 1}, "random-regular:4"),
@@ -168,14 +168,13 @@ def test_evaluation_reports_mean_weighted_mean_and_spread(strategy: Decentralize
     assert metrics["first-max"] == firsts.max()
 
 
-def test_train_metrics_are_one_value_a_round_with_both_means() -> None:
+def test_train_metrics_are_one_value_a_round() -> None:
     result = play(Teleportation(3, "ring", seed=4, fraction_evaluate=0.0), quadratic_app(), 6, 5)
     schedule = Teleport(6, 3, seed=4)
     assert list(result.train_metrics_clientapp) == [1, 2, 3, 4, 5]
     for t, metrics in result.train_metrics_clientapp.items():
         nodes = np.array(schedule.active(t))
-        assert metrics["loss"] == pytest.approx((nodes + t).mean())
-        assert metrics["loss-weighted"] == pytest.approx(np.average(nodes + t, weights=nodes + 1))
+        assert metrics["loss"] == pytest.approx(np.average(nodes + t, weights=nodes + 1))
         assert "num-examples" not in metrics
 
 

@@ -40,7 +40,7 @@ def test_the_source_names_the_common_options_with_their_types(kind: Any) -> None
     for name, value in COMMON.items():
         assert types[name] == expected[name]
         assert f"\n{name} : " in inspect.getdoc(kind)
-        assert kind(**{name: value}).settings.changed() == {name: value}
+        assert kind(**{name: value})._written_options() == {name: value}
 
 
 @both

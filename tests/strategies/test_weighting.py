@@ -153,17 +153,17 @@ def test_the_final_model_is_the_mean_of_all_slots_and_reaches_the_server_once():
 @pytest.mark.parametrize(
     ("options", "sizes", "count"),
     [
-        ({}, (10, 31), 1),
-        ({}, (10, 30), 0),
+        ({}, (10, 21), 1),
+        ({}, (10, 20), 0),
         ({"weighting": "equal"}, SIZES, 0),
         (WEIGHTED, SIZES, 0),
     ],
 )
 def test_uneven_sizes_are_warned_of_once(options, sizes, count, caplog):
     with caplog.at_level(logging.WARNING, "flwr"):
-        run(Gossip(**options), sizes, rounds=2)
-    assert caplog.text.count("from 10 to 31 examples") == count
-    assert caplog.text.count("write weighting='examples'") == count
+        run(Gossip("ring", **options), sizes, rounds=2)
+    assert caplog.text.count("from 10 to 21 examples") == count
+    assert caplog.text.count("write weighting='equal'") == count
 
 
 def test_metrics_are_those_of_fedavg_also_in_the_report(tmp_path):
@@ -178,7 +178,6 @@ def test_metrics_are_those_of_fedavg_also_in_the_report(tmp_path):
         for round, metrics in getattr(expected, kind).items():
             assert getattr(found, kind)[round][name] == pytest.approx(metrics[name])
     (reading,) = read_all([tmp_path / "run"])
-    assert reading.is_weighted
     assert reading.last("first").metrics["first"].mean == pytest.approx(metrics["first"])
 
 
@@ -193,7 +192,7 @@ def test_sizes_that_grow_alike_are_not_uneven(caplog):
 
 def test_defaults_are_symmetric():
     for nodes, spec in ((32, "complete"), (33, "base-graph:3")):
-        assert Gossip(weighting="examples").plan(nodes, 1).topology.spec == spec
+        assert Gossip(average_every=None).plan(nodes, 1).topology.spec == spec
     assert Gossip("complete", weighting="examples").plan(33, 1).topology.spec == "complete"
     assert TeleportationSearch(weighting="examples").topology == "complete"
     assert Teleportation("auto", weighting="examples").search(4).topology == "complete"

@@ -819,7 +819,7 @@ def test_the_update_of_an_adopted_round_stands_in_after_all_have_restarted(tmp_p
         run(Sites(3, slow=slow), checkpoint=tmp_path / "run")
     sites = Sites(3, slow=slow)
     result = run(sites, resume=tmp_path / "run")
-    sites.check(result, 4, equal=True)
+    sites.check(result, 4)
     assert min(round for _, round in sites.given) == 3
     assert uses(result, 1) == {3: 2, 4: 3}
     assert not (result.failures or result.missing_models)

@@ -13,8 +13,10 @@ import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.support.aggregation import aggregate
@@ -180,13 +182,13 @@ def test_each_pass_of_a_search_starts_from_the_same_config() -> None:
     assert trained == {(t, 0.5 ** (t // 2)) for t in range(1, ROUNDS + 1)}
 
 
-def test_changed_arrays_are_not_ignored_in_silence(caplog: pytest.LogCaptureFixture) -> None:
+def test_changed_arrays_stop_the_run() -> None:
     class Resets:
         def configure_train(self, server_round, arrays, config, grid):
             return super().configure_train(server_round, initial(seed=1), config, grid)
 
-    configs(Resets, Gossip, {}, rounds=2)
-    assert caplog.text.count("Own.configure_train changes the arrays, which has no effect") == 1
+    with pytest.raises(PlanError, match=r"Own\.configure_train changes the arrays"):
+        configs(Resets, Gossip, {}, rounds=2)
 
 
 class Decays:
@@ -220,8 +222,8 @@ def test_a_search_warns_only_of_the_users_aggregate_train(
     [(None, "threads"), (lambda round, arrays: None, "sequential")],
     indirect=["grid"],
 )
-def test_the_log_says_which_arrays_a_hook_gets(
-    evaluate_fn: Any, grid: dict[str, Any], caplog: pytest.LogCaptureFixture
+def test_a_hook_gets_the_model_of_the_latest_evaluation_at_the_server(
+    evaluate_fn: Any, grid: dict[str, Any]
 ) -> None:
     is_initial = []
 
@@ -233,8 +235,6 @@ def test_the_log_says_which_arrays_a_hook_gets(
     strategy = Own(evaluate_every=2, rounds_per_message=1)
     play(strategy, quadratic_app(), NODES, 3, grid=grid, evaluate_fn=evaluate_fn)
     assert is_initial == [True, evaluate_fn is None, False]
-    said = "Own overrides configure_evaluate. Unlike with FedAvg, the argument arrays is the init"
-    assert caplog.text.count(said) == 1
 
 
 def aggregated(base: Any, grid: dict[str, Any], **options: Any) -> list[list[RecordDict]]:
@@ -273,47 +273,27 @@ def test_so_do_they_of_idle_nodes(grid: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("place", range(3))
 @pytest.mark.parametrize(
-    "odd",
+    ("odd", "mean", "extremes"),
     [
-        {"auc": 0.0, "by-class": [0.0, 0.0], "n": 0},
-        {"auc": math.nan, "by-class": [math.nan, math.nan], "n": 0},
-        {"auc": math.nan, "by-class": [math.nan, math.nan], "n": 5},
+        ({"auc": 0.0, "n": 0}, 0.875, [0.5, 1.0]),
+        ({"auc": math.nan, "n": 0}, math.nan, [0.5, 1.0]),
+        ({"auc": math.nan, "n": 5}, math.nan, [math.nan, math.nan]),
     ],
     ids=["no examples", "both", "NaN"],
 )
-def test_odd_nodes_do_not_bend_the_metrics(odd: dict[str, Any], place: int) -> None:
-    nodes = [
-        {"auc": 0.5, "by-class": [0.5, 1.0], "n": 1},
-        {"auc": 1.0, "by-class": [1.0, 1.0], "n": 3},
-    ]
+def test_odd_nodes_count_as_in_fedavg(odd, mean, extremes, place) -> None:
+    nodes = [{"auc": 0.5, "n": 1}, {"auc": 1.0, "n": 3}]
     nodes.insert(place, odd)
-    assert aggregate(nodes, "n", spread=True) == {
-        "auc": 0.75,
-        "auc-weighted": 0.875,
-        "auc-min": 0.5,
-        "auc-max": 1.0,
-        "by-class": [0.75, 1.0],
-        "by-class-weighted": [0.875, 1.0],
-    }
+    metrics = aggregate(nodes, "n", spread=True)
+    replies = [RecordDict({"metrics": MetricRecord(node)}) for node in nodes]
+    np.testing.assert_equal(aggregate_metricrecords(replies, "n")["auc"], mean)
+    np.testing.assert_equal(metrics["auc"], mean)
+    np.testing.assert_equal([metrics["auc-min"], metrics["auc-max"]], extremes)
 
 
 def test_a_metric_that_is_nan_everywhere_stays_so() -> None:
     merged = aggregate([{"loss": math.nan, "n": 1}] * 2, "n", spread=True)
     assert len(merged) == 4 and all(map(math.isnan, merged.values()))
-
-
-def test_the_log_names_a_metric_with_nan_once(caplog: pytest.LogCaptureFixture) -> None:
-    app = ClientApp(mods=[gossip_mod])
-
-    @app.train()
-    def train(msg: Message, ctxt: Context) -> Message:
-        loss = 1.0 if ctxt.node_config["partition-id"] else math.nan
-        metrics = MetricRecord({"loss": loss, "num-examples": 1})
-        return Message(RecordDict({"arrays": msg.content["arrays"], "m": metrics}), reply_to=msg)
-
-    result = play(Gossip(fraction_evaluate=0.0), app, NODES, 3)
-    assert result.train_metrics_clientapp[3]["loss"] == 1.0
-    assert caplog.text.count("metric 'loss' is NaN") == 1
 
 
 def test_messages_live_as_long_as_the_timeout() -> None:
@@ -396,7 +376,7 @@ def test_the_result_has_the_metrics_that_a_subclass_returns(base, options, tmp_p
 
 
 def test_the_train_metrics_of_a_subclass_are_those_of_a_segments_last_round() -> None:
-    strategy = type("Own", (OwnMetrics, Gossip), {})(rounds_per_message=3)
+    strategy = type("Own", (OwnMetrics, Gossip), {})("ring", rounds_per_message=3)
     result = play(strategy, observing({}), NODES, 6, grid={"max_workers": NODES})
     assert {t: one["round"] for t, one in result.train_metrics_clientapp.items()} == {3: 1, 6: 4}
 

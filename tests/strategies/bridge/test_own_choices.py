@@ -27,13 +27,12 @@ class Chooser(FedAvg):
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_gossip_says_once_that_a_selection_still_applies(count, caplog):
+def test_gossip_says_that_the_code_selects_the_nodes(count, caplog):
     with caplog.at_level(logging.INFO):
         strategy = Gossip("complete", strategy=Chooser(count))
         play(strategy, shifting_app(), 4, 4, ArrayRecord([np.zeros(2)]))
     assert "all nodes active" not in caplog.text
-    assert caplog.text.count("selection still applies") == (count < 4)
-    assert ("Chooser selects 2 of 4 nodes in round 2." in caplog.text) == (count < 4)
+    assert "the nodes that your code selects" in caplog.text
 
 
 class Polling(FedAvg):

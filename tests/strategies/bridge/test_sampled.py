@@ -92,6 +92,6 @@ def test_a_number_that_cannot_be_observed_is_named_before_any_training(kind, cap
 
 @pytest.mark.parametrize(("nodes", "count"), [(2, 0), (3, 1)])
 def test_equal_weights_get_a_warning_above_a_factor_of_two(nodes, count, caplog):
-    strategy = Gossip(strategy=FedAvg(fraction_train=0.5), average_every="auto", folder="")
+    strategy = Gossip("directed-ring", strategy=FedAvg(fraction_train=0.5), folder="")
     play(strategy, quadratic_app(), nodes, 3)  # node i has i + 1 examples
     assert ["have equal weight" in text for text in warnings_in(caplog)] == [True] * count

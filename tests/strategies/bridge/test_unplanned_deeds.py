@@ -94,13 +94,13 @@ def test_a_strategy_gets_no_older_model_for_one_that_no_node_delivers():
         )
 
 
-def test_a_discarded_round_counts_on_a_ring_after_a_warning(caplog):
+def test_a_discarded_round_stops_a_run_on_a_ring():
     class Discarding(FedAvg):
         def aggregate_train(self, server_round, replies):
             return None, None
 
-    play(serverless(Discarding(fraction_evaluate=0), topology="ring"), quadratic_app(), 2, 1)
-    assert "discards round 1" in caplog.text
+    with pytest.raises(PlanError, match=r"discards the trained models in round 1\. With the topo"):
+        play(serverless(Discarding(fraction_evaluate=0), topology="ring"), quadratic_app(), 2, 1)
 
 
 def test_a_mean_that_a_strategy_keeps_unread_stays_that_of_its_round():

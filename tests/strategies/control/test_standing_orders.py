@@ -223,7 +223,9 @@ def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
     assert segments(tmp_path) == [(1, 5), (6, ROUNDS)]
     assert [round for node, round in calls.trained if node == 2] == [1, 2, 6, 7, 8, 9]
     losses = {t: one["loss"] - t for t, one in result.train_metrics_clientapp.items()}
-    assert losses == {t: 0.5 if 3 <= t <= 5 else 1.0 for t in range(1, ROUNDS + 1)}
+    assert losses == pytest.approx(
+        {t: 2 / 3 if 3 <= t <= 5 else 4 / 3 for t in range(1, ROUNDS + 1)}
+    )
 
     progress, shown = RunProgress(read_run(tmp_path).config), []
     for row in Tail(tmp_path / METRICS).read():

@@ -272,7 +272,7 @@ def test_a_stop_during_the_wait_for_the_minimum_ends_the_run(monkeypatch, fracti
 
 
 @pytest.mark.parametrize("mistake", ["action", "twice"])
-def test_a_message_that_is_not_sent_as_written_is_named(caplog, mistake):
+def test_a_message_that_cannot_be_sent_as_written_stops_the_run(mistake):
     class Own(Gossip):
         def configure_train(self, *arguments):
             messages = list(super().configure_train(*arguments))
@@ -280,8 +280,8 @@ def test_a_message_that_is_not_sent_as_written_is_named(caplog, mistake):
                 return messages * 2
             return [Message(one.content, one.metadata.dst_node_id, "train.own") for one in messages]
 
-    play(Own("ring", fraction_evaluate=0.0), quadratic_app(), 2, 1)
-    assert "not sent as written" in caplog.text
+    with pytest.raises(PlanError, match="cannot be sent as written"):
+        play(Own("ring", fraction_evaluate=0.0), quadratic_app(), 2, 1)
 
 
 def test_integers_whose_changes_are_rounded_away_are_named(caplog):

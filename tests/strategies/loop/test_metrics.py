@@ -19,9 +19,9 @@ def records(*nodes: dict[str, Any]) -> list[RecordDict]:
     return [RecordDict({"metrics": MetricRecord(node)}) for node in nodes]
 
 
-def test_both_means() -> None:
+def test_the_mean_is_weighted_by_examples() -> None:
     got = train_metrics(records({"loss": 1.0, KEY: 1}, {"loss": 4.0, KEY: 3}), Settings())
-    assert got == {"loss": 2.5, "loss-weighted": 3.25}
+    assert got == {"loss": 3.25, "loss-weighted": 3.25}
 
 
 def test_evaluations_have_the_spread_too() -> None:
@@ -51,7 +51,7 @@ def test_lists_are_averaged_place_by_place() -> None:
     got = mean_metrics(
         records({"c": [1, 2], KEY: 1}, {"c": [3, 4], KEY: 3}), Settings(), spread=True
     )
-    assert got == {"c": [2.0, 3.0], "c-weighted": [2.5, 3.5]}
+    assert got == {"c": [2.5, 3.5], "c-weighted": [2.5, 3.5]}
 
 
 def test_a_metric_of_some_nodes_is_averaged_over_those() -> None:

@@ -113,7 +113,7 @@ def test_metrics_of_another_number_of_rounds(column: Any) -> None:
 
     result = tampered(change)
     assert "they do not fit its 1 completed rounds" in result.failures[1][0]
-    others = np.mean([0, 2, 3])
+    others = np.average([0, 2, 3], weights=[1, 3, 4])
     assert result.train_metrics_clientapp[ROUNDS]["loss"] == pytest.approx(others + ROUNDS)
 
 
@@ -169,7 +169,10 @@ def test_metrics_of_earlier_rounds_stay_as_they_are() -> None:
 
     result = tampered(change)
     assert "field 'rounds' in the report of node 1: [1] has more than" in result.failures[1][0]
-    assert result.train_metrics_clientapp[1]["loss"] == np.mean([0, 1, 2, 3]) + 1
+    assert (
+        result.train_metrics_clientapp[1]["loss"]
+        == np.average([0, 1, 2, 3], weights=[1, 2, 3, 4]) + 1
+    )
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The line that ``convert --strategy`` writes evaluates each round, and takes other options."""
+"""Periodic averages with evaluations between them, and beside other options."""
 
 import logging
 from collections import Counter
@@ -32,7 +32,6 @@ from .test_average_every import (
 )
 
 GIVES_WAY = "rules out periodic averages"
-SKIPS = "skips the other evaluations"
 
 
 def assert_true_means(case, result, calls):
@@ -45,7 +44,7 @@ def assert_true_means(case, result, calls):
 def assert_only_evaluates(case, carry_out, baseline=None):
     """Return the run that evaluates each round, which must train like the one that does not."""
     result, calls = carry_out(case, case.strategy(evaluate_every=1))
-    without, its_calls = (baseline or carry_out)(case)
+    without, its_calls = (baseline or carry_out)(case, case.strategy(evaluate_every=case.period))
     np.testing.assert_equal(calls.given, its_calls.given)
     assert result.digest == without.digest
     return result, calls
@@ -57,7 +56,7 @@ def assert_only_evaluates(case, carry_out, baseline=None):
 def test_each_round_evaluates_the_true_mean_and_trains_as_before(case, caplog):
     caplog.set_level(logging.INFO, "flwr")
     assert_true_means(case, *assert_only_evaluates(case, run))
-    assert caplog.text.count("between two averages") == caplog.text.count("Delete it") == 1
+    assert caplog.text.count("about three more models") == 1
 
 
 @pytest.mark.slow
@@ -165,37 +164,18 @@ class Recording(FedAvg):
 
 
 @pytest.mark.parametrize(
-    ("case", "named"),
+    ("case", "start", "rounds"),
     [
-        (Case(), "in evaluate_fn,"),
-        (Case(project=Recording, at_server=False), "in Recording.aggregate_evaluate,"),
-        (Case(project=Deciding, at_server=False), ""),
-        (Case(every="auto"), ""),
-        (Case(options=(("evaluate_every", 3),)), ""),
+        (Case(), {}, [1, 2, 3]),
+        (Case(project=Recording, at_server=False), {}, [1, 2, 3]),
+        (Case(at_server=False), {"should_stop": lambda *_: False}, [1, 2, 3]),
+        (Case(project=Deciding, at_server=False), {}, [3]),
+        (Case(options=(("evaluate_every", 3),)), {}, [3]),
     ],
 )
-def test_skipped_code_is_named_before_the_first_round(case, named, caplog):
-    caplog.set_level(logging.INFO, "flwr")
-    run(replace(case, rounds=3))
-    assert caplog.text.count(SKIPS) == bool(named)
-    assert named in caplog.text.partition("[ROUND 1/")[0]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("options", "advice"), [({}, SKIPS), ({"evaluate_every": 1}, "Delete it")])
-def test_a_resumed_run_advises_an_edit_only_after_its_end(options, advice, tmp_path, caplog):
-    caplog.set_level(logging.INFO, "flwr")
-    for rounds, option in [(3, "checkpoint"), (6, "resume")]:
-        case = Case(rounds=rounds)
-        run(case, case.strategy(**options, **{option: tmp_path}))
-    new, resumed = (line for line in caplog.messages if advice in line)
-    assert "after this run has ended" not in new
-    assert "after this run has ended" in resumed
-
-
-def test_a_rule_for_stopping_is_named_too(caplog):
-    run(Case(rounds=2, at_server=False), should_stop=lambda *_: False)
-    assert f"{SKIPS} in should_stop," in caplog.text
+def test_server_code_for_evaluations_runs_in_every_round(case, start, rounds):
+    result, _ = run(replace(case, rounds=3), **start)
+    assert list(result.evaluate_metrics_clientapp) == rounds
 
 
 def test_a_project_without_evaluations_hears_nothing_of_them(caplog):
@@ -203,14 +183,17 @@ def test_a_project_without_evaluations_hears_nothing_of_them(caplog):
     case = Case(rounds=2, at_server=False, project=lambda: FedAvg(fraction_evaluate=0))
     run(case, case.strategy(evaluate_every=1))
     assert "no effect" not in caplog.text
-    assert "Delete it" not in caplog.text
+    assert "more models" not in caplog.text
 
 
 @pytest.mark.parametrize("share", [0, 1])
-def test_the_callbacks_of_the_older_api_count_if_they_would_run(share):
-    callbacks = ["evaluate_fn", "on_evaluate_config_fn", "evaluate_metrics_aggregation_fn"]
-    strategy = old.FedAvg(fraction_evaluate=share, **dict.fromkeys(callbacks, lambda *_: None))
-    assert StrategyInfo.of(strategy, Setting()).evaluation_code == callbacks[: 3 if share else 1]
+@pytest.mark.parametrize(
+    "name", ["evaluate_fn", "on_evaluate_config_fn", "evaluate_metrics_aggregation_fn"]
+)
+def test_the_callbacks_of_the_older_api_count_if_they_would_run(name, share):
+    strategy = old.FedAvg(fraction_evaluate=share, **{name: lambda *_: None})
+    would_run = bool(share) or name == "evaluate_fn"
+    assert StrategyInfo.of(strategy, Setting()).has_evaluation_code == would_run
 
 
 class OwnRounds(Gossip):

@@ -272,7 +272,6 @@ def test_groups_that_take_turns_have_equal_shares(way):
     [
         ("configure_round", {"topology": "ring"}, "resting nodes cut the topology ring"),
         ("configure_train", {"robust": 1}, "robust does not protect it"),
-        ("filter", {"kind": Teleportation}, "of 4 slots train in round"),
     ],
 )
 def test_the_costs_of_resting_are_warned_of_once(way, options, warning, caplog):
@@ -281,10 +280,9 @@ def test_the_costs_of_resting_are_warned_of_once(way, options, warning, caplog):
 
 
 @pytest.mark.parametrize("way", ["filter", *(pytest.param(way, marks=slow) for way in WAYS[:2])])
-def test_many_weighted_nodes_keep_all_sampled_updates(way, caplog):
+def test_many_weighted_nodes_keep_all_sampled_updates(way):
     result, _ = run(way, lambda t: {t, 30 // t}, 2, nodes=33, weighting="examples", **QUIET)
     assert np.flatnonzero(result.verdict.shares).tolist() == [1, 2, 15, 30]
-    assert caplog.text.count("your code may select nodes") == 1
 
 
 def test_a_ring_keeps_its_weights_until_it_stays_cut():
@@ -297,7 +295,7 @@ def test_a_ring_keeps_its_weights_until_it_stays_cut():
 
 def test_the_phase_counts_on_while_nodes_rest():
     result, _ = run("configure_round", lambda round: set(range(8)) - {6 + round % 2}, 4, **QUIET)
-    smaller = Gossip().plan(7, 4)
+    smaller = Gossip("one-peer-exponential").plan(7, 4)
     for round in range(1, 5):
         among = np.ix_(held(result.plan, round), held(result.plan, round))
         expected = smaller.topology.matrix(round)
@@ -325,7 +323,7 @@ def test_written_weights_and_empty_slots_stay():
             content = next(iter(super().configure_train(round, arrays, config, grid))).content
             return [Message(content, id, "train") for id in list(grid.get_node_ids())[1:]]
 
-    plan = play(Own(4, folder=""), quadratic_app(), NODES, 2).plan
+    plan = play(Own(4, "ring", folder=""), quadratic_app(), NODES, 2).plan
     assert plan.active(1) == (-1, 1, 2, -1)
     assert [(one.slot, one.weight) for one in plan.row(1, 1)] == [(1, 0.3), (2, 0.7)]
 

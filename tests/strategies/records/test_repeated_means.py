@@ -32,7 +32,7 @@ def run(strategy, grid, nodes=NODES, rounds=1, reads_mean=True):
 
 def percentages(caplog):
     lines = [line for line in caplog.messages if "for_devices" in line]
-    return [int(re.search(r"Repeating means took (\d+) %", line)[1]) for line in lines]
+    return [int(re.search(r"Repeating global averages took (\d+) %", line)[1]) for line in lines]
 
 
 def leaving(after_s, compute_s=1.0):

@@ -121,14 +121,6 @@ def test_the_last_line_begins_with_the_central_test(log: pytest.LogCaptureFixtur
     assert said in log.text
 
 
-def test_the_last_line_has_the_figure_that_fedavg_would_report(
-    log: pytest.LogCaptureFixture,
-) -> None:
-    metrics = returning({"accuracy": 0.748, "accuracy-weighted": 0.814})
-    play(Gossip(evaluate_metrics_aggr_fn=metrics), quadratic_app(), 4, 2)
-    assert any("74.8% (81.4% weighted by examples" in line for line in log.messages)
-
-
 @pytest.mark.slow
 def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
     strategy = Gossip("ring", evaluate_every=5, evaluate_metrics_aggr_fn=returning(METRICS))

@@ -260,7 +260,7 @@ def test_rounds_done_before_a_failure_keep_their_metrics() -> None:
     strategy = Gossip("ring", rounds_per_message=6, fraction_evaluate=0.0)
     result = play(strategy, app, 3, 6, grid={"max_workers": 3})
     means = {t: m["loss"] for t, m in result.train_metrics_clientapp.items()}
-    assert means == {1: 2.0, 2: 3.0, 3: 4.0, 4: 5.5, 5: 6.0, 6: 7.0}
+    assert means == pytest.approx({t: t + (8 / 5 if t == 4 else 8 / 6) for t in range(1, 7)})
 
 
 @pytest.mark.parametrize("rounds_per_message", [2, 4])

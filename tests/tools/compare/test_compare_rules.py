@@ -300,7 +300,7 @@ def test_a_switch_states_its_code_its_gain_and_its_price(tmp_path):
     assert "fewer rounds" not in found.reason
     assert found.cautions == [
         "It takes 72 local updates against 72, and about 9 kB of traffic against 9 kB. Your "
-        "evaluations run only every 3 rounds, not in every round. All nodes get equal weight."
+        "evaluations run only every 3 rounds, not in every round."
     ]
 
 

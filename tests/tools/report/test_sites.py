@@ -126,9 +126,9 @@ def test_the_page_shows_a_row_for_each_site(tmp_path: Path) -> None:
     assert first[4:] == ["gained", "40.0 %", "40.0 %"]  # (300 * 0.5 + 100 * 0.1) / 400
     assert second[5:] == ["10.0 %", "50.0 %"]
     # The headline, the table of runs and the last row have the same two numbers.
-    assert mean[:5] == ["mean of the sites", "400", "65.0 %", "90.0 %", "gained"]
-    assert [row[1] for row in rows_of(page.all("table")[0])] == ["90.0 %", "65.0 %"]
-    assert page.all("title")[0].words().endswith("is 90.0 % with Gossip and 65.0 % alone.")
+    assert mean[:5] == ["mean of the sites, by examples", "400", "57.5 %", "90.0 %", "gained"]
+    assert [row[1] for row in rows_of(page.all("table")[0])] == ["90.0 %", "57.5 %"]
+    assert page.all("title")[0].words().endswith("is 90.0 % with Gossip and 57.5 % alone.")
 
 
 def accuracies(values: list[float], examples: list[int]) -> list[Metrics]:
@@ -138,20 +138,20 @@ def accuracies(values: list[float], examples: list[int]) -> list[Metrics]:
 @pytest.mark.parametrize(
     ("alone", "together", "examples", "headline", "remark"),
     [
-        (  # Weighted by examples, the means would be 57.5 % and 82.5 %.
+        (  # The plain means would be 65 % and 85 %.
             [0.5, 0.8],
             [0.8, 0.9],
             [3000, 1000],
-            "On average, the sites gained by training together: the accuracy is 85.0 % with "
-            "Gossip and 65.0 % alone.",
+            "On average, the sites gained by training together: the accuracy is 82.5 % with "
+            "Gossip and 57.5 % alone.",
             "Each of the 2 sites gained.",
         ),
         (  # The gains differ too much for a t-test of four sites, but chance does not explain them.
             [0.3, 0.5, 0.9, 0.6],
             [0.9, 0.9, 0.8, 0.8],
             [400, 400, 400, 5],
-            "On average, the sites gained by training together: the accuracy is 85.0 % with "
-            "Gossip and 57.5 % alone.",
+            "On average, the sites gained by training together: the accuracy is 86.6 % with "
+            "Gossip and 56.7 % alone.",
             "Of the 4 sites, 2 gained, 1 did better alone and 1 had too few test examples for a "
             "separate verdict.",
         ),
@@ -234,7 +234,7 @@ def test_the_ranking_of_several_runs_agrees_with_the_sites(tmp_path: Path) -> No
     )
 
 
-def test_the_sites_are_weighted_if_the_runs_are(tmp_path: Path) -> None:
+def test_the_sites_are_weighted_as_in_a_run_with_a_server(tmp_path: Path) -> None:
     own, common = accuracies([0.5, 0.8], [3000, 1000]), accuracies([0.8, 0.9], [3000, 1000])
     config = replace(sample_config(), strategy={"name": "FedAvg"}, plan_json="")
     row = EvaluationRow(6, 2.0, {"accuracy-weighted": 0.7})
@@ -243,8 +243,7 @@ def test_the_sites_are_weighted_if_the_runs_are(tmp_path: Path) -> None:
     assert verdict(readings, "accuracy") == (
         "The best accuracy is 82.5 % with Gossip, followed by 70.0 % with FedAvg and 57.5 % alone."
     )
-    why, gain = remarks(readings, "accuracy")
-    assert why.startswith("Means over the nodes are weighted by examples")
+    (gain,) = remarks(readings, "accuracy")
     assert gain.startswith("On average, the sites gained") and "%" not in gain
 
 

@@ -176,7 +176,7 @@ def test_runs_are_compared_with_fedavg(tmp_path: Path, fedavg: float, said: str)
 
 
 def test_runs_are_compared_by_the_same_kind_of_mean(tmp_path: Path) -> None:
-    both = {"accuracy": 0.5, "accuracy-weighted": 0.7}
+    both = {"accuracy": 0.5, "accuracy-weighted": 0.7}  # as before version 0.15
     served = {"accuracy-weighted": 0.6}  # what Flower's own aggregation returns
     one, other = (
         write_sample(tmp_path / name, sample_config(), [EvaluationRow(6, 2.0, metrics)])
@@ -186,11 +186,8 @@ def test_runs_are_compared_by_the_same_kind_of_mean(tmp_path: Path) -> None:
     def means(*paths: Path) -> list[float]:
         return [reading.evaluations[-1].metrics["accuracy"].mean for reading in read_all(paths)]
 
-    assert means(one) == [0.5]
+    assert means(one) == [0.7]
     assert means(one, other) == [0.7, 0.6]
-    # The log of the first run has ended with 50 %.
-    assert remarks(read_all([one]), "accuracy") == []
-    assert "weighted by examples" in remarks(read_all([one, other]), "accuracy")[0]
 
 
 def test_runs_without_an_evaluation_are_not_ranked(tmp_path: Path) -> None:

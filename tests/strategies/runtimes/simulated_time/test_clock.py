@@ -135,7 +135,15 @@ def test_a_round_takes_the_training_and_the_transfers() -> None:
 
 def test_evaluate_fn_takes_time_on_the_links_of_the_nodes() -> None:
     grid = {"network": Network(upload_bytes_per_s=BYTES)}
-    result = play(Gossip(), quadratic_app(), 2, 2, initial("float64"), grid=grid, evaluate_fn=print)
+    result = play(
+        Gossip("one-peer-exponential"),
+        quadratic_app(),
+        2,
+        2,
+        initial("float64"),
+        grid=grid,
+        evaluate_fn=print,
+    )
     # Two rounds, the sum and the upload after each, and a second exchange after the pause.
     assert result.simulated_seconds == pytest.approx(2 * (2 + 2) + 1)
 
@@ -432,7 +440,7 @@ def test_a_run_that_is_cut_off_ends_like_a_planned_one(make: Any, message_s: flo
 
 def test_the_first_model_comes_with_the_first_message_of_a_segment() -> None:
     network = Network(compute_s=1.0, server_bytes_per_s=BYTES)
-    result = run(Teleportation(2, rounds_per_message=3), network, 12, 3)
+    result = run(Teleportation(2, "one-peer-exponential", rounds_per_message=3), network, 12, 3)
     nodes = len({node for round in (1, 2, 3) for node in result.plan.active(round)})
     assert nodes > 2
     assert result.simulated_seconds == pytest.approx(nodes + 3 + 1)

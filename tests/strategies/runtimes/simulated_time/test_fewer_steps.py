@@ -23,8 +23,8 @@ def train(message, context):
 @pytest.mark.parametrize(
     ("strategy", "weights", "warns"),
     [
-        (lambda: Gossip(fraction_evaluate=0), [1, 1], True),
-        (lambda: Teleportation(2, weighting="examples", fraction_evaluate=0), [10, 1], False),
+        (lambda: Gossip("ring", fraction_evaluate=0), [1, 1], True),
+        (lambda: Teleportation(2, fraction_evaluate=0), [10, 1], False),
         (lambda: serverless(FedAvg(fraction_evaluate=0)), [10, 1], False),
         (lambda: serverless(FedAvg(fraction_evaluate=0), weighting="equal"), [1, 1], False),
     ],
@@ -37,4 +37,4 @@ def test_fewer_steps_save_the_wait_and_may_cost_weight(strategy, weights, warns,
     expected = 2 * np.average([10, 1], weights=weights)
     np.testing.assert_allclose(result.arrays.to_numpy_ndarrays(), expected)
     assert not str(result.verdict)
-    assert ("only because slow nodes take fewer steps" in caplog.text) == warns
+    assert ("have equal weight, because" in caplog.text) == warns
