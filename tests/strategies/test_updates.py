@@ -107,7 +107,7 @@ def traffic(result):
 @pytest.mark.slow
 @pytest.mark.parametrize(("codec", "rounds_per_message"), [(INT4, 4), (INT8, 1)])
 def test_only_updates_travel_and_give_the_reference(codec, rounds_per_message):
-    strategy = Gossip(codec=codec, rounds_per_message=rounds_per_message, **QUIET)
+    strategy = Gossip("complete", codec=codec, rounds_per_message=rounds_per_message, **QUIET)
     result, given = run(strategy, max_workers=NODES)
     check(result, given, codec)
     updates = sum(
@@ -121,7 +121,7 @@ def test_only_updates_travel_and_give_the_reference(codec, rounds_per_message):
 
 @pytest.mark.slow
 def test_a_node_that_was_idle_fetches_the_base_once():
-    result, given = run(Teleportation(3, codec=INT4, **QUIET), nodes=7)
+    result, given = run(Teleportation(3, "complete", codec=INT4, **QUIET), nodes=7)
     check(result, given)
     assert not result.missing_models
     plain, _ = run(Teleportation(3, "complete", **QUIET), nodes=7)
@@ -167,7 +167,7 @@ def test_after_a_lost_model_no_other_one_is_missing(monkeypatch, first_base):
         return Missing(id, "damaged", "lost") if (reader, id) == (0, ModelId(2, 1, 1)) else answer
 
     fetching(monkeypatch, change)
-    result, given = run(Gossip(codec=INT4, **QUIET), rounds=5)
+    result, given = run(Gossip("complete", codec=INT4, **QUIET), rounds=5)
     assert [(one.round, one.reader, one.holder) for one in result.missing_models] == [(2, 0, 1)]
     check(result, given)
     spare = [] if first_base == "intact" else [(3, 0, 2)]
@@ -183,7 +183,7 @@ def test_an_update_is_never_added_to_another_base(monkeypatch, note, kind):
         return with_metadata(answer, base=note) if (reader, id) == (0, ModelId(2, 1, 1)) else answer
 
     fetching(monkeypatch, change)
-    result, given = run(Gossip(codec=INT4, **QUIET), rounds=3)
+    result, given = run(Gossip("complete", codec=INT4, **QUIET), rounds=3)
     assert [(one.round, one.reader, one.kind) for one in result.missing_models] == [(2, 0, kind)]
     check(result, given)
 
@@ -323,7 +323,7 @@ def test_a_node_that_has_missed_an_update_trains_from_the_evaluated_mean(monkeyp
 def test_in_parts_updates_give_the_dense_reference():
     """Each node rounds each part of its update, and the average of each part is rounded again."""
     with peers(NODES) as hosts:
-        result, given = run(Gossip(codec=INT4, **QUIET), LARGE, 3, **over_grpc(hosts))
+        result, given = run(Gossip("complete", codec=INT4, **QUIET), LARGE, 3, **over_grpc(hosts))
     places = np.arange(NODES)
 
     def rounded(h, z, round, numbers):

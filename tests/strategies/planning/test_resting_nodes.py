@@ -294,7 +294,8 @@ def test_a_ring_keeps_its_weights_until_it_stays_cut():
 
 
 def test_the_phase_counts_on_while_nodes_rest():
-    result, _ = run("configure_round", lambda round: set(range(8)) - {6 + round % 2}, 4, **QUIET)
+    options = {"topology": "one-peer-exponential", **QUIET}
+    result, _ = run("configure_round", lambda round: set(range(8)) - {6 + round % 2}, 4, **options)
     smaller = Gossip("one-peer-exponential").plan(7, 4)
     for round in range(1, 5):
         among = np.ix_(held(result.plan, round), held(result.plan, round))
@@ -401,7 +402,7 @@ def test_the_clock_charges_the_same_for_each_way():
 
 
 def test_a_node_can_join_after_others_have_rested():
-    plan = run("filter", lambda round: {0, 1, 2}, 2)[0].plan
+    plan = run("filter", lambda round: {0, 1, 2}, 2, topology="one-peer-exponential")[0].plan
     larger = dataclasses.replace(plan, num_rounds=3).with_newcomers([3]).with_live(3, range(9))
     assert Plan.from_json(larger.to_json()).row(0, 2) == plan.row(0, 2)
     assert [one.node for one in larger.sources(8, 3)] == [2]
