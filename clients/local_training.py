@@ -1,7 +1,7 @@
 """One local update: call the user's train function, validate its reply, charge the privacy budget.
 
-If round 1 returns other shapes than the initial arrays, the first segment may restart with the new
-shapes. It then starts from a placeholder model, and reuses the cached results of the train function
+If round 1 returns other shapes or wider floats than the initial arrays, the first segment may
+restart with these. It then reuses the cached results of the train function
 (:mod:`.user.first_reply`).
 """
 
@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from flwr_gossip.server_free.algorithms.weights_only import ClientAlgorithm
-from flwr_gossip.server_free.arrays.layouts import ArrayLayout
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, too_wide
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.weighting import examples_in, is_examples
 from flwr_gossip.server_free.errors import ModelError, PlanError
@@ -33,7 +33,7 @@ from .seams import Budget, TrainCall
 from .user.adapters import views_of
 from .user.first_reply import NO_START, Calls, without_arrays
 from .user.records import form_of, join, records_of
-from .user.trained import OtherShapes
+from .user.trained import OtherShapes, needed_dtypes
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
 
@@ -61,6 +61,11 @@ class Start(Struct, frozen=True):
     def may_change_shapes(self) -> bool:
         """True if this round's replies decide the shapes of the run's model."""
         return self.round == 1 and self.layout.follows_shapes
+
+    @property
+    def may_restart(self) -> bool:
+        """True if this round's replies decide the shapes or the dtypes of the run's model."""
+        return self.round == 1 and self.layout.may_restart
 
     def share_memory(self, content: RecordDict) -> None:
         """Replace the arrays by views of their copies in ``content``.
@@ -149,15 +154,18 @@ class LocalTrainer(Struct, frozen=True):
     def _read(self, reply: TrainReply, start: Start) -> tuple[TrainedModel | None, TrainingOutcome]:
         """Validate a reply, store its private layers, and return the model and the outcome.
 
-        The model is None if it has other shapes, or no weight because it has no examples.
+        The model is None if it does not fit the run, or has no weight because it has no examples.
         """
         code, options = self.code, self.code.run.options
+        full_start = code.full_model(start.model)
         try:
-            returned = code.adapter.arrays(
-                reply.content, code.full_model(start.model), start.layout
-            )
+            returned = code.adapter.arrays(reply.content, full_start, start.layout)
         except OtherShapes as error:
-            return None, self._with_other_shapes(reply, start, error)
+            shapes = error.shapes if start.may_change_shapes else ()
+            return None, self._unfit(reply, start, str(error), TrainingOutcome(shapes=shapes))
+        if wider := self._needed_dtypes(returned.wider, full_start, start):
+            reason = f"its training {too_wide(wider)}"
+            return None, self._unfit(reply, start, reason, TrainingOutcome(wider=wider))
         model: Model = returned.model
         private: Model = {}
         if code.private:
@@ -171,10 +179,21 @@ class LocalTrainer(Struct, frozen=True):
         trained = TrainedModel(
             model, returned.extra_records, frozen_arrays(model, start.model, options.roles)
         )
-        checksums = options.roles.watched_checksums(model)
-        return trained, replace(
-            outcome, names=returned.names, checksums=checksums, findings=returned.findings
+        return trained, replace(outcome, names=returned.names)
+
+    def _needed_dtypes(self, wider: Model, full_start: Model, start: Start) -> dict[str, str]:
+        """Return the dtypes that the model would need for a reply with these ``wider`` arrays."""
+        if not wider or start.layout.is_lenient:
+            return {}
+        if self._shared_noise:  # epsilon would not cover an answer that depends on the numbers
+            return needed_dtypes(wider, full_start, is_first=False, follows_all=True)
+        is_first = start.round == 1
+        # A run in place of a project's strategy keeps the precision that this strategy would.
+        is_wanted = self.code.run.wishes.as_sent or any(
+            full_start[name].dtype == np.float16 for name in wider
         )
+        follows_all = is_first and start.layout.follows_dtypes and is_wanted
+        return needed_dtypes(wider, full_start, is_first, follows_all)
 
     def _may_count(self, model: Model, start: Start) -> bool:
         """Return whether to publish a model without examples, since a strategy may still weight it.
@@ -211,18 +230,17 @@ class LocalTrainer(Struct, frozen=True):
             shared=_shared(metrics, run.plan.mixer.shares) if run.plan.mixer else {},
         )
 
-    def _with_other_shapes(
-        self, reply: TrainReply, start: Start, error: OtherShapes
+    def _unfit(
+        self, reply: TrainReply, start: Start, reason: str, signature: TrainingOutcome
     ) -> TrainingOutcome:
-        """Return the outcome of a reply with other shapes, keeping it if the run may restart."""
+        """Return the outcome of a reply with another ``signature``, keeping it for a restart."""
         if self.code.run.options.weighted_by:
             outcome = self._completed(reply)
             if not outcome.examples:
                 return _without_examples(outcome, reply, start)
-        failed = TrainingOutcome(call_s=reply.call_s, fault=Fault(str(error), is_invalid=True))
-        if not start.may_change_shapes:
-            return failed
-        return replace(failed, reply=reply, shapes=error.shapes)
+        failed = replace(signature, call_s=reply.call_s, fault=Fault(reason, is_invalid=True))
+        is_kept = start.may_restart and failed.has_other_signature
+        return replace(failed, reply=reply) if is_kept else failed
 
 
 def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
@@ -239,7 +257,7 @@ def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
 
 def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start) -> TrainingOutcome:
     """Return the outcome of a reply without examples, keeping the reply if the run may restart."""
-    return replace(outcome, reply=without_arrays(reply)) if start.may_change_shapes else outcome
+    return replace(outcome, reply=without_arrays(reply)) if start.may_restart else outcome
 
 
 def half_step(
@@ -255,4 +273,4 @@ def half_step(
         frozen=trained.frozen,
         local=state.local,
     )
-    return step, findings | outcome.findings
+    return step, findings

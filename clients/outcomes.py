@@ -78,16 +78,19 @@ class TrainingOutcome(msgspec.Struct, frozen=True):
     examples: float = 0.0  # the model's weight, in a run that weights models
     shared: Mapping[str, float] = {}  # the metrics for the user's mixer
     names: Names | None = None  # the reply's array names; None unless its model counts
-    checksums: Mapping[str, int] = {}
-    # Heuristics that mattered for some arrays, such as "rounded to float16".
-    findings: Findings = frozenset()
     # The names of the extra records that the reply had.
     travelled: Sequence[str] = ()
     secure_sum: SumReport | None = None  # if set, the numbers above are the group's
     # Needed if the first segment restarts; see first_reply.
     reply: TrainReply | None = None  # round 1's reply, if it has other shapes or no examples
     shapes: Signature = ()  # these other shapes
+    wider: Mapping[str, str] = {}  # or the dtypes of its arrays that are wider than the model's
     awaits_shapes: bool = False  # the node has not trained, since it expects that restart
+
+    @property
+    def has_other_signature(self) -> bool:
+        """True if the reply has other shapes or wider floats than the model."""
+        return bool(self.shapes or self.wider)
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +134,9 @@ class Progress(msgspec.Struct, frozen=True):
             published=round,
             completed=self.completed if training.metrics is None else round,
             has_trained_model=self.has_trained_model or training.names is not None,
-            awaits_shapes=self.awaits_shapes or training.awaits_shapes or bool(training.shapes),
+            awaits_shapes=self.awaits_shapes
+            or training.awaits_shapes
+            or training.has_other_signature,
         )
 
 

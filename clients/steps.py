@@ -215,7 +215,7 @@ def _why_no_model(instructions: Instructions, start: Start, training: TrainingOu
 
     The ServerApp has the node's own report.
     """
-    if training.shapes:
+    if training.has_other_signature:
         return OTHER_SHAPES
     if training.fault:
         from_mixer = training.fault.reason.startswith(MIXER_FAILED)

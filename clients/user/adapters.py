@@ -27,7 +27,7 @@ from flwr_gossip.server_free.flower_internals import (
     metrics_of,
     to_record,
 )
-from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT, Findings, PlainRecords
+from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords
 from flwr_gossip.server_free.messages.requests import RunSetup
 
 from .records import plain_records, record_of, records_of
@@ -40,7 +40,8 @@ class Returned(NamedTuple):
 
     model: dict[str, np.ndarray]
     names: Names
-    findings: Findings
+    wider: Model
+    """The returned arrays that have wider floats than the model, before they were cast."""
     extra_records: dict[str, Model]
 
 

@@ -3,7 +3,8 @@
 No peer accepts a model with other shapes than the initial arrays, so a node only reports them. If
 all such nodes report the same shapes and no other model has counted, the ServerApp restarts the
 segment, with placeholder zeros for the reshaped arrays. Cached results, even failures, then replace
-the calls, so the user's function runs at most once per round, as with FedAvg.
+the calls, so the user's function runs at most once per round, as with FedAvg. Wider floats than the
+initial ones restart the segment too, but need no placeholders.
 
 The cache is in the node's Flower context only between messages, when no user code runs.
 """
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+from msgspec import msgpack
 
 from flwr_gossip.clients.exchange import Exchange, Mixed
 from flwr_gossip.clients.outcomes import Fault, Noise, Progress, TrainReply, Work
@@ -63,10 +65,7 @@ def without_arrays(reply: TrainReply) -> TrainReply:
 
 
 def keep_calls(state: RecordDict, calls: Calls) -> None:
-    """Store calls in the node's Flower context, which lasts until the next message.
-
-    ``LocalDpMod`` refuses other shapes, so only the noise of Opacus needs to be kept.
-    """
+    """Store calls in the node's Flower context, which lasts until the next message."""
     if not calls:
         return
     header = ConfigRecord({"rounds": list(calls)})
@@ -78,8 +77,7 @@ def keep_calls(state: RecordDict, calls: Calls) -> None:
     elif first is not None:
         header["keys"] = list(first.content)
         header["call_s"] = first.call_s
-        header["drew_seeded"] = first.noise.drew_seeded
-        header["is_predictable"] = first.noise.is_predictable
+        header["noise"] = msgpack.encode(first.noise)
         for key, record in first.content.items():
             state[_PREFIX + key] = record
     state[FIRST_REPLY_RECORD] = header
@@ -95,7 +93,7 @@ def take_calls(state: RecordDict) -> Calls:
         calls[1] = Fault(header["reason"], header["traceback"], header["is_invalid"])
     elif "keys" in header:
         content = RecordDict({key: state.pop(_PREFIX + key) for key in header["keys"]})
-        noise = Noise(drew_seeded=header["drew_seeded"], is_predictable=header["is_predictable"])
+        noise = msgpack.decode(header["noise"], type=Noise)
         calls[1] = TrainReply(content, header["call_s"], noise)
     return calls
 
@@ -110,7 +108,7 @@ def awaits_shapes(exchange: Exchange, mixed: Mixed, progress: Progress) -> bool:
 
     A single node with other shapes cannot hold up the others, since they have a trained model.
     """
-    if not progress.layout.follows_shapes or progress.has_trained_model:
+    if not progress.layout.may_restart or progress.has_trained_model:
         return False
     is_notified = any(model.reason.endswith(OTHER_SHAPES) for model in mixed.missing)
     return (is_notified or progress.awaits_shapes) and _is_initial(exchange, mixed.model)

@@ -15,17 +15,20 @@ nodes with the same code agree.
   the one that you set: ``codec``, ``algorithm``, ``momentum``, ``overlap``, ``robust``,
   ``private``, ``roles``, ``unreturned="keep"``, and a strategy with a server optimizer, such as
   FedAdam.
-- Another dtype: under plain ``serverless``, integers and bools become float64, as with FedAvg,
-  unless they are unchanged or a single whole number in int64. In other runs, fractions in an
-  integer array are an error. Floats get the initial dtype, with a warning if that is float16.
+- Integers that are averaged become float64, as with FedAvg, unless they are unchanged or a single
+  whole number in int64. Fractions in a step counter or a bool that is not averaged are an error.
+- Wider floats, in round 1: the run takes their dtype, as it takes other shapes, but with any option
+  except ``secure`` and ``overlap``. Without a project's strategy, it stays with float32 if that
+  holds the first update, which halves the traffic. If the nodes disagree, or the run cannot take
+  the dtype, it stops. Later replies are rounded to float32, but stop a run in float16 that would
+  lose their changes.
 - Complex weights are not compressed. Saved models have them as pairs of real numbers in a last
   dimension of size 2, which ``torch.view_as_complex`` reads.
 - Quantization observers may get their length in the first training, as PyTorch's do with a range
   for each channel. With ``robust``, the first training fails with an error: run one batch through
   the model before you take its initial arrays.
 
-Models with such observers, or with changing integers whose mean is rounded, are not averaged in
-parts.
+Models with such observers are not averaged in parts.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names
+from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names, is_wider
 from flwr_gossip.server_free.arrays.models import (
     Model,
     Signature,
@@ -46,7 +49,6 @@ from flwr_gossip.server_free.arrays.models import (
     signature,
 )
 from flwr_gossip.server_free.errors import ModelError, ModError
-from flwr_gossip.server_free.messages import Findings
 
 Matches = dict[str, str]
 """A returned array's name (``outer``) -> the name of the initial array that it replaces."""
@@ -55,6 +57,12 @@ _NEEDS_SHAPES = (
     " If all nodes return these arrays, give them as the initial ones: a run with {options} needs "
     "their shapes from the start."
 )
+
+_LOST_SHARE = 0.01
+"""The share of an array's update that a cast may lose."""
+
+_NOISE_STEPS = 16
+"""A change of so few steps of the reply's own dtype is a rounding error, and no update."""
 
 
 class OtherShapes(ModelError):
@@ -67,8 +75,8 @@ class OtherShapes(ModelError):
 
 def completed(
     returned: Model, start: Model, layout: ArrayLayout, growing: Collection[str] = ()
-) -> tuple[dict[str, NDArray[Any]], Names, Findings]:
-    """Return the trained model in the form of ``start``, the reply's names, and the findings.
+) -> tuple[dict[str, NDArray[Any]], Names, Model]:
+    """Return the trained model in the form of ``start``, the reply's names, and its wider arrays.
 
     Arrays that were not returned are taken from ``start``. ``growing`` names the vectors that may
     have any length.
@@ -100,12 +108,40 @@ def completed(
     model = {name: _cast(arrays.get(name, old), old.dtype) for name, old in start.items()}
     names = tuple((outer, matches[outer]) for outer in returned)
     is_initial = names == tuple((name, name) for name in start)
-    rounded: Findings = frozenset(
-        ("rounded to float16", name)
-        for name, array in arrays.items()
-        if model[name].dtype == np.float16 and array.itemsize > 2
+    wider = {name: a for name, a in arrays.items() if is_wider(a.dtype, start[name].dtype)}
+    return model, () if is_initial else names, wider
+
+
+def needed_dtypes(wider: Model, start: Model, is_first: bool, follows_all: bool) -> dict[str, str]:
+    """Return the dtypes of a reply's ``wider`` arrays, or none if the model can do without them.
+
+    With ``follows_all``, the model takes any wider dtype. Only the first update (``is_first``)
+    counts for float32: the updates of a run that has converged are as small as any rounding error.
+    """
+    judged = [name for name in wider if is_first or start[name].dtype == np.float16]
+    if any(_has_diverged(wider[name], start[name]) for name in judged):
+        return {}  # it fails as an invalid model
+    if any(follows_all or _loses_update(wider[name], start[name]) for name in judged):
+        return {name: array.dtype.name for name, array in wider.items()}
+    return {}
+
+
+def _has_diverged(trained: NDArray[Any], start: NDArray[Any]) -> bool:
+    return bool(np.isfinite(start).all() and not np.isfinite(trained).all())
+
+
+def _loses_update(trained: NDArray[Any], start: NDArray[Any]) -> bool:
+    """Return whether a cast to the dtype of ``start`` loses a notable part of the change."""
+    if trained.shape != start.shape:  # a growing vector
+        return False
+    is_finite = np.isfinite(trained) & np.isfinite(start)
+    trained, start = trained[is_finite], start[is_finite]
+    error, update, size = (
+        np.abs(array).max(initial=0)
+        for array in (_cast(trained, start.dtype) - trained, trained - start, trained)
     )
-    return model, () if is_initial else names, rounded
+    noise = _NOISE_STEPS * np.finfo(trained.dtype).eps * size
+    return bool(error > max(_LOST_SHARE * update, noise))
 
 
 def fits_in_order(arrays: list[NDArray[Any]], start: Model, growing: Collection[str]) -> bool:
@@ -231,7 +267,8 @@ def _cast(array: NDArray[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     Numpy easily turns float32 into float64, and FedAvg turns counters into floats.
     """
     if np.can_cast(array.dtype, dtype, "same_kind") and dtype.kind in "fc":
-        return array.astype(dtype, copy=False)
+        with np.errstate(over="ignore"):  # the caller checks for infinities
+            return array.astype(dtype, copy=False)
     if array.dtype == dtype or array.dtype.kind not in "biuf":
         return array
     with np.errstate(invalid="ignore"):

@@ -10,13 +10,14 @@ sends the layout with its requests, and both sides update it from the train repl
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
-from flwr_gossip.server_free.support.logs import sanitize
+from flwr_gossip.server_free.support.logs import format_list, sanitize
 
 from .models import SEPARATOR, Model, Signature, signature_bytes
 from .roles import checksum
@@ -61,6 +62,10 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         the initial shapes.
     fixed_by : str
         The options that rule out ``follows_shapes``, as a phrase for error messages.
+    follows_dtypes : bool
+        Whether the run adopts the wider floats that the first local update returns.
+    has_restarted : bool
+        Whether the run has adopted new shapes or dtypes.
     has_stand_ins : bool
         Whether the run has adopted new shapes. The initial arrays that had other shapes are then
         replaced with zeros, as placeholders.
@@ -68,6 +73,9 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
         with their initial dtype and :func:`checksum`. They are cast back while they are unchanged,
         so indices stay usable. An int64 step counter is cast back while it is a whole number.
+    is_lenient : bool
+        Whether the training began before version 0.15. Its stored models keep their dtypes, so
+        wider replies and means of integers are rounded. It also needs no option ``unreturned``.
     keeps_all : bool
         Whether the user's code gets all arrays, even if an earlier mean of this run has dropped
         some.
@@ -80,10 +88,18 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     any_place: bool = False
     follows_shapes: bool = False
     fixed_by: str = ""
+    follows_dtypes: bool = False
+    has_restarted: bool = False
     has_stand_ins: bool = False
     integers: dict[str, tuple[str, int]] = {}
+    is_lenient: bool = False
     keeps_all: bool = False
     attempt: str = ""
+
+    @property
+    def may_restart(self) -> bool:
+        """True if the first local updates may still change the run's signature."""
+        return self.follows_shapes or self.follows_dtypes
 
     def keeping_all(self) -> ArrayLayout:
         """Return the layout of a run that no longer drops arrays."""
@@ -140,6 +156,30 @@ def widened(array: Array) -> Array | None:
     wide = array.astype(np.float64)
     with np.errstate(invalid="ignore"):
         return wide if np.array_equal(wide.astype(array.dtype), array) else None
+
+
+def is_wider(dtype: DTypeLike, other: DTypeLike) -> bool:
+    """Return whether ``dtype`` is a float of the same kind as ``other``, with more precision."""
+    wide, narrow = np.dtype(dtype), np.dtype(other)
+    return wide.kind == narrow.kind and wide.kind in "fc" and wide.itemsize > narrow.itemsize
+
+
+def too_wide(dtypes: Mapping[str, str]) -> str:
+    """Describe a training whose arrays have these wider ``dtypes``, which the run cannot adopt."""
+    widest = np.result_type(*set(dtypes.values()))
+    return (
+        f"returns {format_list(list(dtypes))} in {widest}, and small changes would be lost in the "
+        "narrower dtype of the model. A run adopts a dtype only if all nodes return it in round 1, "
+        f"and not with secure or overlap. Give these initial arrays as {widest}."
+    )
+
+
+def check_wider(dtypes: Mapping[str, str], signature: Signature) -> None:
+    """Raise ``ValueError`` unless the named arrays of a signature can be widened to ``dtypes``."""
+    current = {spec.name: spec.dtype for spec in signature}
+    for name, dtype in dtypes.items():
+        if not (name in current and dtype in DTYPES and is_wider(dtype, current[name])):
+            raise ValueError(f"no array {sanitize(name)!r} is narrower than {sanitize(dtype)!r}")
 
 
 def check_shapes(shapes: Signature, max_bytes: int) -> None:

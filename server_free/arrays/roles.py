@@ -11,16 +11,15 @@ each node applies a rule that depends only on the array at hand:
 - Weights that start without a negative number may be a variance with an unusual name. While
   training keeps them non-negative, neither an algorithm nor a codec takes them to zero or below.
 
-Roles are guessed (:func:`find_roles`) unless the user sets the option ``roles``. So a run that only
-does what Flower's strategy would do ignores them (:func:`as_at_a_server`), and other runs watch the
-arrays whose role is in doubt.
+Roles are guessed (:func:`guess_roles`) unless the user sets the option ``roles``. So a run that
+only does what Flower's strategy would do ignores them (:func:`as_at_a_server`).
 
 Algorithms and codecs recognize unchanged arrays by their CRC-32. So with a chance of one in four
 billion, a changed array misses the algorithm's step for one round. Arrays in float16 are added up
 in float32, and then rounded.
 
-Without a codec, an algorithm or ``robust``, Gossip and Teleportation with ``strategy=`` average all
-arrays, including integer counters, which can then become floats.
+Without an algorithm or ``robust``, Gossip and Teleportation with ``strategy=`` average all arrays,
+including bools and integer counters, which can then become floats.
 """
 
 from __future__ import annotations
@@ -136,8 +135,6 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         as the observers' vectors in quantization-aware training.
     named : frozenset of str
         The arrays whose roles the user has given by their full names.
-    watched : frozenset of str
-        The arrays whose checksums the nodes report, since a change calls for a warning.
     """
 
     found: dict[str, Role] = {}
@@ -147,7 +144,6 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     travelling: tuple[str, ...] = ()
     growing: dict[str, int] = {}
     named: frozenset[str] = frozenset()
-    watched: frozenset[str] = frozenset()
 
     def of(self, name: str, array: Array) -> Role:
         """Return an array's role. An algorithm's state has the role of the array it belongs to."""
@@ -165,7 +161,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         return kind in "fc" or (kind != "b" and self.of(name, array) != Role.COUNTERS)
 
     def averaged_integers(self, model: Model) -> list[str]:
-        """Return the names of the integer arrays whose mean is rounded."""
+        """Return the names of the integer arrays whose mean is rounded, as they are not floats."""
         integers = (name for name, array in model.items() if array.dtype.kind in "iu")
         return [name for name in integers if self.is_averaged(name, model[name])]
 
@@ -177,10 +173,6 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether an array has its initial bits. A sample rules out most changed arrays."""
         crcs = self.checksums.get(name)
         return crcs is not None and crcs[0] == _sample_crc(array) and crcs[1] == checksum(array)
-
-    def watched_checksums(self, model: Model) -> dict[str, int]:
-        """Return the CRC-32 of each watched array of a model."""
-        return {name: checksum(model[name]) for name in sorted(self.watched)}
 
     def handling(self, model: Model, frozen: Collection[str] = ()) -> Handling:
         """Return the arrays of a model and its extra records that a codec must treat specially.
@@ -322,7 +314,7 @@ def chosen_roles(model: Model, patterns: Mapping[str, str]) -> dict[str, Role]:
     return {n: Role(role) for key, role in patterns.items() for n in matching("roles", key, model)}
 
 
-def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[str] = ()) -> Roles:
+def guess_roles(model: Model) -> dict[str, Role]:
     """Guess the roles of the initial arrays from their names, dtypes, values and order.
 
     - "statistics": ``running_mean``, ``moving_variance``, ``var``, ``std``, the observers of
@@ -333,16 +325,22 @@ def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[s
     - "counters": bools, integers in ``travelling``, and single numbers with names such as ``step``
       and ``num_batches_tracked``.
     - "constants": arrays with an infinity, the lowest number of their dtype, or -1e9 and below.
-
-    ``patterns`` is the option ``roles``, which overrides the guesses; the last matching pattern
-    wins. Raises ``PlanError`` for a pattern that matches no array, and ``ModelError`` for NaN.
     """
     guessed = {name: _by_name_and_values(name, array) for name, array in model.items()}
-    growing = _growing(model)
-    observed = ((name, Role.STATISTICS) for name in growing)
+    observed = ((name, Role.STATISTICS) for name in _growing(model))
     for name, role in (*_by_order(model), *observed):
         if guessed[name] == Role.WEIGHTS:
             guessed[name] = role
+    return guessed
+
+
+def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[str] = ()) -> Roles:
+    """Return the roles of the initial arrays.
+
+    ``patterns`` is the option ``roles``, which overrides :func:`guess_roles`; the last matching
+    pattern wins. Raises ``PlanError`` for a pattern that matches no array, and ``ModelError`` for
+    NaN.
+    """
     explicit = chosen_roles(model, patterns)
     floats = {name: array for name, array in model.items() if array.dtype.kind == "f"}
     infinities = {
@@ -357,14 +355,14 @@ def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[s
                 f"cannot compute: give it the role 'constants', not '{explicit[name]}'."
             )
     roles = Roles(
-        found=guessed | explicit,
+        found=guess_roles(model) | explicit,
         checksums={name: (_sample_crc(array), checksum(array)) for name, array in model.items()},
         positive=frozenset(
             n for n in floats if n not in explicit and _may_be_variance(n, model[n])
         ),
         infinities=infinities,
         travelling=tuple(travelling),
-        growing=growing,
+        growing=_growing(model),
         named=frozenset(patterns.keys() & model.keys()),
     )
     roles.check_values(model, "initial_arrays")

@@ -188,22 +188,21 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The unchanged and tied arrays that the model of the segment's last round has left out.
     returned : Names, optional
         The names in the reply of the last training whose model counts; None if there was none.
-    checksums : dict of str to int
-        The CRC-32 after that training of each array whose change calls for a warning
-        (``Roles.watched``).
     form : ReplyForm, optional
         The array layout of the last completed training's reply, for a project's strategy.
     shapes : tuple of TensorSpec
         The arrays that the training of round 1 has returned, if they do not fit the initial ones
         and the run may adopt their shapes.
+    wider : dict of str to str
+        Name -> dtype of the arrays that a training has returned in wider floats than the model's.
     """
 
     published: tuple[Count, Count] = (0, 0)
     omitted: list[str] = []
     returned: Names | None = None
-    checksums: dict[str, Count] = {}
     form: ReplyForm | None = None
     shapes: Signature = ()
+    wider: dict[str, str] = {}
 
 
 class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -63,7 +63,7 @@ class Accounting:
         last_read = partial(_last_read, spec, state.plan, order, answers)
         events = absences(self.roster, failures, answers.missing, state.last + 1, last_read)
         outcome.append(NewEvents(events))
-        if answers.shapes:  # the training returned other shapes, so the segment restarts
+        if answers.needs_restart:
             return outcome
         reports = {node: reported.report for node, reported in answers.reports.items()}
         warn_of_large_records(answers, spec.model_bytes, self.warned)
@@ -113,16 +113,7 @@ class Accounting:
         self, spec: RunSpec, state: RunState, reports: dict[int, Report]
     ) -> Names | None:
         """Return the layout's array names after these reports, or None if they are unchanged."""
-        initial = spec.initial
-        layout = state.layout(spec)
-        warns = spec.settings.unreturned is None or spec.drops_by_default
-        # A run that has switched to keeping all arrays has already logged why.
-        if layout.keeps_all and not spec.resumed:
-            warns = False
-        closes_early = spec.settings.wait_for < 1
-        arrays = ObservedArrays(
-            spec.signature, initial.roles, layout, warns, self.warned, closes_early
-        )
+        arrays = ObservedArrays(spec.signature, state.layout(spec), spec.settings, self.warned)
         names = arrays.read(reports)
         return None if names == state.names else names
 

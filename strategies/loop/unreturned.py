@@ -1,7 +1,7 @@
 """Detects by trial whether clients need arrays that they do not return, such as frozen layers.
 
 If the option ``unreturned`` is not set, ``serverless`` drops these arrays from the model, as FedAvg
-does, and warns once. But a client may read a frozen backbone from its message. So if all nodes that
+does. But a client may read a frozen backbone from its message. So if all nodes that
 were asked fail their first training or evaluation without the arrays (the *first calls*), the
 ServerApp retries that order with them. If this helps, the arrays are kept for the rest of the run,
 also after a resume. If not, the order runs once more without them. :class:`.TrainingRun` does the
@@ -30,12 +30,6 @@ from flwr_gossip.strategies.values.state import RunState
 
 TRAINING = "training"
 EVALUATION = "evaluation"
-
-NEEDED = (
-    "All nodes failed without the arrays that their training does not return, and a second attempt "
-    "with them has succeeded. So these are handed out from now on, and would overwrite a node's "
-    "own layers. Write unreturned='keep' to confirm that, or 'drop' to rule it out."
-)
 
 
 def may_be_repeated(spec: RunSpec, state: RunState, order: Order) -> bool:

@@ -1,16 +1,18 @@
-"""Adopts the array shapes that the first local updates return, if the initial model's differ.
+"""Adopts the shapes or the wider floats that the first local updates return.
 
 FedAvg accepts any arrays on which the replies agree. Here, peers and clients need the shapes before
 a model is sent. So a node whose first local update returns other shapes caches that reply and
 reports the shapes, and the ServerApp checks here that the nodes agree. The run then restarts its
 first segment, without a second call of these nodes' train functions; see
-:mod:`flwr_gossip.clients.user.first_reply`.
+:mod:`flwr_gossip.clients.user.first_reply`. Wider floats, such as float32 for a model in float16,
+take the same way, and each array gets the widest dtype that a node has returned.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
+from flwr_gossip.server_free.arrays.layouts import is_wider
 from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.messages.reports import Report
@@ -22,10 +24,20 @@ _MAX_GROUPS = 4
 
 
 def may_change_shapes(request: WorkRequest | None) -> bool:
-    """Return whether the replies to a request decide on the shapes of the run's model."""
+    """Return whether the replies to a request decide on the signature of the run's model."""
     if not isinstance(request, SegmentRequest):
         return False
-    return request.run.layout.follows_shapes and request.first == 1 <= request.last
+    return request.run.layout.may_restart and request.first == 1 <= request.last
+
+
+def widest_dtypes(reports: Iterable[Report]) -> dict[str, str]:
+    """Return name -> the widest dtype, for the arrays that nodes have returned in wider floats."""
+    widest: dict[str, str] = {}
+    for report in reports:
+        for name, dtype in report.model.wider.items():
+            if name not in widest or is_wider(dtype, widest[name]):
+                widest[name] = dtype
+    return widest
 
 
 def agreed_shapes(reports: Mapping[int, Report]) -> Signature:

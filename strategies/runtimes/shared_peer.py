@@ -125,7 +125,7 @@ class SharedPeer(Runtime):
         )
 
     def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:
-        if self._sums is None or answers.shapes:
+        if self._sums is None or answers.needs_restart:
             return answers
         if isinstance(order, SegmentOrder) and order.has_rounds:
             return self._sums.pooled(answers, absent=self.time.sum_securely(plan, answers))

@@ -33,7 +33,7 @@ from flwr_gossip.server_free.arrays.roles import (
     checksum,
     chosen_roles,
     find_roles,
-    in_doubt,
+    guess_roles,
     matching,
 )
 from flwr_gossip.server_free.compression.codec import NONE
@@ -57,16 +57,16 @@ class InitialModel:
         Their names, shapes and dtypes, or the first training's if the run has adopted those.
     shared : ArrayRecord
         The same with empty arrays in place of the private ones, which keeps their order. This is
-        the form in which nodes exchange their models.
+        the form in which nodes exchange their models. Integers that are averaged are floats here,
+        since their mean may have fractions.
     private : ArrayRecord
         The private arrays.
     roles : Roles
         The roles of the arrays.
     layout : ArrayLayout
         The layout before the first training.
-    as_server : bool
-        True if the run computes what Flower's strategy would, whatever the arrays' roles are. Its
-        integers and bools are floats in ``shared``, since their mean may have fractions.
+    replaces_server : bool
+        True if the run stands in for a project's strategy.
     """
 
     full_model: ArrayRecord
@@ -75,11 +75,18 @@ class InitialModel:
     private: ArrayRecord
     roles: Roles
     layout: ArrayLayout
-    as_server: bool
+    replaces_server: bool
 
     @staticmethod
-    def of(record: ArrayRecord, settings: Settings, replaces_server: bool = False) -> InitialModel:
+    def of(
+        record: ArrayRecord,
+        settings: Settings,
+        replaces_server: bool = False,
+        is_lenient: bool = False,
+    ) -> InitialModel:
         """Split a model as the option ``private`` says, and find the roles of its arrays.
+
+        ``is_lenient`` is as in :class:`.ArrayLayout`.
 
         Raises ``PlanError`` for a pattern that matches no array, or if no other array is left, and
         ``ModelError`` for NaN, or for an empty model in a run that needs the initial shapes.
@@ -95,48 +102,72 @@ class InitialModel:
         private = {name for pattern in patterns for name in matching("private", pattern, model)}
         if private and len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
-        user_roles = chosen_roles(model, settings.roles or {})
-        is_exact = settings.codec == NONE and settings._is_linear
-        only_averages = type(settings.method) is DSGD
-        is_flower_method = only_averages or settings.method.steps_after_mixing
-        as_server = replaces_server and is_exact and is_flower_method
-        counters = {name for name, role in user_roles.items() if role == Role.COUNTERS}
-        floats = _as_floats(model, without=private | counters) if as_server else {}
+        as_server = replaces_server and _is_as_at_a_server(settings)
+        roles = chosen_roles(model, settings.roles or {})
+        if not (replaces_server and _has_flowers_mean(settings)):  # which includes all counters
+            roles = guess_roles(model) | roles
+        counters = {name for name, role in roles.items() if role == Role.COUNTERS}
+        floats = _as_floats(model, without=private | counters)
+        if is_lenient and not as_server:
+            floats = {}
+        # A site accepts no restart of a secure run, and with overlap it trains on before it knows.
+        can_restart = not (settings.secure or settings.method.overlaps or is_lenient)
         layout = ArrayLayout(
             drops=settings.unreturned == DROP,
             any_place=settings.unreturned == DROP and not fixed_by,
             follows_shapes=not fixed_by,
             fixed_by=fixed_by,
+            follows_dtypes=can_restart,
             integers={name: (model[name].dtype.name, checksum(v)) for name, v in floats.items()},
+            is_lenient=is_lenient,
         )
-        shapes = signature(model)
-        model |= floats
-        roles = _roles(model, settings, as_server, private)
         local = {name: array for name, array in model.items() if name in private}
         empty = {name: np.empty(0, array.dtype) for name, array in local.items()}
         shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or local else record
-        return InitialModel(record, shapes, shared, to_record(local), roles, layout, as_server)
+        return InitialModel(
+            full_model=record,
+            shapes=signature(model),
+            shared=shared,
+            private=to_record(local),
+            roles=_roles(model, floats, settings, as_server),
+            layout=layout,
+            replaces_server=replaces_server,
+        )
 
     def reshaped(self, shapes: Signature, settings: Settings) -> InitialModel:
         """Return the initial model of a run whose first training has returned these arrays.
 
-        Arrays that the user's model lacks are filled with zeros, which are never trained.
+        If only dtypes differ, the user's arrays are cast. Otherwise, arrays that the user's model
+        lacks are filled with zeros, which are never trained.
         """
         original = from_record(self.full_model)
-        specs = set(signature(original))
+        specs = signature(original)
+        has_stand_ins = {s.name: s.shape for s in shapes} != {s.name: s.shape for s in specs}
+        kept = set(specs if has_stand_ins else shapes)
         model = {
-            s.name: original[s.name] if s in specs else np.zeros(s.shape, s.dtype) for s in shapes
+            s.name: np.asarray(original[s.name], s.dtype)
+            if s in kept
+            else np.zeros(s.shape, s.dtype)
+            for s in shapes
         }
-        initial = InitialModel.of(to_record(model), settings, self.as_server)
-        layout = replace(initial.layout, follows_shapes=False, has_stand_ins=True)
+        initial = InitialModel.of(
+            to_record(model), settings, self.replaces_server, self.layout.is_lenient
+        )
+        layout = replace(
+            initial.layout,
+            follows_shapes=False,
+            follows_dtypes=False,
+            has_restarted=True,
+            has_stand_ins=has_stand_ins,
+        )
         return with_fields(initial, full_model=self.full_model, layout=layout)
 
     @property
     def fits_parts(self) -> bool:
         """True if models can be all-reduced in parts, which are fixed slices of the floats.
 
-        A few integers are likely to be constants. In a round that changes them after all, the nodes
-        fetch all parts of each model.
+        A few integers that floats cannot hold are likely to be constants. In a round that changes
+        them after all, the nodes fetch all parts of each model.
         """
         model = from_record(self.shared)
         integers = {name: model[name] for name in self.roles.averaged_integers(model)}
@@ -169,7 +200,8 @@ class InitialModel:
             format_count(len(weights), "array"),
             "".join(other_roles),
         )
-        is_harmless = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
+        as_server = self.replaces_server and _is_as_at_a_server(settings)
+        is_harmless = as_server or (settings.codec == NONE and type(settings.method) is DSGD)
         cause = "an old update" if settings.wait_for < 1 else "the algorithm or codec"
         is_at_risk = settings.wait_for < 1 or not is_harmless
         if is_at_risk and (unsure := self.roles.unprotected(from_record(self.shared))):
@@ -215,20 +247,34 @@ def _as_floats(model: Model, without: Collection[str]) -> dict[str, np.ndarray]:
     return {name: array for name, array in wide.items() if array is not None}
 
 
-def _roles(model: Model, settings: Settings, as_server: bool, private: Collection[str]) -> Roles:
-    """Return the arrays' roles, and mark as ``watched`` the arrays whose guessed role matters."""
-    roles = find_roles(model, settings.roles or {}, settings.travelling)
+def _has_flowers_mean(settings: Settings) -> bool:
+    """Return whether models are averaged as in Flower's strategies, apart from a codec."""
+    method = settings.method
+    return settings._is_linear and (type(method) is DSGD or method.steps_after_mixing)
+
+
+def _is_as_at_a_server(settings: Settings) -> bool:
+    """Return whether a run can compute what Flower's strategy would, whatever the roles are."""
+    return settings.codec == NONE and _has_flowers_mean(settings)
+
+
+def _roles(model: Model, floats: Model, settings: Settings, as_server: bool) -> Roles:
+    """Return the roles of a model's arrays, whose integers travel as ``floats``."""
+    exchanged = {**model, **floats}
+    roles = find_roles(exchanged, settings.roles or {}, settings.travelling)
     user_roles = chosen_roles(model, settings.roles or {})
     if not settings._is_linear:  # nobody could tell which of the models has the right lengths
         roles = replace(roles, growing={})
-    if as_server and settings.method.steps_after_mixing:
-        roles = as_at_a_server(model, roles, user_roles)
-    doubted = in_doubt(model, roles, user_roles)
-    has_steps = not as_server and type(settings.method) is not DSGD
-    watched = set()
-    for name, array in model.items():
-        if array.dtype.kind in "iu" and (name in doubted or roles.is_averaged(name, array)):
-            watched.add(name)
-        if array.dtype.kind in "fc" and name in doubted and (has_steps or settings.wait_for < 1):
-            watched.add(name)
-    return replace(roles, watched=frozenset(watched.difference(private)))
+    has_optimizer = settings.method.steps_after_mixing
+    if as_server:
+        return as_at_a_server(exchanged, roles, user_roles) if has_optimizer else roles
+    if not floats:
+        return roles
+    # Guess again, since integers among the floats of a list would mislead.
+    guessed = guess_roles(model)
+    # Counts and indices are only averaged: no codec rounds them, and no algorithm moves them.
+    # Only a server optimizer does, as in Flower.
+    for name in () if has_optimizer else floats:
+        if guessed[name] != Role.COUNTERS:
+            guessed[name] = Role.STATISTICS
+    return replace(roles, found=guessed | user_roles)

@@ -5,7 +5,8 @@ or the checkpoint's disk fills up, resume it again.
 
 A training keeps the defaults of the release that began it, unless you give the option. One of
 version 0.8 goes on handing out the arrays that its clients do not return, draws its nodes by its
-seed, and keeps its dtypes. Corrections of wrong results apply to it too.
+seed, and keeps its dtypes. Corrections of wrong results apply to it too, except those of dtypes:
+a training from before 0.15 goes on rounding wider replies, and the means of its integers.
 
 Two releases have the number 0.1.0. The first, which has no option ``--version``, wrote checkpoints
 of format 1. If you resume one:
@@ -85,9 +86,15 @@ def journal_7_to_8(records: list[Json]) -> list[Json]:
     return [header | {"unreturned": "keep" if keeps else None}, *entries]
 
 
+def journal_9_to_10(records: list[Json]) -> list[Json]:
+    """Record that the stored models keep their dtypes, and that ``unreturned`` is optional."""
+    header, *entries = records
+    return [header | {"is_lenient": True}, *entries]
+
+
 CHECKPOINT = Format(
     "checkpoint",
-    9,
+    10,
     CheckpointError,
     {
         1: journal_1_to_3,
@@ -97,5 +104,6 @@ CHECKPOINT = Format(
         6: journal_6_to_7,
         7: journal_7_to_8,
         8: list,  # the new fields have defaults, but earlier releases would ignore them
+        9: journal_9_to_10,
     },
 )

@@ -189,7 +189,7 @@ class SavedRounds(RoundSaver):
             outcome.training,
             outcome.evaluation,
         )
-        if training.shapes or training.awaits_shapes:  # the segment begins again
+        if training.has_other_signature or training.awaits_shapes:  # the segment begins again
             return replace(self._log, release="")
         storable = replace(
             outcome,

@@ -140,7 +140,7 @@ class Checkpoint:
             plan=plan.to_json(),
             whole_models=spec.whole_models,
             one_part_each=spec.one_part_each,
-            as_server=spec.initial.as_server,
+            as_server=spec.initial.replaces_server,
         )
         with self._required():
             self._write_model(INITIAL, spec.initial.full_model)

@@ -77,7 +77,9 @@ class RunHeader(msgspec.Struct):
     one_part_each : bool
         As in :func:`.parts.count`.
     as_server : bool
-        As in :class:`.InitialModel`. It decides the dtypes of the stored models.
+        ``replaces_server`` of :class:`.InitialModel`. It decides the dtypes of the stored models.
+    is_lenient : bool
+        As in :class:`.ArrayLayout`.
     unreturned : str, optional
         The default of that option in the release that began the training, if it was another one.
     rows_by_position : str, optional
@@ -92,6 +94,7 @@ class RunHeader(msgspec.Struct):
     whole_models: bool = False
     one_part_each: bool = False
     as_server: bool = False
+    is_lenient: bool = False
     unreturned: str | None = None
     rows_by_position: str | None = None
     format: int = CHECKPOINT.number

@@ -168,7 +168,10 @@ class EarlierRun(Resuming):
         spec = replace(
             spec,
             initial=InitialModel.of(
-                to_record(saved.initial), spec.settings, saved.header.as_server
+                to_record(saved.initial),
+                spec.settings,
+                saved.header.as_server,
+                saved.header.is_lenient,
             ),
             training=saved.header.training,
             resumed=saved.state.last,

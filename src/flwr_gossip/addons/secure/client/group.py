@@ -114,7 +114,6 @@ class SecureGroup:
             metrics=pooled and pooled.metrics,
             records=pooled.records if pooled else {},
             examples=total_weight / len(with_model),
-            checksums=options.roles.watched_checksums(mean) if training.checksums else {},
             secure_sum=report,
         )
         absent = [slot for slot, node in enumerate(active) if node in planned - with_model]
@@ -230,7 +229,7 @@ def _without_result(training: TrainingOutcome, skipped: Skipped, retries: int) -
     report = SumReport(
         retries=retries, skipped=sanitize(skipped.reason, 500), is_refusal=skipped.is_refusal
     )
-    return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
+    return TrainingOutcome(training.call_s, training.fault, secure_sum=report, wider=training.wider)
 
 
 def plain_contents(records: RecordDict) -> list[tuple[str, str, str]]:

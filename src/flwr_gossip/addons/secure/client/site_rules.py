@@ -88,7 +88,7 @@ def identities(run: RunSetup) -> tuple[str, ...]:
 def _bypasses_sums(request: Request, secure: Secure) -> bool:
     run = request.run
     # With other shapes, a node would keep its first reply, or get a model that no other one checks.
-    if run.plan.algorithm.overlaps or run.layout.follows_shapes or run.layout.has_stand_ins:
+    if run.plan.algorithm.overlaps or run.layout.may_restart or run.layout.has_stand_ins:
         return True
     if secure.site_metrics or not isinstance(request, SegmentRequest):
         return False

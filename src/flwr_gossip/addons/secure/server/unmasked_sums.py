@@ -206,8 +206,6 @@ def _with_results(
     answers: Answers, results: Mapping[int, Result], fetched: Mapping[int, int]
 ) -> Answers:
     replies, reports = dict(answers.replies), dict(answers.reports)
-    # In a deployment, all nodes report the same checksums: those of the mean.
-    checksums = next(filter(None, (reports[node].report.model.checksums for node in results)), {})
     for node, (pooled, sum_report) in results.items():
         request, round = reports[node].request, answers.last
         report = structs.replace(reports[node].report, secure_sums={round: sum_report})
@@ -222,8 +220,6 @@ def _with_results(
             report.trainings = structs.replace(
                 report.trainings, odd_metrics=lists, train_records=records
             )
-            if report.model.checksums:
-                report.model = structs.replace(report.model, checksums=checksums)
             report = _without_training(report) if sum_report.skipped else report
         else:
             report.evaluations = structs.replace(report.evaluations, evaluate_records=records)
@@ -239,7 +235,7 @@ def _with_results(
 def _without_training(report: Report) -> Report:
     """Return the report of a node whose sum was skipped."""
     trainings = structs.replace(report.trainings, unpublished=0)
-    model = ModelFacts(shapes=report.model.shapes)
+    model = ModelFacts(shapes=report.model.shapes, wider=report.model.wider)
     return structs.replace(report, rounds=[], trainings=trainings, model=model)
 
 
