@@ -18,7 +18,7 @@ import msgspec
 from flwr.app import Error, RecordDict
 
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names
-from flwr_gossip.server_free.arrays.models import Signature
+from flwr_gossip.server_free.arrays.models import Model, Signature
 from flwr_gossip.server_free.connectivity.backoff import Backoff
 from flwr_gossip.server_free.messages import (
     Findings,
@@ -177,6 +177,7 @@ class LastMixing(msgspec.Struct, frozen=True):
     traffic: Traffic = NO_TRAFFIC  # of the segment, excluding the mean's traffic
     fault: Fault | None = None  # a failure of the user's mixer
     mean_parts: MeanParts = ()
+    moments: Mapping[str, Model] = {}  # of the server optimizer, if the ServerApp has asked
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,8 @@ Given Flower's ``FedAvgM``, ``FedAdam``, ``FedYogi`` or ``FedAdagrad``, of eithe
 ``serverless`` has the nodes take the step with the class of the same name in this file. The result
 of the step is the model that is trained next, evaluated and saved. For a subclass that overrides a
 method, Flower's own code takes the step in the ServerApp instead, which costs the server two models
-in each round. With a checkpoint, the nodes always take it.
+in each round. So it is in a further ``start`` of the same strategy object, which has got the nodes'
+moments at the end of its first run. With a checkpoint, the nodes always take the step.
 
 The ServerApp's model reaches the nodes uncompressed. Its optimizer would mistake a rounding error
 in that model for a part of the next d, and an adaptive step can be much larger than d.
@@ -27,9 +28,9 @@ If the nodes take the step, these points matter in a comparison with Flower:
   then warns; ``roles={"*.running_*": "statistics"}`` only averages these arrays. Unlike in Flower,
   arrays that no training changes keep their bits. With a codec, the roles are guessed as in
   ``Gossip``, and only weights take the step.
-- Arrays keep their dtype. With NumPy 2, Flower's FedAdam turns float32 into float64.
-- The hyperparameters cannot change during a run, and the moments begin at zero. Your code can
-  neither read them nor change the model.
+- Arrays have the dtype of the replies. With NumPy 2, Flower's FedAdam turns float32 into float64.
+- The hyperparameters cannot change during a run. Until it ends, your code can neither read the
+  moments nor change the model.
 - Sums are added in another order than at a server. With Flower's default ``tau=1e-9``, the adaptive
   optimizers can amplify this rounding, as they do between two runs of Flower whose replies arrive
   in different orders.

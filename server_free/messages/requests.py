@@ -241,7 +241,8 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     If ``slot`` is set, the client mixes once more, for this slot. With ``closes``, all holders of
     that round mix together. The client returns a count-sketch of the mixed model (``sketch``) or
-    the model itself (``collect``), or stores it for others (``offer``).
+    the model itself (``collect``), or stores it for others (``offer``). With ``moments``, it
+    returns the moments of the server optimizer, each in a record with the model's signature.
 
     The node that gets slots in ``average`` returns the mean of their models. With ``offer``, it
     also offers the mean to all others. The nodes that get a reduce group in ``team`` share that
@@ -255,6 +256,7 @@ class Mix(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     average: list[int] = []
     closes: bool = False
     team: MeanTeam | None = None
+    moments: bool = False
 
 
 class Save(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

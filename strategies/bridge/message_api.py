@@ -68,7 +68,7 @@ class MessageApiStrategy(Facade):
         real_grid, evaluate_fn = arguments.pop("grid"), arguments.get("evaluate_fn")
         has_network = getattr(real_grid, "network", None) is not None
         setting = Setting(has_callbacks=bool(evaluate_fn or should_stop), has_network=has_network)
-        flower_run = FlowerLoopRun(self._next_run(setting))
+        flower_run = FlowerLoopRun(self._new_run(setting))
         info = flower_run.strategy.strategy_info
         if "start" in info.overridden and flower_run.strategy.settings.resume:
             raise PlanError(

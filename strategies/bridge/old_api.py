@@ -56,7 +56,7 @@ from .facade import Facade
 from .flower_loop_run import FlowerLoopRun
 from .project_strategy import OF_THE_STRATEGY
 from .rounds import Reply, Sent
-from .strategy_info import Setting, is_central_dp
+from .strategy_info import Setting, StrategyInfo, is_central_dp, unwrapped
 
 _TIMEOUT_S = 12 * 3600.0
 """Without a ``round_timeout``, Flower waits until its message expires."""
@@ -127,14 +127,19 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
                 "write ArrayRecord(list_of_arrays), or leave it out."
             )
         initial = _parameters(initial_arrays) if initial_arrays else None
+        weights = getattr(self._strategy, "current_weights", None)  # an adaptive optimizer's model
+        has_optimizer = StrategyInfo.of(unwrapped(self._strategy), Setting()).has_optimizer
+        if has_optimizer and weights and initial is None:
+            initial = old.ndarrays_to_parameters(weights)
         object.__setattr__(self, "_gossip_initial", initial)
         strategy_initial = getattr(self._strategy, "initial_parameters", None)
         try:
             start_grid(grid=grid, strategy=self, config=old.ServerConfig(num_rounds, timeout))
         finally:
             object.__setattr__(self, "_gossip_initial", None)
-            # FedAvg clears its initial parameters, but a notebook's cell may run again.
-            if strategy_initial is not None:
+            # FedAvg clears its initial parameters, but a notebook's cell may run again. An
+            # optimizer goes on from its own model instead, to which its moments belong.
+            if strategy_initial is not None and not has_optimizer:
                 self._strategy.initial_parameters = strategy_initial
         result = self.gossip_result
         if result and initial_arrays and _shapes(result.arrays) == _shapes(initial_arrays):
@@ -214,7 +219,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             has_network=getattr(grid, "network", None) is not None,
         )
         run = _Run(
-            FlowerLoopRun(self._next_run(setting)), caller, config.round_timeout or _TIMEOUT_S
+            FlowerLoopRun(self._new_run(setting)), caller, config.round_timeout or _TIMEOUT_S
         )
         object.__setattr__(self, "_run", run)
         with run.flower_run.guarded():

@@ -82,6 +82,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sits_out: bool = False
     trains_slot: int = -1
     survey: bool = False
+    moments: bool = False
 
 
 class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="segment"):

@@ -94,7 +94,8 @@ def serverless(
     - Integer arrays get their true mean. The old API's FedAvg turns them into zeros, unless it has
       ``inplace=False``.
     - Only the first local update may return other shapes than it got.
-    - Floats keep their initial dtype, whichever one the clients or your strategy give them.
+    - Floats keep their initial dtype, or the wider one of the first replies, whichever one later
+      replies or your strategy give them.
     - The run folder and the checkpoint have only the numbers and flat lists that ``evaluate_fn``
       returns; the result has all.
     - After ``resume``, your code is not called for the rounds before the checkpoint. It gets back

@@ -29,6 +29,7 @@ from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent, records_of
 from flwr_gossip.strategies.loop.evaluating import Evaluated, add_evaluation
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 
 from .directed_steps import Cohort, DirectedSteps, Silent
@@ -247,6 +248,10 @@ class DirectedRounds(Rounds):
         if self._run.state.last:
             self._adopt_last_used()
             self._steps.serve(self._known.ref_of(self._current))
+
+    def ask_for_moments(self, tried: set[int]) -> Answers:
+        """Ask a node that was not ``tried`` for the moments that belong to the current model."""
+        return self._store.ask_for_moments(self._known.ref_of(self._current), tried)
 
     def _adopt_last_used(self) -> None:
         if self._last_used is not None:
