@@ -61,6 +61,9 @@ _NEEDS_SHAPES = (
 _LOST_SHARE = 0.01
 """The share of an array's update that a cast may lose."""
 
+_MIN_SIZE = 8
+"""A smaller array's update may be tiny by chance, so its loss is compared with the largest one."""
+
 _NOISE_STEPS = 16
 """A change of so few steps of the reply's own dtype is a rounding error, and no update."""
 
@@ -121,7 +124,7 @@ def needed_dtypes(wider: Model, start: Model, is_first: bool, follows_all: bool)
     judged = [name for name in wider if is_first or start[name].dtype == np.float16]
     if any(_has_diverged(wider[name], start[name]) for name in judged):
         return {}  # it fails as an invalid model
-    if any(follows_all or _loses_update(wider[name], start[name]) for name in judged):
+    if judged and (follows_all or _loses_update({name: wider[name] for name in judged}, start)):
         return {name: array.dtype.name for name, array in wider.items()}
     return {}
 
@@ -130,18 +133,21 @@ def _has_diverged(trained: NDArray[Any], start: NDArray[Any]) -> bool:
     return bool(np.isfinite(start).all() and not np.isfinite(trained).all())
 
 
-def _loses_update(trained: NDArray[Any], start: NDArray[Any]) -> bool:
-    """Return whether a cast to the dtype of ``start`` loses a notable part of the change."""
-    if trained.shape != start.shape:  # a growing vector
-        return False
-    is_finite = np.isfinite(trained) & np.isfinite(start)
-    trained, start = trained[is_finite], start[is_finite]
-    error, update, size = (
-        np.abs(array).max(initial=0)
-        for array in (_cast(trained, start.dtype) - trained, trained - start, trained)
+def _loses_update(trained: Model, start: Model) -> bool:
+    """Return whether a cast to the dtypes of ``start`` loses a notable part of the change."""
+    errors, updates = {}, {}
+    for name, array in trained.items():
+        if array.shape == start[name].shape:  # else it is a growing vector
+            is_finite = np.isfinite(array) & np.isfinite(start[name])
+            new, old = array[is_finite], start[name][is_finite]
+            noise = _NOISE_STEPS * np.finfo(new.dtype).eps * np.abs(new).max(initial=0)
+            errors[name] = np.abs(_cast(new, old.dtype) - new).max(initial=0) - noise
+            updates[name] = np.abs(new - old).max(initial=0)
+    largest = max(updates.values(), default=0)
+    return any(
+        error > _LOST_SHARE * (updates[name] if trained[name].size >= _MIN_SIZE else largest)
+        for name, error in errors.items()
     )
-    noise = _NOISE_STEPS * np.finfo(trained.dtype).eps * size
-    return bool(error > max(_LOST_SHARE * update, noise))
 
 
 def fits_in_order(arrays: list[NDArray[Any]], start: Model, growing: Collection[str]) -> bool:

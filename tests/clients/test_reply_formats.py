@@ -24,21 +24,25 @@ def run(strategy, client, initial):
 
 
 @pytest.mark.parametrize(
-    ("make", "given", "returned", "count"),
+    ("make", "given", "returned", "kept"),
     [
-        (GOSSIP, "float16", "float32", 1),
-        (lambda: serverless(FEDAVG(), folder=""), "float16", "float64", 1),
-        (GOSSIP, "float16", "float16", 0),
-        (GOSSIP, "float32", "float64", 0),
+        (GOSSIP, "float16", "float32", "float32"),
+        (lambda: serverless(FEDAVG(), folder=""), "float16", "float64", "float64"),
+        (lambda: serverless(FEDAVG(), folder=""), "float32", "float64", "float64"),
+        (GOSSIP, "float16", "float16", "float16"),
+        (GOSSIP, "float32", "float16", "float32"),
+        (GOSSIP, "float32", "float64", "float32"),
     ],
 )
-def test_rounding_to_half_precision_is_told_once(make, given, returned, count, caplog):
+def test_the_model_gets_the_precision_that_the_replies_need(make, given, returned, kept):
     class Training(NumPyClient):
         def fit(self, parameters, config):
             return [one.astype(returned) + 0.1 for one in parameters], 1, {}
 
-    run(make(), Training(), ArrayRecord([np.zeros(2, given)] * 2))
-    assert caplog.text.count("rounded to float16") == count
+    result = run(make(), Training(), ArrayRecord([np.ones(2, given)] * 2))
+    for array in result.arrays.to_numpy_ndarrays():
+        assert array.dtype == kept
+        assert array == pytest.approx(1.2, abs=2e-3)
 
 
 @pytest.mark.parametrize("data", [b'{"trees": []}', gzip.compress(b"weights", mtime=0), b""])

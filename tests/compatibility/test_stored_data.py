@@ -139,11 +139,10 @@ def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_old_training_keeps_unreturned_arrays_in_each_resume_unless_told(tmp_path, caplog):
+def test_an_old_training_keeps_unreturned_arrays_in_each_resume_unless_told(tmp_path):
     name = "unreturned-optional"
     right = unpack("0.8.0+42b278d", tmp_path, name)["results"][name]
-    resume(tmp_path, name, rounds=SAVED + 2)
-    assert caplog.text.count("are handed out again in every round") == 1
+    assert len(resume(tmp_path, name, rounds=SAVED + 2).arrays) == 2
     check_result(resume(tmp_path, name), right)
     assert list(resume(tmp_path, name, rounds=ROUNDS + 1, unreturned="drop").arrays) == ["0"]
 

@@ -133,7 +133,7 @@ class App:
 def test_a_generated_app_gives_the_model_of_fedavg(seed, over_peers):
     app = App.of(seed)
     expected = from_record(app.run(FedAvg, {}).arrays)
-    options = {"weighting": "examples", "peer_timeout": 60.0}
+    options = {"weighting": "examples", "peer_timeout": 60.0, "unreturned": "keep"}
     with ExitStack() as stack:
         grid = {}
         if over_peers:

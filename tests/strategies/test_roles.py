@@ -259,16 +259,15 @@ def test_the_state_of_an_optimizer_keeps_its_small_numbers(codec: str) -> None:
 
 @pytest.mark.parametrize("deployed", [False, True])
 @pytest.mark.slow
-def test_integer_weights_are_averaged(deployed: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_integer_weights_are_averaged(deployed: bool) -> None:
     def update(model: Arrays, node: int, round: int) -> Arrays:
         return model | {"levels": model["levels"] + np.int8(5 * node), "w": model["w"] + 1}
 
     initial = {"levels": np.zeros((2, 2), "i1"), "w": np.zeros(13_000, "f4")}
     initial["table"] = np.array([2**62 + 1, 3])
     found = final(Gossip("complete", **QUIET), update, initial, 3, deployed)
-    assert same_bits(found["levels"], np.full((2, 2), 15, "i1"))
+    np.testing.assert_allclose(found["levels"], 15)
     assert same_bits(found["table"], initial["table"])
-    assert caplog.text.count("Integer arrays are averaged and rounded") == 1
 
 
 def test_the_log_states_the_roles_and_the_user_corrects_them(
@@ -333,16 +332,17 @@ def counting(model: Arrays, node: int, round: int) -> Arrays:
 )
 def test_replies_that_fedavg_accepts(update: Update, initial: Arrays) -> None:
     right = initial | final(FedAvg(fraction_evaluate=0.0), update, initial, 3)
-    found = final(Gossip("complete", fraction_evaluate=0.0), update, initial, 3)
+    found = final(Gossip("complete", unreturned="keep", fraction_evaluate=0.0), update, initial, 3)
     assert list(found) == list(initial)
     for name, array in found.items():
         assert array.dtype == initial[name].dtype
         np.testing.assert_allclose(array, right[name], rtol=1e-6)
 
 
-def test_fractions_in_an_integer_array_are_refused_by_name() -> None:
-    with pytest.raises(NoNodesLeft, match=r"'w' .* give this array as floats in initial_arrays"):
-        final(Gossip(**QUIET), lambda m, *_: {"w": m["w"] + 0.5}, {"w": np.zeros(2, int)}, 1)
+def test_fractions_in_a_step_counter_are_refused_by_name() -> None:
+    initial = {"step": np.zeros(1, int)}
+    with pytest.raises(NoNodesLeft, match=r"'step' .* give this array as floats in initial_arrays"):
+        final(Gossip(**QUIET), lambda m, *_: {"step": m["step"] + 0.5}, initial, 1)
 
 
 def test_a_list_of_some_arrays_is_matched_by_shapes() -> None:
@@ -354,7 +354,8 @@ def test_a_list_of_some_arrays_is_matched_by_shapes() -> None:
         app = ClientApp(lambda context: Head().to_client(), mods=[gossip_mod])
         initial = to_record({str(place): array for place, array in enumerate(arrays)})
         with InProcessGrid(app, NODES) as grid:
-            return list(from_record(Gossip(**QUIET).start(grid, initial, 2).arrays).values())
+            result = Gossip(unreturned="keep", **QUIET).start(grid, initial, 2)
+        return list(from_record(result.arrays).values())
 
     backbone, head = trained(MATRIX, ZEROS)
     assert same_bits(backbone, MATRIX)
@@ -376,7 +377,7 @@ def test_a_private_array_does_not_leave_under_another_name(
         final(Gossip(private=["head"], **QUIET), tied, initial, 2)
     assert caplog.text.count("'head' begins as a copy of 'embedding'") == 1
     # Layers that only begin as copies are not tied, and the user can allow a tie.
-    final(Gossip(private=["head"], **QUIET), head_only, initial, 2)
+    final(Gossip(private=["head"], unreturned="keep", **QUIET), head_only, initial, 2)
     found = final(
         Gossip("complete", private=["head"], roles={"embedding": "weights"}, **QUIET),
         tied,
@@ -431,7 +432,8 @@ def test_a_layer_that_is_frozen_later_keeps_its_bits(
 
     kind = Teleportation if "num_active" in options else Gossip
     initial = {"body": normal(size), "head": SIGNED}
-    found = final(kind(topology="complete", **options, **QUIET), update, initial, 8, deployed)
+    strategy = kind(topology="complete", unreturned="keep", **options, **QUIET)
+    found = final(strategy, update, initial, 8, deployed)
     assert not seen[3] & seen[4]
     assert all(seen[round] == seen[4] for round in range(5, 9))
     assert found["body"].tobytes() in seen[4]

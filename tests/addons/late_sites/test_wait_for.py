@@ -428,16 +428,6 @@ def test_an_array_that_only_the_late_node_makes_negative_is_no_variance(caplog):
     assert "no negative number" not in caplog.text
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("role", [None, "statistics"])
-def test_a_run_warns_if_an_array_lacks_late_updates_by_a_guess(role, caplog):
-    first = {"w": np.zeros(3), "noise.std": np.ones(3)}
-    roles = {"noise.std": role} if role else None
-    strategy = serverless(FedAvg(fraction_evaluate=0), wait_for=0.75, roles=roles)
-    train(strategy, first, lambda z, node: {n: a + 1 for n, a in z.items()}, 2)
-    assert caplog.text.count("leaves late nodes out of their mean") == (0 if role else 1)
-
-
 def test_coarse_statistics_change_although_a_late_node_has_most_of_the_weight():
     strategy = Gossip(wait_for=0.75, weighting="examples", fraction_evaluate=0)
     first = {

@@ -2,18 +2,22 @@
 
 import logging
 import random
-from contextlib import ExitStack
-from dataclasses import dataclass, field
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, MetricRecord
+from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
 from flwr.server import strategy as old
 from flwr.serverapp import strategy as new
 
+from flwr_gossip import InProcessGrid, gossip_mod
 from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.session import Session
 from flwr_gossip.server_free.algorithms import server_optimizers
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.types import Missing
@@ -437,11 +441,99 @@ def test_fedavgm_that_only_averages_works_on_any_topology():
     assert_close(Project(rounds=3).start(serverless(new.FedAvgM(), topology="ring")).arrays, wanted)
 
 
-def test_moments_of_an_earlier_run_are_refused():
-    strategy = make()
-    Project(rounds=1).start(strategy)
-    with pytest.raises(PlanError, match="has moments in m_t already"):
-        serverless(strategy)
+def in_three_starts(project, strategy, wrap):
+    """Start from the result, and then from other arrays, each time with a new wrapper."""
+    first = project.start(wrap(strategy)).arrays.to_numpy_ndarrays()
+    second = replace(project, initial=first).start(wrap(strategy)).arrays.to_numpy_ndarrays()
+    third = replace(project, initial=[a / 2 for a in second]).start(wrap(strategy)).arrays
+    return [*second, *third.to_numpy_ndarrays()]
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_the_optimizer_keeps_its_state_from_one_start_to_the_next(name):
+    project = Project(2, rounds=2)
+    found = in_three_starts(project, make(name), serverless)
+    assert_close(found, in_three_starts(project, make(name), lambda one: one))
+
+
+@SLOW
+@pytest.mark.parametrize("place", ["simulated", "parts"])
+@FRACTIONS
+def test_the_state_comes_from_planned_and_directed_runs(project, fraction):
+    project.initial, project.rounds = flower_projects.INITIAL, 3
+
+    def first_run(project, wrap):
+        strategy = make(fraction_train=fraction, fraction_evaluate=1.0)
+        project.start(wrap(strategy))
+        return strategy
+
+    ours = first_run(project, serverless)
+    idle = {(node, t) for node in range(5) for t in (1, 2, 3)} - project.given.keys()
+    fraction = 1.0
+    theirs = first_run(Project(5, 3, frozenset(idle), initial=project.initial), lambda one: one)
+    for name in ("current_arrays", "m_t", "v_t"):
+        assert list(getattr(ours, name)) == list(getattr(theirs, name))
+    for name in ("m_t", "v_t"):
+        assert_close([*getattr(ours, name).values()], [*getattr(theirs, name).values()])
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("options", "tolerance"), [({"codec": "update:int8"}, 0.02), ({"secure": True}, 1e-4)]
+)
+def test_so_it_does_with_a_codec_and_with_secure_sums(options, tolerance):
+    project = Project(4, rounds=2, initial=[np.linspace(-1, 1, 2000)])
+    found = in_three_starts(project, make("FedAvgM"), partial(serverless, **options))
+    right = in_three_starts(project, make("FedAvgM"), lambda one: one)
+    np.testing.assert_allclose(found, right, atol=tolerance)
+
+
+@SLOW
+@pytest.mark.parametrize("name", SETTINGS)
+def test_so_it_does_in_the_old_api(name):
+    def run(wrap):
+        initial = ndarrays_to_parameters(INITIAL)
+        strategy = wrap(getattr(old, name)(initial_parameters=initial, **SETTINGS[name]))
+        return [array for _ in range(2) for array in Project(2, rounds=2).serve(strategy)[0]]
+
+    assert_close(run(serverless), run(lambda one: one))
+
+
+@pytest.mark.parametrize("name", ["FedAvgM", "FedYogi"])
+def test_the_start_of_an_old_strategy_goes_on_from_the_model_of_its_optimizer(name):
+    def make_old():
+        initial = ndarrays_to_parameters(INITIAL)
+        return getattr(old, name)(initial_parameters=initial, fraction_evaluate=0, **SETTINGS[name])
+
+    project, ours, theirs = Project(2, rounds=2), serverless(make_old()), make_old()
+    with InProcessGrid(ClientApp(project._client, mods=[gossip_mod]), 2) as grid:
+        ours.start(grid, num_rounds=2)
+        found = ours.start(grid, num_rounds=2).arrays
+    first, _ = project.serve(theirs)
+    assert_close(found, replace(project, initial=first).serve(theirs)[0])
+
+
+def test_a_further_run_with_a_checkpoint_is_refused(tmp_path):
+    strategy, project = make(), Project(2, rounds=1)
+    Project(2, rounds=1).start(serverless(strategy))
+    with pytest.raises(PlanError, match=r"optimizer of this FedAdam .* with a checkpoint"):
+        project.start(serverless(strategy, checkpoint=tmp_path))
+    assert project.calls == []
+
+
+@pytest.mark.parametrize("cause", ["error", "no moments", "invalid moments"])
+def test_a_further_run_is_refused_if_the_state_was_lost(cause, monkeypatch):
+    def evaluate(round, arrays):
+        if round == 2 and cause == "error":
+            raise OSError("the disk is full")
+
+    invalid = {name: {"0": np.zeros(1)} for name in server_optimizers.FedAdam.own}
+    monkeypatch.setattr(Session, "moments", lambda *_: {} if cause == "no moments" else invalid)
+    strategy = serverless(make())
+    with pytest.raises(OSError) if cause == "error" else nullcontext():
+        Project(2, rounds=2).start(strategy, evaluate_fn=evaluate)
+    with pytest.raises(PlanError, match="state of its optimizer was left at the nodes"):
+        Project(2, rounds=2).start(strategy)
 
 
 @pytest.mark.slow

@@ -19,13 +19,13 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.metadata import NAMES
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays.models import content_digest, signature, with_metadata
-from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import over_grpc, peers
 
 pytestmark = pytest.mark.usefixtures("early_parts")
@@ -124,9 +124,7 @@ def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
     right = final(FedAvg(**QUIET), update, LAYERS, 5)
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=5)
     assert_same(final(strategy, update, LAYERS, 5, deployed), right)
-    assert [text for text in warnings_of(caplog) if "so they leave the model" not in text] == []
-    if update is not unfreezing:  # the ServerApp hears only of a segment's last reply
-        assert len(warnings_of(caplog)) == (len(right) < len(LAYERS))
+    assert warnings_of(caplog) == []
 
 
 def test_an_adaptive_optimizer_keeps_the_initial_order_as_flowers_does():
@@ -183,20 +181,46 @@ def test_each_site_saves_the_result(tmp_path):
     assert [content_digest(model) for model in saved] == [result.digest] * NODES
 
 
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Gossip("ring", **QUIET),
+        lambda: Teleportation(2, "ring", **QUIET),
+        lambda: serverless(FedAdam(**QUIET)),  # Flower's stops too
+    ],
+)
+@pytest.mark.parametrize("omitting", [range(NODES), [0, 1]], ids=["all", "some"])
+def test_a_run_stops_if_nothing_says_what_becomes_of_unreturned_arrays(make, omitting):
+    rounds = set()
+
+    def update(given, node, round, state):
+        rounds.add(round)
+        return {n: a + 1 for n, a in given.items() if n != "head.w" or node not in omitting}
+
+    with pytest.raises(PlanError, match=r"arrays: head.w\. .*unreturned='drop'.*unreturned='keep'"):
+        final(make(), update, LAYERS, 30)
+    assert max(rounds) <= 2
+
+
+def test_a_single_node_that_omits_arrays_cannot_stop_a_robust_run():
+    def update(given, node, round, state):
+        return {n: a + 1 for n, a in given.items() if n != "head.w" or node}
+
+    found = final(Gossip("complete", robust=1, **QUIET), update, LAYERS, 2)
+    assert found["body.w"] == pytest.approx(3, abs=0.5)
+
+
 @pytest.mark.slow
-def test_gossip_hands_out_all_arrays_and_says_so_once(caplog):
+def test_gossip_keeps_or_drops_unreturned_arrays_as_it_is_told(caplog):
     def strategy(**options):
         return Gossip("complete", weighting="examples", **QUIET, **options)
 
-    kept = final(strategy(), own_head, LAYERS)
-    (warning,) = warnings_of(caplog)
-    assert "not returned" in warning and "head.w" in warning and "unreturned='drop'" in warning
+    kept = final(strategy(unreturned="keep"), own_head, LAYERS)
     assert list(kept) == list(LAYERS)
-    assert_same(final(strategy(unreturned="keep"), own_head, LAYERS), kept)
     assert_same(final(serverless(FedAvg(**QUIET), unreturned="keep"), own_head, LAYERS), kept)
     right = final(FedAvg(**QUIET), own_head, LAYERS)
     assert_same(final(strategy(unreturned="drop"), own_head, LAYERS), right)
-    assert len(warnings_of(caplog)) == 1
+    assert warnings_of(caplog) == []
 
 
 @pytest.mark.parametrize("options", [{}, {"unreturned": "drop"}])
@@ -281,22 +305,46 @@ def test_gossip_averages_a_table_of_integers_whatever_its_name(name, caplog):
 
     initial = {name: np.zeros(3, "i8"), "position_ids": np.arange(3), "w": np.zeros(20_000)}
     found = final(Gossip("complete", weighting="equal", **QUIET), update, initial, 3)
-    assert found[name].tolist() == [9, 9, 9]
-    (warning,) = warnings_of(caplog)
-    assert f"rounded, which loses small changes: {name}." in warning
+    assert found[name] == pytest.approx([9, 9, 9])
+    assert found["position_ids"].dtype == np.int64
+    assert warnings_of(caplog) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "factor", "count"), [("step", 1, 1), ("step", 0, 0), ("num_batches_tracked", 1, 0)]
+    ("make", "deployed"),
+    [
+        (lambda: serverless(FedAvg(**QUIET), codec="update:int8"), False),
+        (lambda: serverless(FedAvg(**QUIET), codec="bf16"), False),
+        (lambda: Gossip("complete", weighting="examples", momentum=0.9, **QUIET), False),
+        (lambda: Gossip("complete", strategy=FedAvg(**QUIET), weighting="examples"), False),
+        (lambda: Teleportation(NODES, "complete", weighting="examples", **QUIET), False),
+        *(
+            pytest.param(make, True, marks=pytest.mark.slow)
+            for make in (
+                lambda: serverless(FedAvg(**QUIET), codec="update:int8"),
+                lambda: Gossip("complete", weighting="examples", codec="fp16", **QUIET),
+            )
+        ),
+    ],
 )
-def test_a_presumed_step_counter_is_named_if_the_nodes_differ(name, factor, count, caplog):
+def test_small_changes_of_integers_are_not_rounded_away(make, deployed):
     def update(given, node, round, state):
-        return given | {name: np.asarray(given[name] + 1 + factor * node)}
+        return {"w": given["w"] + 0.1, "seen": given["seen"] + (np.arange(200) % NODES == node)}
 
-    initial = {name: np.array(0), "w": np.zeros(2)}
-    final(Gossip(weighting="equal", **QUIET), update, initial)
-    assert len(warnings_of(caplog)) == caplog.text.count("named like step counters") == count
+    initial = {"w": np.zeros(20_000), "seen": 1001 + np.arange(200, dtype="i4")}
+    right = final(FedAvg(**QUIET), update, initial, 3)["seen"]
+    assert final(make(), update, initial, 3, deployed)["seen"] == pytest.approx(right, abs=1e-9)
+
+
+def test_step_counters_are_averaged_only_in_place_of_a_strategy():
+    def update(given, node, round, state):
+        return given | {"step": np.asarray(given["step"] + 1 + node % 2)}
+
+    initial = {"step": np.array(0), "w": np.zeros(2)}
+    found = final(serverless(FedAvg(**QUIET), codec="update:int8"), update, initial)
+    assert_same(found, final(FedAvg(**QUIET), update, initial))
+    own = final(Gossip("ring", **QUIET), update, initial)["step"]
+    assert (own, own.dtype) == (4, np.int64)
 
 
 # ----- variances and statistics
@@ -335,15 +383,6 @@ def test_a_step_that_is_left_out_to_keep_numbers_positive_is_told(caplog):
     assert not np.allclose(run(shrinking), unprotected)
     (warning,) = warnings_of(caplog)
     assert "begin like variances: gain." in warning
-
-
-@pytest.mark.parametrize(("kind", "count"), [("a list", 1), ("names", 0)])
-def test_presumed_statistics_that_miss_the_momentum_are_named(kind, count, caplog):
-    def update(given, node, round, state):
-        return {name: array + 1 for name, array in given.items()}
-
-    final(Gossip(momentum=0.9, weighting="equal", **QUIET), update, NORMS[kind])
-    assert len(warnings_of(caplog)) == caplog.text.count("of statistics: 1 and 2.") == count
 
 
 @pytest.mark.parametrize(("pruning", "count"), [({0, 1, 2, 3}, 0), ({2}, 1)])

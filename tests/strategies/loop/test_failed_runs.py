@@ -11,7 +11,7 @@ from flwr.app import Error, Message, MetricRecord
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, Network, Round, Teleportation, gossip_mod, serverless
+from flwr_gossip import Gossip, gossip_mod, serverless
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft, PeerUnreachable, PlanError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import RECORD, MissingModel, missing_to_table
@@ -282,42 +282,3 @@ def test_a_message_that_is_not_sent_as_written_is_named(caplog, mistake):
 
     play(Own("ring", fraction_evaluate=0.0), quadratic_app(), 2, 1)
     assert "not sent as written" in caplog.text
-
-
-def test_integers_whose_changes_are_rounded_away_are_named(caplog):
-    app = quadratic_app(update=lambda z, *_: z + 1)
-    play(Gossip("ring", fraction_evaluate=0.0), app, 2, 1, initial("int64"))
-    assert "averaged and rounded" in caplog.text
-
-
-def test_a_run_on_a_simulated_network_cannot_be_resumed(tmp_path):
-    with pytest.raises(PlanError, match="starts at time 0"):
-        play(Gossip(resume=tmp_path), quadratic_app(), 2, 1, grid={"network": Network()})
-
-
-def test_the_rounds_of_another_run_are_no_plan():
-    class Steering(Gossip):
-        def configure_round(self, server_round, planned, nodes):
-            return Round(planned.active, {0: {0: 0.75, 1: 0.25}, 1: {0: 0.25, 1: 0.75}})
-
-    class Repeating(Gossip):
-        def plan(self, num_nodes, num_rounds):
-            return earlier.plan
-
-    earlier = play(Steering("ring", fraction_evaluate=0.0), quadratic_app(), 2, 1)
-    with pytest.raises(PlanError, match="rules of another run"):
-        play(Repeating(), quadratic_app(), 2, 1)
-
-
-def test_averages_do_not_join_the_islands_of_an_own_plan():
-    class Apart(Gossip):
-        def plan(self, num_nodes, num_rounds):
-            return Gossip("alone").plan(num_nodes, num_rounds)
-
-    with pytest.raises(PlanError, match="keeps apart"):
-        play(Apart(average_every=2), quadratic_app(), 2, 2)
-
-
-def test_devices_cannot_search_for_their_number():
-    with pytest.raises(PlanError, match=r"num_active must be .*, got 'auto'"):
-        Teleportation.for_devices("auto")

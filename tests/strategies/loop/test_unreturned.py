@@ -27,8 +27,7 @@ pytestmark = pytest.mark.usefixtures("early_parts")
 NODES = 3
 ROUNDS = 3
 INITIAL = {"left": np.ones(3), "shared": np.zeros(30_000)}
-DROPPED = "so they leave the model, as with FedAvg: left"
-NEEDED = "a second attempt with them has succeeded"
+NEEDED = "The nodes need the arrays that they do not return"
 RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
 
 
@@ -215,7 +214,6 @@ def test_an_error_leaves_personal_heads_as_with_fedavg(error, case, deployed, ca
     assert numbers(found) == pytest.approx(numbers(right))
     assert found.failures.keys() == right.failures.keys()
     assert NEEDED not in caplog.text
-    assert caplog.text.count(DROPPED) == 1
 
 
 @pytest.mark.slow
@@ -233,10 +231,9 @@ def test_a_passing_error_of_one_node_repeats_no_call(deployed):
     assert list(found.arrays) == ["shared"]
 
 
-def test_the_option_rules_out_a_second_attempt(caplog):
+def test_the_option_rules_out_a_second_attempt():
     found = run(serverless(FedAvg(), unreturned="drop"), app_of(backbone), {})
     assert list(found.train_metrics_clientapp) == [1]
-    assert DROPPED not in caplog.text
 
 
 @pytest.mark.slow
