@@ -58,6 +58,7 @@ from flwr.app import ArrayRecord, Context, Message
 from flwr_gossip.clients.outcomes import Noise, TrainReply
 from flwr_gossip.clients.user.adapters import checked_reply, trained_content
 from flwr_gossip.clients.user.records import records_of
+from flwr_gossip.server_free.arrays.layouts import is_wider
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import ModError
 from flwr_gossip.server_free.flower_internals import (
@@ -341,5 +342,6 @@ def _gaussian_mechanism(mod: Any, input_model: Model, trained: Model) -> dict[st
         numbers *= mod.clipping_norm / max(norm, mod.clipping_norm)
         numbers += generator.normal(0.0, deviation_of(mod), numbers.shape)
         start = input_model[name]
-        noisy[name] = np.asarray(start + update.reshape(start.shape), start.dtype)
+        dtype = trained[name].dtype if is_wider(trained[name].dtype, start.dtype) else start.dtype
+        noisy[name] = np.asarray(start + update.reshape(start.shape), dtype)
     return noisy
