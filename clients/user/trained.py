@@ -139,7 +139,8 @@ def _loses_update(trained: Model, start: Model) -> bool:
     for name, array in trained.items():
         if array.shape == start[name].shape:  # else it is a growing vector
             is_finite = np.isfinite(array) & np.isfinite(start[name])
-            new, old = array[is_finite], start[name][is_finite]
+            new: NDArray[Any] = array[is_finite]
+            old: NDArray[Any] = start[name][is_finite]
             noise = _NOISE_STEPS * np.finfo(new.dtype).eps * np.abs(new).max(initial=0)
             errors[name] = np.abs(_cast(new, old.dtype) - new).max(initial=0) - noise
             updates[name] = np.abs(new - old).max(initial=0)

@@ -161,7 +161,7 @@ def test_the_noise_of_a_reply_that_is_kept_for_the_restart_counts():
         with grid_of(app) as grid:
             result = serverless(FedAvg(**QUIET)).start(grid, to_record({"w": initial}), 2)
         assert from_record(result.arrays)["w"].dtype != np.float16
-        return [result.privacy[node].epsilon for node in range(NODES)]
+        return [result.privacy[node].epsilon["LocalDpMod"] for node in range(NODES)]
 
     spent = epsilons(np.ones(3, "f2"))
     assert np.isfinite(spent).all() and spent == epsilons(np.ones(3, "f8"))

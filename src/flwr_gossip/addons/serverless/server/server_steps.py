@@ -142,7 +142,7 @@ def restore_state(info: StrategyInfo, run: TrainingRun, moments: Sequence[Model]
             setattr(strategy, name, list(arrays.values()) if info.is_old else arrays)
     else:
         if strategy.server_momentum > 0:  # Flower's is a sum of x - mean, and ours of mean - x
-            strategy.momentum_vector = [-array for array in momentum.values()]
+            strategy.momentum_vector = [np.negative(array) for array in momentum.values()]
         if info.is_old:
             strategy.initial_parameters = old.ndarrays_to_parameters(list(model.values()))
         else:
