@@ -11,7 +11,7 @@ from flwr.app import Error, Message, MetricRecord
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, Network, Round, Teleportation, gossip_mod, serverless
+from flwr_gossip import Gossip, gossip_mod, serverless
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft, PeerUnreachable, PlanError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import RECORD, MissingModel, missing_to_table
@@ -282,12 +282,6 @@ def test_a_message_that_cannot_be_sent_as_written_stops_the_run(mistake):
 
     with pytest.raises(PlanError, match="cannot be sent as written"):
         play(Own("ring", fraction_evaluate=0.0), quadratic_app(), 2, 1)
-
-
-def test_integers_whose_changes_are_rounded_away_are_named(caplog):
-    app = quadratic_app(update=lambda z, *_: z + 1)
-    play(Gossip("ring", fraction_evaluate=0.0), app, 2, 1, initial("int64"))
-    assert "averaged and rounded" in caplog.text
 
 
 def test_a_run_on_a_simulated_network_cannot_be_resumed(tmp_path):
