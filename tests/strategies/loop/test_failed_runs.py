@@ -11,7 +11,7 @@ from flwr.app import Error, Message, MetricRecord
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, gossip_mod, serverless
+from flwr_gossip import Gossip, Network, Round, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft, PeerUnreachable, PlanError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import RECORD, MissingModel, missing_to_table
