@@ -339,7 +339,9 @@ def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Pat
     [
         lambda **options: Gossip(compare="alone", **options),
         lambda **options: Gossip(rehearsal=True, **options),
-        lambda **options: TeleportationSearch(metric="first", learning_rates=[1, 2], **options),
+        lambda **options: TeleportationSearch(
+            metric="first", maximize=False, learning_rates=[1, 2], **options
+        ),
     ],
     ids=["compare", "rehearsal", "search"],
 )

@@ -11,13 +11,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from itertools import accumulate
-from logging import WARNING
 
 from flwr_gossip.server_free.algorithms import DSGD, Algorithm
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.runs.metric_names import metric_kind
 from flwr_gossip.server_free.schedules import Teleport, check_seed
-from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.validation import check_int
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.server_free.topologies.specs import SIDE_BY_SIDE, maker_of
@@ -118,13 +115,3 @@ class Search:
             plan = Plan(topology, schedule, num_rounds, algorithm=self.algorithm)
             passes.append(Pass(plan, candidates))
         return tuple(passes)
-
-
-def warn_of_direction(metric: str, maximize: bool) -> None:
-    """Warn if a search is about to minimize a metric that is named like an accuracy."""
-    if not maximize and metric_kind(metric) == 0:
-        text = (
-            "The search minimizes %r, so the candidate with the lowest value wins. If larger is "
-            "better, as for an accuracy, add maximize=True."
-        )
-        log(WARNING, text, metric)

@@ -69,7 +69,7 @@ FAILING = Case(
 SEARCH = Case(
     "search",
     "search",
-    {"topology": "one-peer-exponential", "seed": 11, "metric": "first"},
+    {"topology": "one-peer-exponential", "seed": 11, "metric": "first", "maximize": False},
     rounds=3,
 )
 FEDAVG = Case("fedavg", "fedavg", {"min_available_nodes": NODES}, rounds=2)

@@ -28,7 +28,6 @@ from support.apps import (
     local_update,
     peers,
     play,
-    quadratic_app,
     to_record,
     to_vector,
 )
@@ -140,7 +139,7 @@ def test_the_model_that_was_ranked_is_returned_by_real_peers(
 ) -> None:
     calls = Calls()
     with peers(3) as hosts:
-        strategy = TeleportationSearch(metric="first", weighting="examples")
+        strategy = TeleportationSearch(metric="first", maximize=False, weighting="examples")
         result = deployed(strategy, hosts, calls, 2)
     assert isinstance(result, SearchResult)
     assert min(trial.value for trial in result.trials) == pytest.approx(to_vector(result.arrays)[0])
@@ -272,7 +271,7 @@ def test_traffic_is_that_of_all_passes() -> None:
     ("make", "start", "says"),
     [
         (
-            lambda: TeleportationSearch(metric="accuracy"),
+            lambda: TeleportationSearch(metric="accuracy", maximize=True),
             {},
             r"\['gain', .*'loss'.*, got 'accuracy'",
         ),
@@ -385,7 +384,7 @@ def test_an_accuracy_beats_a_loss_that_tells_nothing(loss, n, caplog) -> None:
     assert [trial.value for trial in result.trials] == [
         trial.evaluate_metrics[ROUNDS]["val_acc"] for trial in result.trials
     ]
-    assert caplog.text.count("has maximized 'val_acc', but the evaluation also returns 'test") == 1
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.parametrize("useless", [0.0, float("nan")])
@@ -444,19 +443,18 @@ def test_a_strategy_forgets_the_metric_of_its_last_search() -> None:
         assert_is_best(run(strategy, searched_app(names=names), n=FEW))
 
 
-@pytest.mark.parametrize("metric", ["accuracy", "val_f1"])
-def test_minimizing_an_accuracy_warns_before_any_training(metric: str, caplog) -> None:
-    def note(msg: Message, ctxt: Context, call_next: Callable) -> Message:
-        said.append(warnings_in(caplog))
-        return call_next(msg, ctxt)
+@pytest.mark.parametrize("metric", ["accuracy", "gain", "loss"])
+def test_a_metric_requires_its_direction(metric: str) -> None:
+    with pytest.raises(PlanError, match=f"metric is '{metric}', but maximize is None"):
+        TeleportationSearch(metric=metric)
 
-    said: list[list[str]] = []
-    app = quadratic_app(train_mods=[note])
-    search = TeleportationSearch(metric=metric, fraction_evaluate=0)
-    play(search, app, 2, 1, evaluate_fn=lambda *_: MetricRecord({metric: 0.5}))
-    (warning,) = said[0]
-    assert re.search(f"minimizes '{metric}'.* add maximize=True", warning)
-    assert warnings_in(caplog) == [warning]
+
+@pytest.mark.parametrize(("maximize", "choose"), [(True, max), (False, min)])
+def test_the_direction_holds_whatever_the_name(maximize: bool, choose, caplog) -> None:
+    search = TeleportationSearch(metric="accuracy", maximize=maximize)
+    result = run(search, searched_app(names=("", "accuracy")), n=FEW)
+    assert result.num_active == choose(result.trials, key=lambda trial: trial.value).num_active
+    assert not warnings_in(caplog)
 
 
 @pytest.mark.slow
@@ -465,7 +463,7 @@ def test_minimizing_an_accuracy_warns_before_any_training(metric: str, caplog) -
     [
         ({}, ("", "f1")),
         ({}, ("mse", "")),
-        ({"metric": "acuracy"}, ("", "accuracy")),
+        ({"metric": "acuracy", "maximize": True}, ("", "accuracy")),
         ({"metric": "accuracy", "maximize": True}, ("loss", "")),
     ],
 )

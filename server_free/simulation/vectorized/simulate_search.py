@@ -19,8 +19,7 @@ from torch import nn
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.plans.searches import Search, warn_of_direction
-from flwr_gossip.server_free.runs.metric_names import metric_kind
+from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.schedules import Schedule
 from flwr_gossip.server_free.support.validation import check_int, check_number
 from flwr_gossip.server_free.topologies import from_spec
@@ -95,8 +94,8 @@ def simulate_search(
         ``(outputs, targets) -> number``; by default the loss. The strategy's own ``metric`` cannot
         be used: it is the name of a metric that Flower clients report, and there are none here.
     maximize : bool, optional
-        Whether larger values are better; this needs a ``metric``. By default the strategy decides.
-        The search warns before it minimizes a metric that is named like an accuracy.
+        True if the largest value of ``metric`` wins, and False if the smallest does. ``metric``
+        requires it, here or in the strategy.
 
     Returns
     -------
@@ -127,17 +126,19 @@ def simulate_search(
     for rate in rates:
         check_number("each of learning_rates", rate)
     if maximize is None:
-        maximize = getattr(strategy, "maximize", False)
+        maximize = getattr(strategy, "maximize", None)
     metric_name = getattr(strategy, "metric", None) or "loss"
     if metric is None and (maximize or metric_name != "loss"):
         goal = "the largest loss" if metric_name == "loss" else f"the strategy's {metric_name!r}"
         raise PlanError(
             f"metric is None, which selects the smallest loss, not {goal}: pass metric=a function "
-            "(outputs, targets) -> number, and maximize=True if larger is better."
+            "(outputs, targets) -> number, and say with maximize whether larger is better."
         )
-    function = getattr(metric, "func", metric)  # unwrap a functools.partial
-    function_name = getattr(function, "__name__", type(function).__name__)
-    warn_of_direction(min(function_name, metric_name, key=metric_kind), maximize)
+    if metric is not None and maximize is None:
+        raise PlanError(
+            "metric is given, but maximize is None: add maximize=True if larger values are "
+            "better, or maximize=False if smaller ones are."
+        )
     batched = BatchedModel(model, loss, settings.get("device"))
     evaluator = Evaluator(batched, "validation_data", validation_data, {"metric": metric or loss})
     shared = {name: settings.get(name) for name in ("evaluate_every", "folder", "peer_timeout")}

@@ -340,7 +340,10 @@ class FurtherArrays(FedAvg):
         (lambda: serverless(OwnStart()), "OwnStart has a start of its own"),
         (lambda: serverless(FurtherArrays()), "FurtherArrays sends further arrays"),
         (lambda: serverless(TrainingTwice()), "TrainingTwice trains more than once in a round"),
-        (lambda: TeleportationSearch(metric="first"), "searches for the number of active nodes"),
+        (
+            lambda: TeleportationSearch(metric="first", maximize=False),
+            "searches for the number of active nodes",
+        ),
     ],
 )
 def test_a_run_that_cannot_be_resumed_works_and_says_so(lab: Lab, make, reason, caplog) -> None:
@@ -395,7 +398,7 @@ def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Pa
         gossip,
         lambda **options: serverless(OwnStart(), **options),
         lambda **options: serverless(TrainingTwice(), **options),
-        lambda **options: TeleportationSearch(metric="first", **options),
+        lambda **options: TeleportationSearch(metric="first", maximize=False, **options),
     ],
 )
 def test_a_whole_run_has_not_ended_early(lab: Lab, tmp_path: Path, make: Any) -> None:

@@ -125,10 +125,10 @@ def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     [
         (Teleportation("auto"), accuracy),
         (Search(3), partial(accuracy)),
-        (TeleportationSearch(metric="accuracy"), lambda *pair: accuracy(*pair)),
+        (TeleportationSearch(), lambda *pair: accuracy(*pair)),
     ],
 )
-def test_minimizing_an_accuracy_warns_and_its_advice_works(strategy, metric, caplog) -> None:
+def test_a_metric_requires_its_direction(strategy, metric, caplog) -> None:
     search = partial(
         simulate_search,
         Point(x=np.ones(2)),
@@ -140,11 +140,10 @@ def test_minimizing_an_accuracy_warns_and_its_advice_works(strategy, metric, cap
     )
     by_loss = search(Search(3)).best.num_active
     assert search(strategy, metric=metric, maximize=True).best.num_active == by_loss
+    assert search(strategy, metric=metric, maximize=False).best.num_active != by_loss
     assert not warnings_in(caplog)
-    assert search(strategy, metric=metric).best.num_active != by_loss
-    (warning,) = warnings_in(caplog)
-    assert "minimizes 'accuracy'" in warning
-    assert "add maximize=True" in warning
+    with pytest.raises(PlanError, match="maximize is None: add maximize=True"):
+        search(strategy, metric=metric)
 
 
 def test_an_outcome_can_be_pickled_with_its_results() -> None:
@@ -191,8 +190,16 @@ def test_larger_can_be_better() -> None:
             "learning_rates must have at least 1 entry, got 0",
         ),
         (Search(N), {"maximize": True}, "smallest loss, not the largest loss: pass metric="),
-        (TeleportationSearch(metric="accuracy"), {}, "not the strategy's 'accuracy': pass metric="),
-        (TeleportationSearch(metric="loss"), {"maximize": True}, "not the largest loss"),
+        (
+            TeleportationSearch(metric="accuracy", maximize=True),
+            {},
+            "not the strategy's 'accuracy': pass metric=",
+        ),
+        (
+            TeleportationSearch(metric="loss", maximize=False),
+            {"maximize": True},
+            "not the largest loss",
+        ),
         (Search(N), {"num_rounds": 0}, "num_rounds must be .*, got 0"),
         (Search(N), {"num_rounds": "3"}, "num_rounds must be .*, got '3'"),
         (
@@ -252,6 +259,7 @@ def test_a_metric_that_fails_is_refused_before_any_training() -> None:
             learning_rates=[0.1],
             validation_data=(np.zeros((1, 1)), np.zeros((1, 2))),
             metric=sum_of_three,
+            maximize=False,
         )
 
 

@@ -175,7 +175,7 @@ def test_nodes_that_are_left_out_count_as_with_fedavg(grid: dict[str, Any]) -> N
 
 
 def test_each_pass_of_a_search_starts_from_the_same_config() -> None:
-    seen = configs(Stepwise, TeleportationSearch, {}, metric="loss")
+    seen = configs(Stepwise, TeleportationSearch, {}, metric="loss", maximize=False)
     trained = {(t, one["config"]["lr"]) for (kind, _, t), one in seen.items() if kind == "train"}
     assert trained == {(t, 0.5 ** (t // 2)) for t in range(1, ROUNDS + 1)}
 
@@ -211,7 +211,7 @@ def test_arrays_of_aggregate_train_are_not_ignored_in_silence(
 def test_a_search_warns_only_of_the_users_aggregate_train(
     mixin: type, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    configs(mixin, TeleportationSearch, {}, rounds=2, metric="loss")
+    configs(mixin, TeleportationSearch, {}, rounds=2, metric="loss", maximize=False)
     assert caplog.text.count("overrides") == count
 
 

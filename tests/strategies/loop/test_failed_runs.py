@@ -250,7 +250,12 @@ def test_a_candidate_whose_model_does_not_arrive_is_not_evaluated(caplog, fracti
 
 
 def test_a_search_fetches_the_model_of_a_winner_whose_slots_were_evaluated():
-    result = play(TeleportationSearch(metric="first", final_average=False), quadratic_app(), 2, 1)
+    result = play(
+        TeleportationSearch(metric="first", maximize=False, final_average=False),
+        quadratic_app(),
+        2,
+        1,
+    )
     assert result.served_round == 1
 
 

@@ -264,7 +264,7 @@ def test_auto_gives_way_in_the_plan():
 
 
 def test_auto_gives_way_to_a_search(caplog):
-    search = {"metric": "first", "average_every": "auto", "folder": ""}
+    search = {"metric": "first", "maximize": False, "average_every": "auto", "folder": ""}
     result, _ = run(Case(nodes=4, rounds=2), TeleportationSearch(**search))
     assert result.plan.average_every is None
     assert caplog.text.count("without periodic averages") == 1

@@ -170,7 +170,7 @@ def test_without_evaluation_there_are_signs_of_life(
 
 
 def test_a_search_has_a_row_for_each_candidate(log: pytest.LogCaptureFixture) -> None:
-    play(TeleportationSearch(metric="first"), quadratic_app(), 4, 3)
+    play(TeleportationSearch(metric="first", maximize=False), quadratic_app(), 4, 3)
     header, *rows = table(log)
     assert header.split()[:3] == ["round", "active", "first"]
     assert [row.split()[:2] for row in rows] == [["3/3", "1"], ["3/3", "2"], ["3/3", "4"]]

@@ -60,7 +60,9 @@ def test_a_forked_process_has_another_id():
     subprocess.run([sys.executable, "-c", FORK], check=True)
 
 
-@pytest.mark.parametrize("strategy", [Gossip(), TeleportationSearch(metric="first")])
+@pytest.mark.parametrize(
+    "strategy", [Gossip(), TeleportationSearch(metric="first", maximize=False)]
+)
 def test_a_deployment_without_leases_warns_once_that_it_cannot_pause(strategy, caplog):
     with peers(2) as hosts:
         grid = {"node_config": lambda node: {"gossip-peer": hosts[node].local_address}}

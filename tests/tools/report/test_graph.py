@@ -273,7 +273,7 @@ def test_a_thousand_nodes_and_rounds_make_a_small_page(plan, tmp_path):
         (Gossip, ["ring"], {"evaluate_every": 9}, False),  # a single point
         (Gossip, ["complete"], {}, False),
         (Teleportation, [2], {}, True),
-        (TeleportationSearch, [], {"metric": "first"}, True),
+        (TeleportationSearch, [], {"metric": "first", "maximize": False}, True),
     ],
 )
 @pytest.mark.slow

@@ -498,7 +498,7 @@ def test_a_failing_node_pauses_as_without_a_network() -> None:
 def test_a_search_and_a_comparison_have_clocks_of_their_own() -> None:
     compared = run(Gossip("ring", compare="alone"), Network(latency_s=0.5), 3, 4)
     assert (compared.simulated_seconds, compared.alone.simulated_seconds) == (11.0, 5.5)
-    searched = run(TeleportationSearch(metric="first"), Network(), 4, 3)
+    searched = run(TeleportationSearch(metric="first", maximize=False), Network(), 4, 3)
     assert searched.simulated_seconds == 3 * len(TeleportationSearch().search(4).passes(3))
     with pytest.raises(PlanError, match="leave max_seconds out"):
         run(TeleportationSearch(), Network(), 4, 3, max_seconds=9)
