@@ -53,8 +53,6 @@ from flwr_gossip.strategies.values.outcome import (
 )
 from flwr_gossip.strategies.values.state import RunState
 
-from .stalled_loss import CHECKED_AFTER, warn_if_stalled
-
 SILENCE_S = 60.0
 """The most seconds between two rows, provided that the nodes report more often."""
 
@@ -315,8 +313,6 @@ class RunLog:
             self._add_row(done, cells, now, is_evaluation=False)
         self._previous_report = now
         self._exchanged = {t: size for t, size in self._exchanged.items() if t >= done}
-        if state.plan.algorithm.name == ForDevices.name and self._done < CHECKED_AFTER <= done:
-            warn_if_stalled(state.result.train_metrics_clientapp)
         self._done = done
 
     def _add_row(

@@ -160,25 +160,6 @@ def test_an_order_does_not_grow_with_the_idle_nodes():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("factor", "warnings"), [(1.0, 1), (0.98, 0)])
-def test_a_loss_that_does_not_fall_is_warned_of(factor, warnings, caplog):
-    def with_loss(message, context, call_next):
-        round = message.content["config"]["server-round"]
-        reply = call_next(message, context)
-        reply.content["metrics"]["loss"] = factor**round
-        return reply
-
-    play(
-        Teleportation.for_devices(fraction_evaluate=0.0),
-        quadratic_app(train_mods=[with_loss]),
-        4,
-        20,
-        X0,
-    )
-    assert caplog.text.count("lower the learning rate") == warnings
-
-
-@pytest.mark.slow
 def test_long_segments_do_not_switch_the_speeds_off():
     assert train(
         Teleportation.for_devices(rounds_per_message=50), 12, 6, network=UNEVEN

@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, Teleportation, gossip_mod, serverless
+from flwr_gossip import Gossip, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.files import Journal
@@ -77,17 +77,19 @@ def test_a_networkx_graph_meets_the_sites_by_name(make) -> None:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "sites", "named"),
-    [
-        ([*SITES[:4], "site-21"], SITES, "site-20,"),
-        (range(5), SITES, "site-1, "),
-        (range(5), "abcde", ""),
-        (SITES, [""] * 5, ""),
-    ],
+    ("nodes", "named"),
+    [([*SITES[:4], "site-21"], "site-20, and no site is named site-21"), (range(5), "site-1, ")],
 )
-def test_names_that_do_not_match_are_announced(nodes, sites, named: str, caplog) -> None:
-    senders(Gossip(topologies.from_networkx(nx.path_graph(nodes)), **QUIET), sites)
-    assert caplog.text.count(f"has no node named {named}") == bool(named)
+def test_names_that_do_not_match_are_refused(nodes, named: str) -> None:
+    with pytest.raises(PlanError, match=f"has no node named {named}"):
+        senders(Gossip(topologies.from_networkx(nx.path_graph(nodes)), **QUIET))
+
+
+@pytest.mark.parametrize(("nodes", "sites"), [(range(5), "abcde"), (SITES, [""] * 5)])
+def test_numbered_nodes_and_nameless_sites_meet_by_position(nodes, sites) -> None:
+    graph = topologies.from_networkx(nx.path_graph(nodes))
+    rows = [set(graph.weights(node, 1)) for node in range(5)]
+    assert senders(Gossip(graph, **QUIET), sites) == rows
 
 
 @pytest.mark.slow
@@ -152,23 +154,6 @@ def test_dropped_edge_weights_are_announced(caplog) -> None:
     graph.add_edge(0, 1, weight=5)
     assert topologies.from_networkx(graph) == plain
     assert caplog.text.count("weights are ignored") == 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("make", "warns"),
-    [
-        (lambda: Gossip("random-regular:2", seed=3, **QUIET), True),
-        (lambda: Teleportation(4, "erdos-renyi:0.9", seed=3, **QUIET), True),
-        (lambda: serverless(FedAvg(**QUIET), topology="random-regular:2", seed=3), True),
-        (lambda: Gossip("random-regular:2,seed=0", seed=3, **QUIET), False),
-        (lambda: Gossip("random-regular:2", **QUIET), False),
-        (lambda: Gossip("ring", seed=3, **QUIET), False),
-    ],
-)
-def test_a_seed_that_does_not_reach_the_graph_is_announced(make, warns: bool, caplog) -> None:
-    senders(make())
-    assert caplog.text.count("has a seed of its own") == warns
 
 
 def test_the_nodes_get_the_rows_of_a_graph_that_has_the_name_of_another_one():

@@ -27,7 +27,6 @@ from flwr_gossip.server_free.plans.custom import check_graph
 from flwr_gossip.server_free.plans.searches import Search
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.topologies.specs import warn_of_seed
 
 PEER_TIMEOUT = 10.0
 
@@ -111,7 +110,6 @@ def applied_options(
         options = {name: value for name in names if (value := getattr(settings, name, None))}
     if isinstance(codec := getattr(strategy, "codec", None), Codec) and codec.text != NONE:
         options["codec"] = codec.text
-    warn_of_seed(getattr(strategy, "topology", None), options.get("seed"))
     for name, value in arguments.items():
         if value == options.get(name):
             options.pop(name, None)  # the argument does what the option asks for
