@@ -126,14 +126,7 @@ def test_no_import_statement_names_an_internal_of_flower() -> None:
 def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
     # num_active="sampled" draws its seed from the generator with which Flower samples.
     seed = {"flwr_gossip.strategies.bridge.wrapped_strategy": ["random.getrandbits(31)"]}
-    # A simulation swaps that generator's state to shield it from the clients, and draws nothing.
-    swaps = [
-        *["random.getstate()"] * 2,
-        "random.setstate(self._client_state)",
-        "random.setstate(old_state)",
-    ]
-    shield = {"flwr_gossip.server_free.simulation.client_seeds": swaps}
-    assert found_in_files(lambda source, *_: unsafe(source)) == seed | shield
+    assert found_in_files(lambda source, *_: unsafe(source)) == seed
 
 
 @pytest.mark.slow

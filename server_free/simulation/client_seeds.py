@@ -1,69 +1,84 @@
-"""Isolates the ServerApp's ``random`` state from simulated clients that call ``random.seed``.
+"""Keeps the global random generators of simulated clients apart from those of the ServerApp.
 
-Flower samples its nodes with Python's ``random``, which the clients of an ``InProcessGrid`` share.
-If they seed it in each call, the same few nodes would train for ever. So once that is detected, all
-clients share a second state. Clients that only draw from the generator go on sharing it with the
-ServerApp, so that one seed there reproduces the whole run.
+Under Flower, the two sides have their own processes. Here they share ``random``, NumPy's global
+generator and PyTorch's for the CPU, so a client that seeds one would freeze the strategy's samples.
+The clients therefore have a second state of each, which is swapped in while any of them runs. It is
+derived from the ServerApp's state at their first call, so one seed there reproduces the whole run.
 
-A warning is logged only if the strategy samples, which shows in its calling just some of the nodes
-between two of its draws.
+Clients in several threads share their states. Code of the ServerApp that runs beside them, instead
+of waiting for their replies, uses these too.
 """
 
 from __future__ import annotations
 
-import random
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from logging import WARNING
+from threading import Lock
 from typing import Any
 
-from flwr_gossip.server_free.support.logs import log
+import numpy as np
 
-_MAX_STATES = 100_000
-_SEPARATED = (
-    "Your clients seed Python's random module, from which the ServerApp in this process draws its "
-    "samples too. From now on they have a generator of their own, but the first rounds may have "
-    "sampled the same nodes. To avoid that, use random.Random(seed) in the clients, or --ray."
+from flwr_gossip.server_free.support.generators import (
+    TORCH_WORDS,
+    GeneratorStates,
+    digest_of,
+    fill_torch_state,
+    is_torch_generator,
+    reseed,
+    set_state,
+    state_of,
 )
 
 
-@dataclass(slots=True)
-class ClientSeeds:
-    """Detects that clients seed ``random``, and from then on swaps its state around their calls.
+class ClientSeeds(GeneratorStates):
+    """A context manager under which the clients' states are active. Threads may overlap in it."""
 
-    Seeding is detected when two calls start from different states and end in the same state.
+    def __init__(self) -> None:
+        super().__init__()
+        self._lock = Lock()
+        self._num_entered = 0
+
+    def __enter__(self) -> None:
+        with self._lock:
+            if not self._num_entered:
+                self.swap()
+            self._num_entered += 1
+
+    def __exit__(self, *error: object) -> None:
+        with self._lock:
+            self._num_entered -= 1
+            if not self._num_entered:
+                self.swap()
+
+    def _begin(self, generator: Any) -> Any:
+        """Give the generator a state that follows from its present one, and return that, marked."""
+        digest = digest_of(generator)
+        _mark(generator)
+        state = state_of(generator)
+        if is_torch_generator(generator):  # initial_seed() still shows a seed of the project
+            fill_torch_state(generator, int(digest, 16))
+        else:
+            reseed(generator, digest.encode())
+        return state
+
+
+def _mark(generator: Any) -> None:
+    """Change a generator's state, but none of the numbers that it will give.
+
+    Otherwise the clients of the next simulation would repeat these clients' numbers, unless the
+    ServerApp has drawn in between. A new seed removes the mark. All three libraries use the
+    Mersenne Twister, which never reads the lower 31 bits of its first word again.
     """
+    state = state_of(generator)
+    if isinstance(state, tuple):
+        version, (first, *others), gauss = state
+        state = version, (_count_up(first), *others), gauss
+    elif isinstance(state, np.ndarray):
+        words = state.view(np.uint64)[TORCH_WORDS]
+        words[0] = _count_up(int(words[0]))
+    elif state["bit_generator"] == "MT19937":
+        words = state["state"]["key"]
+        words[0] = _count_up(int(words[0]))
+    set_state(generator, state)
 
-    num_nodes: int
-    _origins: dict[int, int] = field(default_factory=dict)  # hashes: after a call -> before it
-    _client_state: tuple[Any, ...] | None = None
-    _server_state: tuple[Any, ...] = ()  # the ServerApp's state after the latest call
-    _called: set[int] = field(default_factory=set)  # since the ServerApp's latest draw
-    _has_warned: bool = False
 
-    @contextmanager
-    def call(self, node_id: int) -> Iterator[None]:
-        """Run one client, while no other code uses the generator."""
-        old_state = random.getstate()
-        if old_state != self._server_state:
-            if self._client_state and len(self._called) < self.num_nodes and not self._has_warned:
-                log(WARNING, _SEPARATED)
-                self._has_warned = True
-            self._called.clear()
-        self._called.add(node_id)
-        if self._client_state:
-            random.setstate(self._client_state)
-        yield
-        new_state = random.getstate()
-        if self._client_state or (
-            new_state != old_state and self._is_seeded(hash(old_state), hash(new_state))
-        ):
-            self._client_state = new_state
-            random.setstate(old_state)
-        self._server_state = old_state if self._client_state else new_state
-
-    def _is_seeded(self, old_hash: int, new_hash: int) -> bool:
-        if len(self._origins) >= _MAX_STATES:
-            self._origins.clear()
-        return self._origins.setdefault(new_hash, old_hash) != old_hash
+def _count_up(word: int) -> int:
+    return (word & 2**31) | ((word + 1) % 2**31)

@@ -6,6 +6,8 @@ three are never imported here, only looked up in ``sys.modules``.
 
 from __future__ import annotations
 
+import hashlib
+import json
 import random
 import sys
 from typing import Any
@@ -14,7 +16,28 @@ import numpy as np
 
 # PyTorch's state on the CPU: its size, and the 624 words of the Mersenne Twister, of 8 bytes each.
 _TORCH_BYTES = 5056
-_TORCH_WORDS = slice(3, 627)
+TORCH_WORDS = slice(3, 627)
+
+
+class GeneratorStates:
+    """A second set of states for the :func:`global_generators`, by their names."""
+
+    def __init__(self) -> None:
+        self.stored: dict[str, Any] = {}
+
+    def swap(self) -> None:
+        """Exchange the interpreter's states with the stored ones."""
+        for name, generator in global_generators().items():
+            if name in self.stored:
+                state = state_of(generator)
+                set_state(generator, self.stored[name])
+            else:
+                state = self._begin(generator)
+            self.stored[name] = state
+
+    def _begin(self, generator: Any) -> Any:
+        """Return the state to store for a generator that has no second one yet."""
+        return state_of(generator)
 
 
 def global_generators() -> dict[str, Any]:
@@ -36,7 +59,7 @@ def generator_kinds() -> tuple[type, ...]:
         ("keras.src.random.seed_generator", "SeedGenerator"),
     ]
     kinds = (getattr(sys.modules.get(module), name, None) for module, name in locations)
-    return tuple(kind for kind in kinds if isinstance(kind, type))
+    return (GeneratorStates, *(kind for kind in kinds if isinstance(kind, type)))
 
 
 def state_of(generator: Any) -> Any:
@@ -47,6 +70,8 @@ def state_of(generator: Any) -> Any:
         return generator.get_state(legacy=False)
     if isinstance(generator, np.random.Generator | np.random.BitGenerator):
         return bits_of(generator).state
+    if isinstance(generator, GeneratorStates):
+        return dict(generator.stored)
     if is_torch_generator(generator):
         return generator.get_state().numpy()
     return generator.state.numpy()  # TensorFlow and Keras have it in a variable
@@ -57,7 +82,12 @@ def set_state(generator: Any, state: Any) -> None:
     if isinstance(generator, random.Random):
         generator.setstate((state[0], tuple(state[1]), state[2]))
     elif isinstance(generator, np.random.RandomState):
+        inner = state["state"]
+        if isinstance(inner.get("key"), np.ndarray):  # NumPy reads a list twenty times as fast
+            state = state | {"state": inner | {"key": inner["key"].tolist()}}
         generator.set_state(state)
+    elif isinstance(generator, GeneratorStates):
+        generator.stored = dict(state)
     elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
         bits_of(generator).state = state
     elif is_torch_generator(generator):
@@ -73,7 +103,7 @@ def fill_torch_state(generator: Any, entropy: int | None = None) -> None:
     """
     state = state_of(generator)
     if len(state) == _TORCH_BYTES:
-        state.view(np.uint64)[_TORCH_WORDS] = np.random.SeedSequence(entropy).generate_state(624)
+        state.view(np.uint64)[TORCH_WORDS] = np.random.SeedSequence(entropy).generate_state(624)
         set_state(generator, state)
 
 
@@ -85,3 +115,33 @@ def bits_of(generator: np.random.Generator | np.random.BitGenerator) -> Any:
 def is_torch_generator(generator: Any) -> bool:
     """Return whether this is a generator of PyTorch."""
     return isinstance(generator, getattr(sys.modules.get("torch"), "Generator", ()))
+
+
+def reseed(generator: Any, secret: bytes) -> None:
+    """Seed a generator with as many bits of ``secret`` as its state can hold."""
+    number = int.from_bytes(hashlib.sha256(secret).digest())
+    if isinstance(generator, random.Random):
+        generator.seed(number)
+    elif isinstance(generator, np.random.RandomState):
+        bits = getattr(np.random, state_of(generator)["bit_generator"])
+        generator.set_state(bits(number).state)
+    elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
+        bits = bits_of(generator)
+        bits.state = type(bits)(number).state
+    elif is_torch_generator(generator):
+        generator.manual_seed(short_seed(secret))
+        fill_torch_state(generator, number)
+    else:
+        shape = state_of(generator).shape
+        set_state(generator, np.random.default_rng(number).integers(2**31, size=shape))
+
+
+def digest_of(generator: Any) -> str:
+    """Return a hash of a generator's state."""
+    text = json.dumps(state_of(generator), default=lambda array: array.tobytes().hex())
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def short_seed(secret: bytes) -> int:
+    """Return a seed for PyTorch, too large to be taken for one that a person has chosen."""
+    return 2**62 + int.from_bytes(hashlib.sha256(b"short" + secret).digest()) % 2**62

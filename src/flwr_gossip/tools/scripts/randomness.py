@@ -31,7 +31,6 @@ script also covers the clients.
 from __future__ import annotations
 
 import gc
-import hashlib
 import json
 import random
 import secrets
@@ -48,12 +47,13 @@ import numpy as np
 
 from flwr_gossip.addons.privacy.client.noise import cuda_seeds
 from flwr_gossip.server_free.support.generators import (
-    bits_of,
-    fill_torch_state,
+    GeneratorStates,
+    digest_of,
     generator_kinds,
     global_generators,
-    is_torch_generator,
+    reseed,
     set_state,
+    short_seed,
     state_of,
 )
 from flwr_gossip.server_free.support.import_hooks import ImportHook
@@ -64,7 +64,7 @@ _KERAS_STATE = "keras.src.backend.common.global_state"
 _SEED_FUNCTIONS: dict[str, Callable[..., Any]] = {"random": random.seed, "numpy": np.random.seed}
 
 
-class GlobalGenerators:
+class GlobalGenerators(GeneratorStates):
     """One script's states of the global generators of ``random``, NumPy and PyTorch (CPU).
 
     The methods work on the interpreter's generators, so the script's states must be swapped in.
@@ -73,18 +73,10 @@ class GlobalGenerators:
     """
 
     def __init__(self, secret: bytes = b"", seeded: Iterable[str] = ()) -> None:
-        self._stored: dict[str, Any] = {}
+        super().__init__()
         self._secret = secret
         self._seeded = set(seeded)
         self._first: dict[str, str] = {}  # the digests of the states that `seed` has set
-
-    def swap(self) -> None:
-        """Exchange the interpreter's states with the stored ones."""
-        for name, generator in global_generators().items():
-            state = state_of(generator)
-            if name in self._stored:
-                set_state(generator, self._stored[name])
-            self._stored[name] = state
 
     @contextmanager
     def active(self) -> Iterator[None]:
@@ -186,7 +178,7 @@ class GlobalGenerators:
         self._first[name] = digest_of(generator)
 
     def _torch_seed(self) -> int:
-        return _short_seed(self._secret + b"torch")
+        return short_seed(self._secret + b"torch")
 
 
 class Streams:
@@ -290,33 +282,3 @@ def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> li
         elif kind is not FrameType and not str(kind.__module__).startswith("flwr_gossip."):
             waiting += gc.get_referents(value)
     return generators
-
-
-def reseed(generator: Any, secret: bytes) -> None:
-    """Seed a generator with as many bits of ``secret`` as its state can hold."""
-    number = int.from_bytes(hashlib.sha256(secret).digest())
-    if isinstance(generator, random.Random):
-        generator.seed(number)
-    elif isinstance(generator, np.random.RandomState):
-        bits = getattr(np.random, state_of(generator)["bit_generator"])
-        generator.set_state(bits(number).state)
-    elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        bits = bits_of(generator)
-        bits.state = type(bits)(number).state
-    elif is_torch_generator(generator):
-        generator.manual_seed(_short_seed(secret))
-        fill_torch_state(generator, number)
-    else:
-        shape = state_of(generator).shape
-        set_state(generator, np.random.default_rng(number).integers(2**31, size=shape))
-
-
-def digest_of(generator: Any) -> str:
-    """Return a hash of a generator's state."""
-    text = json.dumps(state_of(generator), default=lambda array: array.tobytes().hex())
-    return hashlib.sha256(text.encode()).hexdigest()
-
-
-def _short_seed(secret: bytes) -> int:
-    """Return a seed for PyTorch, too large to be taken for one that a person has chosen."""
-    return 2**62 + int.from_bytes(hashlib.sha256(b"short" + secret).digest()) % 2**62

@@ -22,7 +22,7 @@ from msgspec import UNSET, structs
 
 from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.server_free.errors import CheckpointError, one_line
-from flwr_gossip.server_free.support.generators import global_generators
+from flwr_gossip.server_free.support.generators import GeneratorStates, global_generators
 from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 
 from .sharing import FirstReading, Labeller, Originals, SharedObjects
@@ -124,6 +124,7 @@ class OwnState:
         self._files = StateFiles(checkpoint.folder)
         self._max_bytes = max(FIRST_BYTES, MODELS * model_bytes)
         self._generators = {f"{name}'s generator": g for name, g in global_generators().items()}
+        self._generators |= {n: g for n, g in arguments.items() if isinstance(g, GeneratorStates)}
         self._variables = find_variables(strategy, {**arguments, **self._generators})
         self._models: Models | None = None
         self._changed: set[str] = set()
