@@ -91,8 +91,10 @@ class Order:
 class Deployment:
     """Node numbers and Flower node ids are the same here."""
 
-    def __init__(self, num_nodes, script=(), *, rounds_per_lease=None, is_standing=False, seed=0):
-        self.terms = LeaseConfig(TIMEOUT_S, PEER_TIMEOUT_S, rounds_per_lease)
+    def __init__(
+        self, num_nodes, script=(), *, rounds_per_lease=None, is_standing=False, seed=0, **terms
+    ):
+        self.terms = LeaseConfig(TIMEOUT_S, PEER_TIMEOUT_S, rounds_per_lease, **terms)
         self.control = Control(self.terms, Random(seed))
         self.now = 0.0
         self.script = deque(sorted(script, key=lambda event: event[0]))

@@ -17,6 +17,9 @@ lease ends
   after two minutes of mere silence; or if its own peer is gone for ``peer_timeout``. After an
   outage, a new lease follows. A node whose pause has just ended waits 20 s for another call.
 
+The leases of converted ``start_client`` scripts, whose state is in their processes, end only with
+the run or after a failure.
+
 A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
 each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
 Without a checkpoint, ``Context.state`` and private layers are then as they were when the crashed

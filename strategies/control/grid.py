@@ -50,6 +50,7 @@ class GridPatch:
 
     def __init__(self, grid: Grid) -> None:
         self.channel = lowest_channel(grid, grid)
+        self.keeps_clients = False  # see LeaseConfig; it must be set before the first lease
         self._grid = grid
         self._is_ended = False
         self._below: list[Channel] = []  # the channels under the top one, lowest first

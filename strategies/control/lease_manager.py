@@ -270,7 +270,8 @@ def _message_for(action: actions.ForFlower, invitation: bytes, config: LeaseConf
         content[INITIAL_RECORD] = action.site.initial
     message = Message(content, action.node_id, MessageType.TRAIN)
     # The lease's message must outlive all messages of its last round.
-    message.metadata.ttl = min(message.metadata.ttl + 16 * config.timeout_s, MAX_SECONDS)
+    extra_s = math.inf if config.keeps_clients else 16 * config.timeout_s
+    message.metadata.ttl = min(message.metadata.ttl + extra_s, MAX_SECONDS)
     return message
 
 

@@ -82,6 +82,12 @@ _CRASHED = (
     "rounds_per_message lets Flower save it more often."
 )
 
+_RESTARTED = (
+    "The process of {name}'s script has ended before the run. The script starts again, without "
+    "what its client kept between rounds, such as an optimizer's state. Unless the run has a "
+    "checkpoint, Context.state and private layers may be lost too."
+)
+
 
 class Control:
     """The leases and messages of one grid's nodes, by Flower node id.
@@ -109,6 +115,7 @@ class Control:
         self._due_at = self._usual_due_at = math.inf
         self._latest_due_at = 0.0  # the limit for extensions of the current leases
         self._used_at = 0.0  # the latest time at which the run had an order for the nodes
+        self._is_ended = False
         self._num_rounds = 0  # the rounds begun under the current leases
         self._open: dict[str, float] = {}  # unanswered message's id -> expiry time
         self._for_flower: list[PackedMessage] = []
@@ -177,7 +184,7 @@ class Control:
         has_too_many = self._num_rounds + num_rounds > (self._config.num_rounds or math.inf)
         is_due = has_too_many or self.now >= self._due_at
         if is_due and self._num_rounds:  # new leases serve at least one segment
-            self._log(DEBUG, "The leases end, and new ones are asked for.")
+            self._log(DEBUG, "The leases are due for renewal.")
             self._expire_all(new=self._entering() - sites.keys())
             self.hold(sites)
         self._num_rounds += num_rounds
@@ -243,6 +250,7 @@ class Control:
 
     def end(self) -> None:
         """End all leases. Messages that were not withdrawn are still answered."""
+        self._is_ended = True
         self._gate = None
         for lease in self._leases.values():
             lease.expire(None)
@@ -264,7 +272,7 @@ class Control:
         if any(m.id in self._open and not m.is_of_project for m in running):
             self._used_at = self.now
         elif self.now >= max(self._due_at, self._used_at + self._config.unused_s):
-            self._log(DEBUG, "The leases end, since the run has no order for its nodes.")
+            self._log(DEBUG, "The leases are due, and the run has no order for its nodes.")
             self._expire_all()
         for lease in self._leases.values():
             if lease.is_ahead and lease.has_begun and self.now >= lease.changed_at + AHEAD_S:
@@ -488,7 +496,8 @@ class Control:
                 self.answer([Answer(lease.running.id, error)])
             return lease.replacement(self.now) if self.detector.is_available(node_id) else None
         self._crashed.add(node_id)
-        if error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered:
+        has_crashed = error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered
+        if has_crashed and not self._config.keeps_clients:
             self._warn_once(_CRASHED, lease.site)
         self.answer(lease.fail(error))
         return lease.successor
@@ -519,17 +528,20 @@ class Control:
 
     def _expire_all(self, new: Collection[int] = ()) -> None:
         """Let the leases end, so that the next :meth:`hold` asks for new ones together."""
+        for calls in self._calls.values():
+            if self.now - calls.uncalled_at >= self._config.lease_s:
+                calls.uncalled = None
+        self._num_rounds = 0
+        if self._config.keeps_clients:  # only the period, which limits a segment, begins again
+            self._due_at = self._usual_due_at = self.now + self._config.lease_s
+            return
         for node_id, lease in self._leases.items():
             # A requested lease is still new, and a lost site needs its old lease to return.
             is_new = lease.phase is Phase.ASKED or node_id in new
             if not is_new and not self.detector.is_lost(node_id):
                 lease.expire(None)
-        for calls in self._calls.values():
-            if self.now - calls.uncalled_at >= self._config.lease_s:
-                calls.uncalled = None
         self._needs_gate = True
         self._due_at = self._usual_due_at = math.inf
-        self._num_rounds = 0
 
     def _gate_for(self, sites: Mapping[int, LeaseSite]) -> Gate:
         initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
@@ -600,7 +612,12 @@ class Control:
 
     def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
         """Remove a lease, and move its queued messages to its ``successor``, or else to Flower."""
-        waiting = self._leases.pop(node_id).waiting
+        lease = self._leases.pop(node_id)
+        waiting = lease.waiting
+        # Without a lease, each message to an uncalled peer's node starts a process.
+        has_state = (lease.num_sent and not lease.is_ahead) or self._calls[node_id].uncalled
+        if self._config.keeps_clients and has_state and not self._is_ended:
+            self._warn_once(_RESTARTED, lease.site)
         self.detector.end_connection(node_id, is_unreached and successor is not None)
         if successor is None:
             self._for_flower += waiting

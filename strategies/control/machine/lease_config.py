@@ -40,6 +40,8 @@ class LeaseConfig:
     num_rounds: int | None
     """The option ``rounds_per_message``."""
     has_relays: bool = False
+    keeps_clients: bool = False
+    """True if the clients have their state in their processes, so that leases are never renewed."""
 
     @property
     def lease_s(self) -> float:

@@ -12,6 +12,7 @@ from flwr_gossip.addons.resume.client.state_store import StateStore
 from flwr_gossip.server_free.errors import MailboxFull
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.strategies.control.machine import lease_config
 from flwr_gossip.strategies.control.machine.control import Control
 from flwr_gossip.strategies.loop import training_run
 from support.apps import initial, local_update, over_grpc, play, quadratic_app, to_vector
@@ -46,6 +47,27 @@ def test_rounds_per_message_still_ends_a_lease(monkeypatch):
     for _ in range(6):
         deployment.run(1).control.extend()
     assert deployment.sites[0].leases == 3
+
+
+@pytest.mark.parametrize("rounds_per_lease", [None, 1])
+def test_the_leases_of_scripts_last_for_the_whole_run(rounds_per_lease, monkeypatch):
+    monkeypatch.setattr(lease_config, "LEASE_S", 20.0)
+    deployment = simulated_nodes.Deployment(
+        2, rounds_per_lease=rounds_per_lease, keeps_clients=True
+    )
+    while deployment.now < 100:
+        deployment.run(1).control.extend(is_allowed=False)  # as if another run were waiting
+    assert [site.leases for site in deployment.sites] == [1, 1]
+    assert "script" not in str(deployment.log)
+
+
+def test_only_a_crashed_script_starts_again_and_the_log_names_it():
+    deployment = simulated_nodes.Deployment(3, rounds_per_lease=1, keeps_clients=True).run(2)
+    deployment.crash(1)
+    deployment.run(4)
+    assert [site.leases for site in deployment.sites] == [1, 2, 1]
+    (line,) = [str(entry) for entry in deployment.log if "script" in str(entry)]
+    assert "1's script has ended before the run" in line
 
 
 @pytest.mark.slow

@@ -90,11 +90,10 @@ _STILL_A_SERVER = (
     "start_server and start_simulation do not use the converted app, so this script still sends "
     "all models to a server if it calls them."
 )
-_RESTARTS = (
-    "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
-    "script again in each new process (on a SuperNode, about every ten minutes), so the client "
-    "loses what it keeps between rounds, such as an optimizer's state. Addresses and certificates "
-    "in the scripts are not used."
+_ON_SUPERNODES = (
+    "On a SuperNode, this script's process lasts for the whole run, so other runs wait for it, and "
+    "the code after start_client does not run. Addresses and certificates in the scripts are not "
+    "used."
 )
 _SIDE_EFFECTS = (
     "The number of nodes must equal the script's. With `flwr run`, each node also runs this script "
@@ -270,7 +269,7 @@ def _plan_clients(
     used = [c.script.path for c in decision.commands] or own_clients(main, project.roles)
     locations = [project.name(path) for path in used or [main]]
     _report(decision, ", ".join(dict.fromkeys(locations)), conversion)
-    conversion.warnings[_RESTARTS] += locations
+    conversion.warnings[_ON_SUPERNODES] += locations
     return decision, {"client-command": decision.joined, **(parent.config if parent else {})}
 
 
