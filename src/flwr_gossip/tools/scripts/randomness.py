@@ -274,7 +274,7 @@ def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> li
             continue
         seen.add(id(value))
         if issubclass(kind, kinds):
-            if not issubclass(kind, random.SystemRandom):  # it has no state
+            if not issubclass(kind, random.SystemRandom | GeneratorStates):  # no state, or ours
                 generators.append(value)
         elif issubclass(kind, type):
             if value.__module__ in modules:

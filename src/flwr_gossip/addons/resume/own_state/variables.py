@@ -126,7 +126,8 @@ def _is_of_run(value: object) -> bool:
     is_ours = kind.__module__.startswith("flwr_gossip.") or hasattr(kind, "records_itself")
     # These stand for the numbers of a model, which the project may keep.
     is_model = ".bridge.arrays." in kind.__module__
-    return issubclass(kind, Grid) or (is_ours and not is_model)
+    is_generator = kind.__module__.endswith(".client_seeds")  # of simulated clients
+    return issubclass(kind, Grid) or (is_ours and not is_model and not is_generator)
 
 
 def _scopes_of(name: str, value: Any) -> list[Scope]:
