@@ -249,6 +249,26 @@ def test_the_command_says_what_becomes_of_the_arguments_and_what_a_run_needs(tmp
             assert words in done.output
 
 
+SUBCLASS = "class Own(FedAvg):\n        def aggregate_evaluate(*_): ...\n    "
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "shows"),
+    [
+        ("FedAvg(", "FedAvg(evaluate_metrics_aggregation_fn=min, ", True),
+        ("FedAvg(", "FedAvg(**{'fit_metrics_aggregation_fn': min}, ", True),
+        ("strategy = FedAvg(", f"{SUBCLASS}strategy = Own(", True),
+        ("FedAvg(", "FedAvg(evaluate_metrics_aggregation_fn=None, ", False),
+    ],
+)
+def test_own_code_for_metrics_still_gets_those_of_the_sites(old, new, shows, tmp_path):
+    make(tmp_path, server=SERVER.replace(old, new))
+    conversion = plan_conversion(tmp_path)
+    conversion.apply()
+    assert ("site_metrics=True" in (tmp_path / "server.py").read_text()) == shows
+    assert ("gossip-min-group decline" in str(conversion.warnings)) == shows
+
+
 # ----- runs
 
 

@@ -51,7 +51,7 @@ def change_apps(code: Code, conversion: Conversion, server: str, client: str) ->
             loops = [code.location(loop) for loop in _custom_loops(code)]
             conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
         for call, strategy in strategy_calls:
-            _wrap_strategy(code, call, strategy, ", secure=True" if secagg else "", conversion)
+            _wrap_strategy(code, call, strategy, secagg.options if secagg else "", conversion)
     clients = code.calls(r"flwr\.(\w+\.)+ClientApp")
     if not clients and not conversion.obstacles:
         conversion.obstacles[_NO_CLIENT].append(client)

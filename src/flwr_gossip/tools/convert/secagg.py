@@ -27,6 +27,8 @@ _MOD = r"flwr\.(\w+\.)+secagg(plus)?_mod"
 _CLIENT_APP = r"flwr\.(\w+\.)+ClientApp"
 _MOD_NAME = r"([\w.]+[.:])?secagg(plus)?_mod"
 _WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
+_METRIC_FUNCTIONS = ("fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn")
+_AGGREGATING = ("aggregate_fit", "aggregate_evaluate")
 _CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
 
 _THRESHOLD = (
@@ -53,9 +55,13 @@ _METRICS = (
     "Unlike Flower's, it also pools the metrics and the numbers of examples: each reply has the "
     "group's means, so code that filters, ranks or weights nodes by them needs site_metrics=True."
 )
+_SITE_METRICS = (
+    "The project has its own code for metrics, so site_metrics=True shows it each site's values, "
+    "as Flower's does. Sites with gossip-min-group decline such a run; if that code only takes "
+    "weighted means, you can remove the option."
+)
 _REPLACED = (
-    f"secure=True replaces Flower's secure aggregation. {_METRICS} The workflow's arguments are "
-    "dropped:"
+    "secure=True replaces Flower's secure aggregation. {} The workflow's arguments are dropped:{}"
 )
 _SCRIPTS = (
     "scripts start it. Their app, serverless_app.py, will need serverless(strategy, secure=True) "
@@ -107,6 +113,13 @@ class SecAgg:
     """The statement that keeps this step in a variable."""
     mods: dict[ast.List, ast.expr]
     """Each ClientApp's list of mods -> Flower's mod in it."""
+    reads_metrics: bool
+    """True if the project has its own code for the sites' metrics."""
+
+    @property
+    def options(self) -> str:
+        """The source text of the further arguments for ``serverless``."""
+        return ", secure=True, site_metrics=True" if self.reads_metrics else ", secure=True"
 
     def edit(self, code: Code, conversion: Conversion) -> None:
         """Plan to remove the step, and to put ``gossip_mod`` in place of the mod."""
@@ -115,7 +128,10 @@ class SecAgg:
         module.replace(start, end, "()")
         if self.assignment:
             module.remove_statement(self.assignment)
-        conversion.warnings[f"{_REPLACED}{_dropped(self.step)}"].append(code.location(self.step))
+        metrics = _SITE_METRICS if self.reads_metrics else _METRICS
+        conversion.warnings[_REPLACED.format(metrics, _dropped(self.step))].append(
+            code.location(self.step)
+        )
         for mod_list, mod in self.mods.items():
             _replace_mod(code.module[mod], mod_list, mod)
         removed = [self.assignment or self.step, *self.mods.values()]
@@ -146,9 +162,22 @@ def find_secagg(code: Code, strategy_calls: StrategyCalls, is_app: bool) -> SecA
             raise _Uncertain(workflows[0], "its ClientApp has no mod for this workflow")
         workflow, step, assignment = _workflow(code, workflows)
         _check_strategy(code, workflow, strategy_calls)
-        return SecAgg(workflow, step, assignment, _mods(code, mods))
+        return SecAgg(workflow, step, assignment, _mods(code, mods), _reads_metrics(code))
     except _Uncertain as doubt:
         return Doubt(doubt.node, doubt.reason, workflow_nodes, mods, strategy_calls)
+
+
+def _reads_metrics(code: Code) -> bool:
+    """Return True if the project has a function for metrics, or a strategy that aggregates them."""
+    for node in code.live:
+        match node:
+            case ast.keyword(name, value) if name in _METRIC_FUNCTIONS and not is_none(value):
+                return True
+            case ast.Constant(name) | ast.Attribute(_, name) if name in _METRIC_FUNCTIONS:
+                return True  # the key of a dict of arguments, or a strategy's attribute
+            case ast.FunctionDef(name) if name in _AGGREGATING:
+                return True
+    return False
 
 
 def _mentions(code: Code, pattern: str) -> list[ast.AST]:
