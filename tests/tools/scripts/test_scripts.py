@@ -6,6 +6,7 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -22,6 +23,7 @@ from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.tools.scripts import apps
 from flwr_gossip.tools.scripts.folders import Folders
 from flwr_gossip.tools.scripts.process import Process
+from support.process_grid import ProcessGrid, machines
 from support.script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
 
 COMMANDS = {"server-command": "server.py", "client-command": "client.py --site {partition-id+1}"}
@@ -44,6 +46,29 @@ def test_each_client_of_a_pair_keeps_its_own_state(tmp_path, wrap, workers):
     np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
     assert (tmp_path / "log2.txt").read_text().split() == ["fit", "fit", "fit", "done"]
     assert (os.getcwd(), sys.argv, sys.modules["__main__"]) == before
+
+
+def client_app_of(folder):
+    """Return the ClientApp of a node's own process, whose context lacks the run config."""
+
+    def configured(message, context):
+        context.run_config = COMMANDS
+        return app(message, context)
+
+    app = Scripts(f"{folder}/app.py").client_app([gossip_mod])
+    return configured
+
+
+@pytest.mark.slow
+def test_each_client_keeps_its_process_on_real_peers(tmp_path, caplog):
+    write(tmp_path, PAIR)
+    wrap = partial(serverless, rounds_per_message=1, checkpoint=tmp_path / "saved")
+    with machines(3) as (_, sites), ProcessGrid(sites, client_app_of, (str(tmp_path),)) as grid:
+        grid.__class__ = type("ShardedGrid", (ProcessGrid,), {})  # its nodes are not local
+        server_app = Scripts(str(tmp_path / "app.py")).server_app(wrap)
+        server_app(grid, Context(1, 1, {}, RecordDict(), COMMANDS))
+    np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), by_hand(), rtol=1e-6)
+    assert "script has ended" not in caplog.text
 
 
 @pytest.mark.slow
