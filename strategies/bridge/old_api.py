@@ -609,7 +609,7 @@ class _WatchedEvaluateRes(old.EvaluateRes):  # type: ignore[misc, name-defined]
 
     def __getattribute__(self, name: str) -> Any:
         if name == "loss" and isinstance(self.metrics, WatchedValues):
-            self.metrics.note(name)
+            return self.metrics.read(name, super().__getattribute__(name))
         return super().__getattribute__(name)
 
 
@@ -618,7 +618,7 @@ class _WatchedFitRes(old.FitRes):  # type: ignore[misc, name-defined]
 
     def __getattribute__(self, name: str) -> Any:
         if name == "num_examples" and isinstance(self.metrics, WatchedValues):
-            self.metrics.note(name)
+            return self.metrics.read(name, super().__getattribute__(name))
         return super().__getattribute__(name)
 
 

@@ -105,7 +105,7 @@ class Rounds(Protocol):
         return None
 
     def check_metrics(self, returned: object = None, *, evaluating: bool) -> None:
-        """Warn if the strategy has ``returned`` metrics that the replies cannot have given it."""
+        """Stop if the strategy has ``returned`` metrics that the replies cannot have given it."""
         return None
 
     @property

@@ -10,6 +10,8 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 
 from flwr_gossip.server_free.arrays.sketches import estimate
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.order import SegmentOrder
@@ -37,6 +39,12 @@ def add_training(strategy: SegmentStrategy, run: TrainingRun, first: int, answer
         return
     match returned:  # a method that only looks at the replies may return nothing
         case (_, metrics) if metrics is not None:
+            if metrics and run.spec.settings.pools_metrics:
+                raise PlanError(
+                    f"aggregate_train returns {format_list([repr(name) for name in metrics])}, but "
+                    "with secure=True each reply has only the group's means. For a weighted mean, "
+                    "use train_metrics_aggr_fn; for each site's own value, set site_metrics=True."
+                )
             last = max(run.metrics_by_round(answers.replies.values()), default=answers.last)
             run.apply(MetricChange(train_metrics={last: metrics}))
 

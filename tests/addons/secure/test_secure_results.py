@@ -1,8 +1,8 @@
-"""A secure run has the numbers and the metrics of a plain one, or a warning says which it lacks."""
+"""A secure run has the numbers and the metrics of a plain one, or it says which it lacks."""
 
 import copy
-import json
-import re
+from contextlib import nullcontext
+from itertools import compress
 
 import numpy as np
 import pytest
@@ -12,7 +12,7 @@ from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import play, to_vector
 from support.flower_projects import Project
@@ -24,12 +24,20 @@ SIZES = (1003, 0, 10, 31, 17)
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["in turn", "masked"])
 
 
-def run(strategy, update=lambda z, node: z + node + 1, first=(0.0,), sizes=SIZES, masks=False):
+def run(
+    strategy,
+    update=lambda z, node: z + node + 1,
+    first=(0.0,),
+    sizes=SIZES,
+    masks=False,
+    integers=True,
+):
     app = ClientApp(mods=[gossip_mod])
 
     def metrics(node):
         correct = sizes[node] * (9 - node) // 10
         values = {"loss": 0.3 + node, "correct": correct, "seen": float(sizes[node]), "epochs": 2}
+        values = {name: value if integers else float(value) for name, value in values.items()}
         return MetricRecord({**values, "recall": [0.1 * node, 0.5], "num-examples": sizes[node]})
 
     @app.train()
@@ -51,8 +59,10 @@ def secure(strategy=None, **options):
     return serverless(strategy or FedAvg(), secure=True, **options)
 
 
-def named(caplog):
-    return set(re.findall(r"of the metric '(.*?)'.*site_metrics=True", caplog.text))
+def stop_for(name):
+    """Expect a stop that names this metric, if there is one."""
+    match = f"of the metric '{name}'.*site_metrics=True"
+    return pytest.raises(PlanError, match=match) if name else nullcontext()
 
 
 # ----- arrays
@@ -123,6 +133,11 @@ def weighted(rows, name="loss"):
     return sum(n * float(row[name]) for n, row in zip(counts, rows, strict=True)) / sum(counts)
 
 
+def plainly_weighted(rows):
+    total = sum(column(rows, "num-examples"))
+    return sum(row["num-examples"] * row["loss"] for row in rows) / total
+
+
 def all_weighted(rows):
     counts = column(rows, "num-examples")
     floats = ("loss", "seen", "recall")
@@ -137,7 +152,16 @@ def root_mean_square(rows):
 USES = {
     "weighted": (lambda rows: {"x": weighted(rows)}, None),
     "all weighted": (all_weighted, None),
-    "ratio": (lambda rows: {"x": sum(column(rows, "correct")) / sum(SIZES)}, "correct"),
+    "ratio": (lambda rows: {"x": sum(column(rows, "correct")) / sum(SIZES)}, None),
+    "rounded": (lambda rows: {"x": round(100 * plainly_weighted(rows), 1), "rate": 0.01}, None),
+    "logged": (lambda rows: print(min(column(rows, "loss"))) or {"x": weighted(rows)}, None),
+    "rounded worst": (lambda rows: {"x": round(np.max(column(rows, "loss")), 2)}, "loss"),
+    "worst site": (
+        lambda rows: {"x": sorted(range(5), key=column(rows, "loss").__getitem__)[-1]},
+        "loss",
+    ),
+    "one site": (lambda rows: {"x": rows[0]["loss"]}, "loss"),
+    "deviation": (lambda rows: {"x": np.std(column(rows, "loss"))}, "loss"),
     "weighted count": (lambda rows: {"x": weighted(rows, "correct")}, "correct"),
     "float count": (lambda rows: {"x": sum(row.get("seen") for row in rows)}, "seen"),
     "plain mean": (lambda rows: {"x": np.mean(column(rows, "loss"))}, "loss"),
@@ -166,20 +190,26 @@ USES = {
         ("serverless", "evaluate", "worst too"),
         ("gossip", "train", "filter"),
         ("serverless", "train", "largest"),
+        ("serverless", "evaluate", "rounded"),
+        ("serverless", "evaluate", "logged"),
+        ("gossip", "train", "rounded worst"),
+        ("serverless", "evaluate", "worst site"),
+        ("gossip", "evaluate", "one site"),
+        ("serverless", "train", "deviation"),
     ],
 )
-def test_a_function_gets_flowers_metrics_or_a_warning(kind, step, use, caplog):
+def test_a_function_gets_flowers_metrics_or_the_run_stops(kind, step, use, caplog):
     function, name = USES[use]
 
     def aggregate(contents, key):
         return MetricRecord(function([content["metrics"] for content in contents]))
 
     own = {f"{step}_metrics_aggr_fn": aggregate}
-    if kind == "gossip":
-        found = run(Gossip(secure=True, weighting="equal", **own))
-    else:
-        found = run(secure(FedAvg(**own)))
-    assert named(caplog) == {name} - {None}
+    with stop_for(name):
+        if kind == "gossip":
+            found = run(Gossip(secure=True, weighting="equal", **own))
+        else:
+            found = run(secure(FedAvg(**own)))
     if name is None:
         assert not warnings_in(caplog)
         field = f"{step}_metrics_clientapp"
@@ -202,15 +232,12 @@ def test_sums_of_counts_are_flowers(make, step, masks):
     assert dict(found) == dict(getattr(run(FedAvg(**own)), field)[1])
 
 
-def test_a_total_without_an_empty_site_says_so(caplog):
+def test_a_total_leaves_out_an_empty_site():
     def totals(contents, key):
         return MetricRecord({"epochs": sum(one["metrics"]["epochs"] for one in contents)})
 
     result = run(secure(FedAvg(evaluate_metrics_aggr_fn=totals)))
     assert result.evaluate_metrics_clientapp[1]["epochs"] == 2 * np.count_nonzero(SIZES)
-    (line,) = warnings_in(caplog)
-    assert "'epochs'" in line
-    assert "sum over the nodes with examples is right" in line
 
 
 READS = {
@@ -226,57 +253,87 @@ READS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("read", READS)
-def test_a_subclass_that_could_filter_by_a_metric_gets_a_warning(read, caplog):
+def test_a_subclass_may_log_a_metric(read, caplog):
     class Own(FedAvg):
         def aggregate_train(self, server_round, replies):
             for reply in replies:
-                READS[read](reply.content["metrics"])
+                print(READS[read](reply.content["metrics"]))
             return super().aggregate_train(server_round, replies)
 
-    run(secure(Own()))
-    assert ("loss" in named(caplog)) == (read != "nothing")
+        def aggregate_evaluate(self, server_round, replies):
+            print(np.mean([reply.content["metrics"]["loss"] for reply in replies]))
+
+    found, expected = (to_vector(run(one, integers=False).arrays) for one in (secure(Own()), Own()))
+    np.testing.assert_allclose(found, expected)
+    assert not warnings_in(caplog)
+
+
+def test_flowers_mean_of_a_count_that_was_shared_out_stops_the_run():
+    with stop_for("correct"):
+        run(
+            secure(
+                FedAvg(
+                    evaluate_metrics_aggr_fn=lambda *given: FedAvg().train_metrics_aggr_fn(*given)
+                )
+            )
+        )
+
+
+CHOICES = {
+    "threshold": (lambda rows: [row["loss"] < 4 for row in rows], "loss"),
+    "converted": (lambda rows: [float(row["loss"]) < 4 for row in rows], "loss"),
+    "numpy": (lambda rows: np.array(column(rows, "loss")) < 4, "loss"),
+    "best": (lambda rows: [row is min(rows, key=lambda row: row["loss"]) for row in rows], "loss"),
+    "examples": (lambda rows: [row["num-examples"] > 20 for row in rows], "num-examples"),
+    "not empty": (lambda rows: [row["num-examples"] > 0 for row in rows], None),
+}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("filters", [False, True])
-def test_a_filter_by_the_number_of_examples_gets_a_warning(filters, caplog):
+@pytest.mark.parametrize("choice", CHOICES)
+def test_choosing_replies_by_a_metric_stops_the_run(choice):
+    choose, name = CHOICES[choice]
+
     class Own(FedAvg):
         def aggregate_train(self, server_round, replies):
-            if filters:
-                replies = [one for one in replies if one.content["metrics"]["num-examples"] > 20]
-            return super().aggregate_train(server_round, replies)
+            rows = [dict(reply.content["metrics"]) for reply in replies]
+            return super().aggregate_train(server_round, list(compress(replies, choose(rows))))
 
-    found, expected = (to_vector(run(one).arrays) for one in (secure(Own()), Own()))
-    assert np.allclose(found, expected) != filters
-    assert named(caplog) == ({"num-examples"} if filters else set())
+    with stop_for(name):
+        found = run(secure(Own()), integers=False)
+        np.testing.assert_allclose(to_vector(found.arrays), to_vector(run(Own()).arrays))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("filters", [False, True])
-def test_such_a_filter_gets_a_warning_in_the_old_api(filters, caplog):
+def test_such_a_filter_stops_the_old_api_too(filters):
     class Own(old.FedAvg):
         def aggregate_fit(self, server_round, results, failures):
             if filters:
                 results = [pair for pair in results if pair[1].num_examples > 20]
             return super().aggregate_fit(server_round, results, failures)
 
-    found, expected = (Project(rounds=1).serve(one)[0][1] for one in (secure(Own()), Own()))
-    assert np.allclose(found, expected) != filters
-    assert named(caplog) == ({"num_examples"} if filters else set())
+    with stop_for(filters and "num_examples"):
+        found, expected = (Project(rounds=1).serve(one)[0][1] for one in (secure(Own()), Own()))
+        np.testing.assert_allclose(found, expected, rtol=1e-5)
 
 
+@pytest.mark.parametrize("reports", [False, True])
 @pytest.mark.parametrize("method", ["aggregate_train", "aggregate_evaluate"])
-def test_a_subclass_of_gossip_gets_that_warning_too(method, caplog):
+def test_a_subclass_of_gossip_may_log_the_worst_site_but_not_report_it(method, reports):
     def own(self, server_round, replies):
         self.worst = max(reply.content["metrics"]["loss"] for reply in replies)
-        return getattr(Gossip, method)(self, server_round, replies)
+        metrics = MetricRecord({"loss": self.worst}) if reports else None
+        return (None, metrics) if method == "aggregate_train" else metrics
 
-    run(type("Own", (Gossip,), {method: own})(secure=True))
-    assert "loss" in named(caplog)
+    strategy = type("Own", (Gossip,), {method: own})(secure=True)
+    with pytest.raises(PlanError, match=r"'loss'.*site_metrics") if reports else nullcontext():
+        run(strategy, sizes=[10] * 5)
+        assert np.allclose(strategy.worst, 2.3, rtol=1e-3)  # the group's mean
 
 
 @pytest.mark.slow
-def test_the_old_api_is_watched_too(caplog):
+def test_the_old_api_is_watched_too():
     def average(pairs):
         names = [name for name in pairs[0][1] if name not in ("site", "is_good")]
         rows = [{"num-examples": count, **row} for count, row in pairs]
@@ -284,9 +341,7 @@ def test_the_old_api_is_watched_too(caplog):
 
     class Worst(old.FedAvg):
         def aggregate_evaluate(self, server_round, results, failures):
-            self.worst = max(result.loss for _, result in results)
-            self.kept = results[0][1].metrics
-            return super().aggregate_evaluate(server_round, results, failures)
+            return max(result.loss for _, result in results), {}
 
     own = {"fit_metrics_aggregation_fn": average, "evaluate_metrics_aggregation_fn": average}
     _, expected = Project(rounds=1).serve(old.FedAvg(**own))
@@ -294,12 +349,8 @@ def test_the_old_api_is_watched_too(caplog):
     assert expected.metrics_distributed
     for name, values in expected.metrics_distributed.items():
         assert dict(found.metrics_distributed[name]) == pytest.approx(dict(values))
-    assert not named(caplog)
-
-    strategy = Worst()
-    Project(rounds=1).serve(secure(strategy))
-    assert named(caplog) == {"loss"}
-    assert {"loss", *json.loads(json.dumps(strategy.kept))} == named(caplog)
+    with stop_for("loss"):
+        Project(rounds=1).serve(secure(Worst()))
 
 
 class Keeping(old.FedAvg):
@@ -308,7 +359,7 @@ class Keeping(old.FedAvg):
         self.kept = []
 
     def aggregate_evaluate(self, server_round, results, failures):
-        self.kept.append(results[0][1].metrics)
+        self.kept.append((results[0][1].metrics, results[0][1].loss))
         return super().aggregate_evaluate(server_round, results, failures)
 
 

@@ -1,5 +1,6 @@
 """A notebook starts a wrapped strategy of Flower's old API on a grid."""
 
+from contextlib import nullcontext
 from functools import partial
 from statistics import fmean
 
@@ -80,7 +81,7 @@ def test_a_reply_without_its_numbers_is_a_failure(fields):
     assert "no number of examples or no loss" in old_api._result(reply)
 
 
-def test_the_mean_of_a_pooled_metric_is_told_from_its_sum(monkeypatch, caplog):
+def test_the_mean_of_a_pooled_metric_is_told_from_its_sum(monkeypatch):
     def aggregate(pairs):
         values, counts = [one["a"] for _, one in pairs], [count for count, _ in pairs]
         return {"a": fmean(values, counts) if is_mean else sum(values)}
@@ -91,8 +92,8 @@ def test_the_mean_of_a_pooled_metric_is_told_from_its_sum(monkeypatch, caplog):
         own = FedAvg(
             fit_metrics_aggregation_fn=aggregate, evaluate_metrics_aggregation_fn=aggregate
         )
-        start(serverless(own, secure=True, folder=""), num_rounds=1)
-        assert ("mean of the metric 'a'" in caplog.text) != is_mean
+        with nullcontext() if is_mean else pytest.raises(PlanError, match="of the metric 'a'"):
+            start(serverless(own, secure=True, folder=""), num_rounds=1)
 
 
 def test_a_sample_cannot_include_a_site_without_which_the_run_began(monkeypatch):

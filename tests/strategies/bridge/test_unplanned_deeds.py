@@ -1,6 +1,6 @@
 """If the nodes cannot follow what a project's strategy does, the run ends with an error."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from statistics import fmean
 from unittest.mock import Mock
@@ -137,7 +137,7 @@ def test_a_strategy_cannot_single_out_a_node_by_leaving_it_out_of_a_secure_sum(t
 
 
 @pytest.mark.parametrize("is_mean", [False, True])
-def test_only_the_mean_of_a_pooled_metric_goes_without_a_warning(caplog, is_mean):
+def test_only_the_mean_of_a_pooled_metric_can_be_reported(is_mean):
     def aggregate(name, records, key):
         values, counts = ([one["metrics"][wanted] for one in records] for wanted in (name, key))
         return MetricRecord({name: fmean(values, counts) if is_mean else sum(values)})
@@ -146,8 +146,8 @@ def test_only_the_mean_of_a_pooled_metric_goes_without_a_warning(caplog, is_mean
         train_metrics_aggr_fn=partial(aggregate, "loss"),
         evaluate_metrics_aggr_fn=partial(aggregate, "first"),
     )
-    play(serverless(strategy, secure=True), quadratic_app(), 3, 1)
-    assert caplog.text.count("mean of the metric") == (0 if is_mean else 2)
+    with nullcontext() if is_mean else pytest.raises(PlanError, match="of the metric 'loss'"):
+        play(serverless(strategy, secure=True), quadratic_app(), 3, 1)
 
 
 def test_a_start_with_other_arguments_than_flowers_is_refused():

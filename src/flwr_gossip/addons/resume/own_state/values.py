@@ -26,6 +26,7 @@ from flwr_gossip.server_free.flower_internals import content_of, is_flowers, rec
 from flwr_gossip.server_free.flower_internals.record_contents import WatchedValues
 from flwr_gossip.server_free.support.generators import generator_kinds, set_state, state_of
 from flwr_gossip.server_free.support.tracebacks import is_of_project
+from flwr_gossip.server_free.support.watched_numbers import WatchedNumber
 
 Tree = Any
 Mark = Callable[[Any, Tree], Tree]
@@ -119,6 +120,8 @@ class ValueWriter:
         kind, name = type(value), type(value).__name__
         if kind in _SCALARS:
             return value
+        if isinstance(value, WatchedNumber):
+            return value.plain
         if _SEQUENCES.get(name) is kind:
             return [name, [self._tree(element) for element in value]]
         if MAPPINGS.get(name) is kind:

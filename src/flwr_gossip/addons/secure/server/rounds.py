@@ -91,7 +91,7 @@ class SecureRounds(Rounds):
         return replies
 
     def check_metrics(self, returned: object = None, *, evaluating: bool) -> None:
-        """Warn unless the strategy has only ``returned`` the means of the latest such replies."""
+        """Stop if the ``returned`` metrics need more than the means of the latest such replies."""
         if pooled := self._pooled.pop(evaluating, None):
             pooled.check(returned)
 
@@ -122,9 +122,9 @@ class SecureRounds(Rounds):
     def close(self, final: Any | None) -> None:
         """End the run."""
         self._close_models()
-        for evaluating in (False, True):
-            self.check_metrics(evaluating=evaluating)
         self.inner.close(final)
+        for pooled in self._pooled.values():
+            pooled.check_unseen()
 
     def save_models(self) -> None:
         """Prepare for a wait for more nodes."""
@@ -197,6 +197,8 @@ class SecureRounds(Rounds):
         expected = {slot: count for slot, count in shown_counts.items() if count}
         is_alike = not self._is_by_examples and _fits(weights, dict.fromkeys(shown_counts, 1.0))
         if not (is_alike or _fits(weights, expected)):
+            if pooled := self._pooled.get(False):
+                pooled.check_weights()
             if expected.keys() - weights.keys():
                 deed = f"averages only {len(weights)} of {len(shown_counts)} replies"
                 self.refusals.refuse(deed, models.round, _KEEP_ALL)
@@ -221,10 +223,10 @@ class SecureRounds(Rounds):
         if not (settings.pools_metrics and (info.steers_training or info.steers_evaluation)):
             return records, self._counts(records)
         # A loop of the project has returned nothing to us.
-        self.check_metrics(evaluating=evaluating)
+        if earlier := self._pooled.pop(evaluating, None):
+            earlier.check_unseen()
         totals = self.run.spec.totals.evaluation if evaluating else self.run.spec.totals.training
-        warned = self.run.accounting.warned
-        pooled = PooledMetrics(records, settings.weighted_by_key, warned, totals=totals)
+        pooled = PooledMetrics(records, settings.weighted_by_key, totals=totals)
         self._pooled[evaluating] = pooled
         return pooled.contents, pooled.counts
 

@@ -1,6 +1,6 @@
 """The add-on through which the ServerApp's loop monitors a run with secure aggregation.
 
-The nodes compute the sums. The add-on records the results, checks outgoing messages, and warns if
+The nodes compute the sums. The add-on records the results, checks outgoing messages, and stops if
 the user's code treats the group's mean metrics as those of a single site.
 """
 
@@ -14,7 +14,6 @@ from flwr.app import Message, MessageType, MetricRecord, RecordDict
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.peers.types import FAILED
 from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
-from flwr_gossip.strategies.loop.contract import mean_metrics
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.seams import AddOn, Aggregate
@@ -26,22 +25,19 @@ from flwr_gossip.strategies.values.state import RunState
 from .causes import Causes
 from .conduct import offence_in, unequal
 from .participation import add_sums
-from .pooled_metrics import PooledMetrics, warn_of_pooled
+from .pooled_metrics import PooledMetrics
 from .sums import SumWatch, sums_in
 
 
 class SecureRun(AddOn):
     """Follows the sums of one run, and keeps the user's code from misreading or breaking them.
 
-    ``warned`` has the warnings so far. The strategy ``reads_trainings`` if its ``aggregate_train``
-    is the user's.
+    ``warned`` has the warnings so far.
     """
 
-    def __init__(self, spec: RunSpec, warned: set[str], reads_trainings: bool) -> None:
+    def __init__(self, spec: RunSpec, warned: set[str]) -> None:
         self.causes = Causes()
         self._spec = spec
-        self._warned = warned
-        self._reads_trainings = reads_trainings
         self._sums = SumWatch(warned)
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
@@ -109,11 +105,7 @@ class SecureRun(AddOn):
     def _of_training(
         self, aggregate: Aggregate, records: Mapping[int, RecordDict]
     ) -> MetricRecord | None:
-        settings = self._spec.settings
-        if self._reads_trainings:
-            for name in mean_metrics(list(records.values()), settings):
-                warn_of_pooled(self._warned, name)
-        if not settings.train_metrics_aggr_fn:
+        if not self._spec.settings.train_metrics_aggr_fn:
             return aggregate(records)
         return self._watched(aggregate, records, by_examples=True)
 
@@ -129,7 +121,7 @@ class SecureRun(AddOn):
         self, aggregate: Aggregate, records: Mapping[int, RecordDict], by_examples: bool
     ) -> MetricRecord | None:
         key = self._spec.settings.weighted_by_key
-        pooled = PooledMetrics(records, key, self._warned, by_examples, totals=True)
+        pooled = PooledMetrics(records, key, by_examples, totals=True)
         metrics = aggregate(pooled.contents)
         pooled.check(metrics)
         return metrics
