@@ -6,6 +6,7 @@ three are never imported here, only looked up in ``sys.modules``.
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import json
 import random
@@ -29,7 +30,7 @@ class GeneratorStates:
         """Exchange the interpreter's states with the stored ones."""
         for name, generator in global_generators().items():
             if name in self.stored:
-                state = state_of(generator)
+                state = _take_numpy_state(generator) if name == "numpy" else state_of(generator)
                 set_state(generator, self.stored[name])
             else:
                 state = self._begin(generator)
@@ -75,6 +76,28 @@ def state_of(generator: Any) -> Any:
     if is_torch_generator(generator):
         return generator.get_state().numpy()
     return generator.state.numpy()  # TensorFlow and Keras have it in a variable
+
+
+def _take_numpy_state(generator: Any) -> Any:
+    """Return the state of NumPy's global generator, and leave it in another one.
+
+    ``get_state`` copies word by word, which takes longer than all the rest of a swap.
+    """
+    bits: Any = np.random.get_bit_generator()
+    if type(bits) is not np.random.MT19937:
+        return state_of(generator)
+    address, size = bits.ctypes.state_address, 4 * 625  # 624 words, and the position
+    data = ctypes.string_at(address, size)
+    # Normal numbers are made in pairs. If the second of a pair is waiting, this draws no words.
+    gauss = generator.standard_normal()
+    has_gauss = ctypes.string_at(address, size) == data
+    words = np.frombuffer(data, np.uint32)
+    return {
+        "bit_generator": "MT19937",
+        "state": {"key": words[:-1], "pos": int(words[-1])},
+        "has_gauss": int(has_gauss),
+        "gauss": gauss if has_gauss else 0.0,
+    }
 
 
 def set_state(generator: Any, state: Any) -> None:
