@@ -48,6 +48,11 @@ class ClientSeeds(GeneratorStates):
             if not self._num_entered:
                 self.swap()
 
+    def derive(self) -> None:
+        """Derive any missing states now, for code that watches the generators for changes."""
+        with self:
+            pass
+
     def _begin(self, generator: Any) -> Any:
         """Give the generator a state that follows from its present one, and return that, marked."""
         digest = digest_of(generator)
