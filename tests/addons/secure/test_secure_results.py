@@ -304,6 +304,17 @@ def test_choosing_replies_by_a_metric_stops_the_run(choice):
         np.testing.assert_allclose(to_vector(found.arrays), to_vector(run(Own()).arrays))
 
 
+def test_weighting_replies_by_a_metric_stops_the_run():
+    class Own(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            for row in (reply.content["metrics"] for reply in replies):
+                row["num-examples"] = row["num-examples"] * row["loss"]
+            return super().aggregate_train(server_round, replies)
+
+    with stop_for("loss"):
+        run(secure(Own()), integers=False)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("filters", [False, True])
 def test_such_a_filter_stops_the_old_api_too(filters):

@@ -370,7 +370,8 @@ def test_train_metrics_leave_the_sites_only_on_request(grid, caplog):
     means, warns = read(train_metrics_aggr_fn=lambda records, key: MetricRecord())
     assert warns
     assert sum(one["metrics"]["num-examples"] for one in means) == 20
-    assert [one["metrics"]["loss"] for one in means] == pytest.approx([2.0] * NODES)
+    # The replies differ by a ten-thousandth on purpose; see pooled_metrics.py.
+    assert [one["metrics"]["loss"] for one in means] == pytest.approx([2.0] * NODES, rel=1e-4)
     own, warns = read(site_metrics=True)
     assert warns
     assert sorted(one["metrics"]["loss"] for one in own) == [0, 1, 2, 3]
