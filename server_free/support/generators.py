@@ -83,7 +83,7 @@ def _take_numpy_state(generator: Any) -> Any:
 
     ``get_state`` copies word by word, which takes longer than all the rest of a swap.
     """
-    bits = np.random.get_bit_generator()  # type: ignore[attr-defined]
+    bits = generator._bit_generator
     if type(bits) is not np.random.MT19937:
         return state_of(generator)
     address, size = bits.ctypes.state_address, 4 * 625  # 624 words, and the position
