@@ -22,6 +22,7 @@ from flwr_gossip.server_free.algorithms.registry import keeps_noise
 from flwr_gossip.server_free.compression.codec import AUTO, CHOICE, Codec
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import Teleport
 from flwr_gossip.server_free.sections.secure_sums import UPDATE_BITS
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.topologies import Topology, num_parts, resized
@@ -697,6 +698,17 @@ def obstacle_to_averages(plan: Plan, opts: ChosenOptions) -> str:
     opts = {**opts, "topology": plan.topology}
     conflicts = (rule.where for rule in _AGAINST_AVERAGES if isinstance(rule.where, Option))
     return next((option.name for option in conflicts if option.is_in(opts)), "")
+
+
+def obstacle_to_growth(plan: Plan, opts: ChosenOptions) -> str:
+    """Return the name of an option that rules out new nodes, or ""."""
+    opts = {**opts, "admit_new_nodes": True}
+    if not plan.has_idle_nodes and not isinstance(plan.schedule, Teleport):
+        opts["topology"] = plan.topology  # a new node needs a slot in it
+    for option, rule, _ in _matches(opts, ()):
+        if isinstance(rule, Refused) and isinstance(rule.where, Option):
+            return rule.where.name if option == "admit_new_nodes" else option
+    return ""
 
 
 def warn_without_averages(plan: Plan, options: ChosenOptions) -> None:

@@ -24,6 +24,7 @@ from flwr_gossip.server_free.schedules import Chosen, Schedule
 from flwr_gossip.server_free.sections.secure_sums import OwnAggregation
 from flwr_gossip.strategies.loop.segments import SegmentLoop
 from flwr_gossip.strategies.loop.start_arguments import StartArguments
+from flwr_gossip.strategies.nodes.arrivals import Growth
 from flwr_gossip.strategies.nodes.replies import ByRound
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.results import GossipResult
@@ -139,9 +140,8 @@ class ProjectStrategy(Decentralized):
         """Return the rounds of a server-directed run; None if a plan fixes the mixing."""
         return None
 
-    def admits(self, plan: Plan) -> bool:
-        """Return whether new nodes join."""
-        return self.settings.admit_new_nodes
+    def _growth(self, plan: Plan) -> Growth:
+        return Growth("search for num_active") if self.searches else super()._growth(plan)
 
     def standing_in(self, refusals: Refusals) -> AbstractContextManager[None]:
         """Return a context in which the project's strategy leaves optimizer steps to the nodes."""
