@@ -225,9 +225,9 @@ def test_the_log_names_options_that_skip_the_wait(monkeypatch, caplog):
     lines = []
     with Sites() as grid:
         Gossip().start(grid, X0, 1)
-    assert re.match("3 of 4 nodes.*join_timeout=.*min_available_nodes.*new_nodes=True", lines[-1])
+    assert re.match("3 of 4 nodes.*join_timeout=.*min_available_nodes.* skips it", lines[-1])
     with Sites(until=1) as grid:
-        result = Gossip(min_available_nodes=3, admit_new_nodes=True).start(grid, X0, 3)
+        result = Gossip(min_available_nodes=3).start(grid, X0, 3)
     assert_dense(result)
     assert str(result.verdict) == WITHOUT_1
 

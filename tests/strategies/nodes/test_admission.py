@@ -10,12 +10,13 @@ from flwr.app import RecordDict
 from flwr_gossip.server_free.errors import PlanError, RosterError
 from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.runs.reader import REMOVED
-from flwr_gossip.strategies.nodes.arrivals import Arrivals
+from flwr_gossip.strategies.nodes.arrivals import Arrivals, Growth
 from flwr_gossip.strategies.nodes.joining import Member, absent_sites, assemble, reassemble
 from flwr_gossip.strategies.runtimes.selection import open_runtime
 from support.scripted_nodes import NODES, content_of, request_to, site
 
 CERTIFICATE = next(one.decode() for one in make_key() if b"BEGIN CERTIFICATE" in one)
+GROWING, FIXED = Growth(), Growth("topology")
 NEW_ID = 9
 
 
@@ -23,9 +24,9 @@ def poll(arrivals):
     return arrivals.poll(request_to(0).run.plan, 2)
 
 
-def arrive(nodes, reply, admits=True, **options):
+def arrive(nodes, reply, growth=GROWING, **options):
     """Connect another SuperNode, and return the second change of the roster."""
-    arrivals = Arrivals(nodes.roster, admits, wait_s=1, **options)
+    arrivals = Arrivals(nodes.roster, growth, wait_s=1, **options)
     poll(arrivals)
     nodes.says[NEW_ID] = content_of(reply)
     nodes.sleep(2)
@@ -50,7 +51,7 @@ def test_a_new_site_gets_the_next_number(nodes):
 @pytest.mark.parametrize(
     ("reply", "options", "reason"),
     [
-        (site(4), {"admits": False}, "not in the roster"),
+        (site(4), {"growth": FIXED}, "fixed set of nodes because of its topology"),
         (site(0), {}, "ignored while that one is online"),
         (site(-1), {}, "must have a partition-id"),
         (site(4, name="north"), {}, "no peer-name"),
@@ -96,7 +97,7 @@ def test_the_peers_must_learn_of_a_site_that_returns_at_another_address(nodes, n
 
 def test_a_site_that_has_died_since_its_reply_does_not_return(nodes):
     nodes.roster.mark_absent(3, "no power")
-    arrivals = Arrivals(nodes.roster, False, 1)
+    arrivals = Arrivals(nodes.roster, FIXED, 1)
     assert arrivals.wait_for([3], 10) and nodes.now == 0
     del nodes.says[3]
     assert poll(arrivals).returned == []
@@ -104,7 +105,7 @@ def test_a_site_that_has_died_since_its_reply_does_not_return(nodes):
 
 def test_a_silent_site_is_waited_for_once(nodes):
     nodes.roster.mark_absent(3, "no power")
-    nodes.says[3], arrivals = None, Arrivals(nodes.roster, False, 1)
+    nodes.says[3], arrivals = None, Arrivals(nodes.roster, FIXED, 1)
     for _ in range(2):
         assert not arrivals.wait_for([3], 10)
         assert 10 <= nodes.now < 11
@@ -112,7 +113,7 @@ def test_a_silent_site_is_waited_for_once(nodes):
 
 @pytest.mark.parametrize(("reply", "times"), [(None, 3), (RecordDict(), 5)])
 def test_a_site_without_a_valid_reply_is_asked_again_ever_more_rarely(nodes, reply, times):
-    nodes.says[NEW_ID], arrivals = reply, Arrivals(nodes.roster, True, 1)
+    nodes.says[NEW_ID], arrivals = reply, Arrivals(nodes.roster, GROWING, 1)
     for _ in range(130):
         nodes.sleep(1)
         assert not arrivals.has_changes()
@@ -180,7 +181,7 @@ def test_the_reason_for_a_failed_join_is_in_the_status_of_the_site(nodes, monkey
 
 def test_a_late_reply_of_a_live_site_changes_nothing(nodes, caplog):
     nodes.roster.mark_absent(3, "no power")
-    arrivals = Arrivals(nodes.roster, False, 1)
+    arrivals = Arrivals(nodes.roster, FIXED, 1)
     assert arrivals.wait_for([3], 10)
     nodes.roster.enter(3, nodes.roster.members[3])
     assert poll(arrivals).returned == []

@@ -34,7 +34,7 @@ from support.apps import Calls, initial, local_update, quadratic_app, to_vector
 pytestmark = pytest.mark.usefixtures("whole_segments")
 
 X0 = initial("float64")
-ADMIT = {"admit_new_nodes": True, "rounds_per_message": 4, "evaluate_every": 100}
+ADMIT = {"rounds_per_message": 4, "evaluate_every": 100}
 ADMIT_SOON = ADMIT | {"rounds_per_message": 2}
 
 
@@ -213,7 +213,7 @@ def test_two_sites_may_swap_their_flower_node_ids():
 @pytest.mark.parametrize(
     ("options", "config", "text"),
     [
-        ({"admit_new_nodes": False}, {}, "admit_new_nodes=True"),
+        ({"admit_new_nodes": False}, {}, "because of its option admit_new_nodes=False"),
         ({}, {"gossip-peer": ""}, "have a gossip-peer"),
         ({}, {"peer-name": "x"}, "no peer-name"),
         ({}, {"partition-id": 0}, "claims partition-id 0"),
