@@ -7,30 +7,100 @@ nodes register the run with their peers, and probe other peers.
 
 from __future__ import annotations
 
+import time
+from collections import Counter
+
+from flwr_gossip.server_free.plans import holders
+from flwr_gossip.server_free.support.logs import WaitLog, node_list
+from flwr_gossip.strategies.nodes.connections import Pair
 from flwr_gossip.strategies.records.chronicle import roster_changes
 from flwr_gossip.strategies.values.order import Policy, Task
 from flwr_gossip.strategies.values.outcome import Members, NewEvents, NodeChange, ProgressChange
 
 from .training_run import TrainingRun
 
+_NUM_RETESTS = 2
+"""How often a failed probe must fail again, at least, before the run stops."""
+
+_BUSY_KINDS = ("timed-out", "no-relay", "failed")
+"""The kinds of failed probes that an overloaded machine or relay can cause."""
+
+_BUSY_S = 60.0
+"""Seconds for which such probes are repeated, in addition to ``peer_timeout``."""
+
 
 def connect(run: TrainingRun, policy: Policy) -> None:
-    """Let the nodes of a new run test their connections, if the settings act on the result.
+    """Send the nodes of a new run an empty order, if the first segment needs its results.
 
-    Otherwise they do so with their first segment. Raises ``PeerUnreachable`` if some pairs cannot
-    connect and the settings say ``unreachable="refuse"``.
-
-    Nodes that broadcast the initial model also do that here. The broadcast measures their
-    bandwidths, by which the first segment divides the work of its all-reduces.
+    Usually it does not, and the nodes probe each other's peers with that segment. Forwarding needs
+    the probes earlier. Nodes that broadcast the initial model also do that here. The broadcast
+    measures their bandwidths, by which the first segment divides the work of its all-reduces.
     """
     roster = run.roster
-    if run.runtime.deployed and roster.connections.mode != "report":
-        run.request(dict.fromkeys(roster.live, Task()))
-        roster.check_alive()
-        roster.connections.check(roster.live)
-    elif nodes := run.planner.first_averagers(run.spec, run.state.plan, policy):
+    if run.runtime.deployed and roster.connections.mode == "forward":
+        nodes = roster.live
+    else:
+        nodes = run.planner.first_averagers(run.spec, run.state.plan, policy)
+    if nodes:
         run.request(dict.fromkeys(nodes, Task()))
         roster.check_alive()
+
+
+def check_connections(run: TrainingRun) -> None:
+    """Raise ``PeerUnreachable`` if a site is online, but a node that needs it has never reached it.
+
+    One failed probe proves little: the site may have been offline, restarting or busy. So the probe
+    is repeated for ``peer_timeout`` or longer, and the site must answer an order before and after
+    each repetition. A site that does not is absent. Without a failure or a doubt, nothing is sent.
+    """
+    roster, connections = run.roster, run.roster.connections
+    if not run.runtime.deployed or connections.mode == "report":
+        return
+    _probe_untested(run)
+    patience_s = run.spec.settings.peer_timeout
+    first_retest_at: dict[Pair, float] = {}
+    num_retests: Counter[Pair] = Counter()
+    wait_log = WaitLog()
+    while failures := connections.blocked(run.state.plan, _online(run)):
+        answering = {failure.holder for failure in failures}
+        run.probe(answering)
+        roster.check_alive()
+        failures = connections.blocked(run.state.plan, _online(run))
+        failures = [failure for failure in failures if failure.holder in answering]
+        for failure in failures:
+            pair = failure.reader, failure.holder
+            elapsed_s = time.monotonic() - first_retest_at.setdefault(pair, time.monotonic())
+            limit_s = patience_s + (_BUSY_S if failure.kind in _BUSY_KINDS else 0.0)
+            if num_retests[pair] >= _NUM_RETESTS and elapsed_s >= limit_s:
+                raise connections.error(failure, roster.live)
+            num_retests[pair] += 1
+        if not failures:
+            continue
+        if max(num_retests.values()) > 1:  # the first repetition is immediate, and usually succeeds
+            wait_log.update(f"no connection to {node_list(answering)}: still trying")
+            time.sleep(patience_s / _NUM_RETESTS)
+        connections.discard(failures)
+        run.probe({failure.reader for failure in failures}, answering)
+        roster.check_alive()
+
+
+def _probe_untested(run: TrainingRun) -> None:
+    """Have the nodes of the next round probe the peers that are new or in doubt."""
+    untested = run.roster.connections.untested & _online(run)
+    if not untested or run.state.is_over:
+        return
+    readers = _online(run)
+    plan = run.state.plan
+    if plan.is_known_ahead and not run.spec.orders_models:  # idle nodes may be thousands
+        active = readers.intersection(holders(plan, run.state.last + 1)) - untested
+        readers = active or readers
+    run.probe(readers | untested, untested)
+    run.roster.connections.untested -= untested  # also those that no node has to read
+    run.roster.check_alive()
+
+
+def _online(run: TrainingRun) -> set[int]:
+    return run.roster.live - run.runtime.unreached()
 
 
 def readmit(run: TrainingRun) -> None:
@@ -69,6 +139,7 @@ def leave_out_unreached(run: TrainingRun) -> None:
 def _notify_peers(run: TrainingRun, removed: set[int], relocated: set[int]) -> None:
     """Send all peers the new member list, and have them probe the ``relocated`` (new) peers."""
     roster = run.roster
+    roster.connections.relocate(relocated)
     for node in sorted(removed) if relocated else ():  # or the new peers would wait for its model
         roster.mark_absent(node, "it was removed, so its peer does not serve new peers")
     # Include the nodes that are idle in the next segment, since it may read their models.

@@ -1,19 +1,20 @@
 """The ServerApp's connectivity map: which nodes can reach which peers, according to probes.
 
 Nodes probe the peers of others and report the results. A pair is directed, from a reader to the
-holder of a model. If a pair cannot connect, the run logs it ("report"), ends with an error
-("refuse"), or routes it through a third node, here called its *relay* ("forward").
+holder of a model. If a pair cannot connect, the run ends with an error ("refuse"), logs it
+("report"), or routes it through a third node, here called its *relay* ("forward").
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 from typing import Any
 
 from flwr_gossip.server_free.errors import PeerUnreachable
+from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import (
     MAX_TARGETS,
     NO_WAY,
@@ -23,10 +24,14 @@ from flwr_gossip.server_free.reachability import (
     Unreachable,
     choose_relays,
     pairs_table,
+    targets,
 )
 from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.names import node_name
 
 UNREACHABLE_MODES = ("report", "refuse", "forward")
+
+OR_REPORT = 'To train without the models that cannot be fetched, set unreachable="report".'
 
 Pair = tuple[int, int]
 """A reader and a holder."""
@@ -38,6 +43,8 @@ class Connections:
 
     mode: str = "report"
     """One of ``UNREACHABLE_MODES``: the rule for pairs that cannot connect."""
+    untested: set[int] = field(default_factory=set)
+    """The nodes whose peers are new or in doubt, until another node has probed them."""
     _reached: dict[int, set[int]] = field(default_factory=dict)  # reader -> holders
     _unreachable: dict[Pair, Unreachable] = field(default_factory=dict)
     _ever_connected: set[Pair] = field(default_factory=set)  # pairs that have connected before
@@ -46,6 +53,7 @@ class Connections:
     def add(self, node: int, probed: Probed) -> list[Unreachable]:
         """Add the probes of a node, and return the failed ones of pairs that once connected."""
         self._reached.setdefault(node, set()).update(probed.reached)
+        self.untested.difference_update(probed.reached, (f.holder for f in probed.unreachable))
         for holder in probed.reached:
             self._ever_connected.add((node, holder))
             self._unreachable.pop((node, holder), None)
@@ -54,11 +62,23 @@ class Connections:
         return [f for f in probed.unreachable if (node, f.holder) in self._ever_connected]
 
     def forget(self, node: int) -> None:
-        """Forget the probes of a node whose peer may have a new address."""
+        """Forget the probes of a node that returns; test it again if it has failed them so far."""
+        if any(holder == node and self.never_connected(r, node) for r, holder in self._unreachable):
+            self.untested.add(node)
         self._reached.pop(node, None)
         for holders in self._reached.values():
             holders.discard(node)
         self._unreachable = {k: v for k, v in self._unreachable.items() if node not in k}
+
+    def relocate(self, nodes: Set[int]) -> None:
+        """Note that these nodes have new peers, about which earlier connections say nothing."""
+        self.untested |= nodes
+        self._ever_connected = {pair for pair in self._ever_connected if nodes.isdisjoint(pair)}
+
+    def discard(self, failures: Iterable[Unreachable]) -> None:
+        """Forget failed probes that are about to be repeated."""
+        for failure in failures:
+            del self._unreachable[failure.reader, failure.holder]
 
     def never_connected(self, reader: int, holder: int) -> bool:
         """Return whether all probes of this pair have failed."""
@@ -113,21 +133,35 @@ class Connections:
         ]
         return {"cut": cut, "unread_by": sorted({*unread_by, *cut}), "relayed": tuple(relayed)}
 
-    def check(self, live: Set[int]) -> None:
-        """Raise ``PeerUnreachable`` if the mode is "refuse" and a pair cannot connect."""
-        if self.mode == "refuse" and self._unreachable:
-            raise PeerUnreachable(
-                "some peers cannot be reached by their neighbours; check --listen, --advertise, "
-                'certificates and firewalls, or set unreachable="report":\n'
-                + "\n".join(self._table(live))
-            )
+    def blocked(self, plan: Plan, live: Set[int]) -> list[Unreachable]:
+        """Return the live pairs that the plan needs, but that have never had any route.
+
+        A pair that has connected before is in an outage, which the run outlasts.
+        """
+        failures = [
+            failure
+            for failure in self.unreachable(live)
+            if failure.relay < 0 and {failure.reader, failure.holder} <= live
+            if self.never_connected(failure.reader, failure.holder)
+        ]
+        needed = {reader: targets(plan, reader) for reader in {f.reader for f in failures}}
+        return [failure for failure in failures if failure.holder in needed[failure.reader]]
+
+    def error(self, failure: Unreachable, live: Set[int]) -> PeerUnreachable:
+        """Return the error that ends a run because of this pair."""
+        return PeerUnreachable(
+            f"{node_name(failure.holder)} is online, but {node_name(failure.reader)} cannot reach "
+            f"its peer. Check --listen, --advertise, certificates and firewalls. {OR_REPORT}\n"
+            + "\n".join(self._table(live))
+        )
 
     def log_changes(self, live: Set[int]) -> None:
         """Log the table of unreachable pairs, unless they are unchanged since the last table."""
         if self._num_probed and self._logged != self._unreachable.keys():
             self._logged = set(self._unreachable)
+            level = WARNING if self._unreachable and self.mode == "report" else INFO
             for line in self._table(live):
-                log(WARNING if self._unreachable else INFO, line)
+                log(level, line)
 
     @property
     def _num_probed(self) -> int:

@@ -161,7 +161,7 @@ def test_a_node_that_reaches_no_model_does_not_wait_for_the_initial_one(monkeypa
         return initial_arrays(link, timeouts)
 
     monkeypatch.setattr(fallback, "initial_arrays", note_the_wait)
-    strategy = Teleportation(2, peer_timeout=5.0, fraction_evaluate=0.0)
+    strategy = Teleportation(2, peer_timeout=5.0, fraction_evaluate=0.0, unreachable="report")
     plan = strategy.plan(8, 3)
     closed = {*plan.active(1), *plan.active(2)}
     with ExitStack() as stack:

@@ -77,7 +77,7 @@ def test_the_server_gets_a_single_model() -> None:
 @pytest.mark.usefixtures("patient_probes", "patient_fetches")
 def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     calls = Calls()
-    strategy = Gossip("ring", peer_timeout=5.0, evaluate_every=ROUNDS)
+    strategy = Gossip("ring", peer_timeout=5.0, evaluate_every=ROUNDS, unreachable="report")
     result = train(strategy, calls, unreachable=1)
     assert result.served_slots == (0, 2, 3, 4, 5, 6)
     mean = to_vector(result.arrays)

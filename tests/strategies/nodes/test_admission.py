@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from flwr.app import RecordDict
 
-from flwr_gossip.server_free.errors import PlanError, RosterError
+from flwr_gossip.server_free.errors import PeerUnreachable, PlanError, RosterError
 from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.runs.reader import REMOVED
 from flwr_gossip.strategies.nodes.arrivals import Arrivals, Growth
@@ -72,6 +72,21 @@ def test_a_site_that_does_not_fit_stays_out(nodes, caplog, reply, options, reaso
     arrive(nodes, reply, **options)
     assert (nodes.roster.live, nodes.roster.node_of(NEW_ID)) == ({0, 1, 2}, -1)
     assert reason in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("reply", "reason"),
+    [
+        (site(4, certificate=CERTIFICATE), "cannot talk to each other"),
+        (site(4, closed=True, host="b"), "no public port"),
+        (site(3, closed=True, host="b"), "no public port"),
+    ],
+)
+def test_a_site_to_which_the_others_cannot_connect_stops_the_run(nodes, reply, reason):
+    nodes.roster.connections.mode = "refuse"
+    lose(nodes, 3)
+    with pytest.raises(PeerUnreachable, match=f"cannot join: .*{reason}"):
+        arrive(nodes, reply)
 
 
 @pytest.mark.parametrize(

@@ -196,9 +196,9 @@ def test_a_closed_newcomer_on_another_machine_needs_a_relay(monkeypatch, caplog)
 
     monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals.read_join_reply", elsewhere)
     with sites(3, {2: 1}, own_key=True) as grid:
-        result = Gossip(**ADMIT_SOON).start(grid, X0, 4, timeout=60)
+        result = Gossip(**ADMIT_SOON, unreachable="report").start(grid, X0, 4, timeout=60)
     assert (result.plan.num_nodes, result.failures) == (2, {})
-    assert re.search(r'Ignored partition-id 2 .* no public port.* relay="HOST:PORT"', caplog.text)
+    assert re.search(r'Ignored partition-id 2: .* no public port.* relay="HOST:PORT"', caplog.text)
 
 
 def test_two_sites_may_swap_their_flower_node_ids():

@@ -107,10 +107,9 @@ def three_sites(closed: Collection[int]) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.usefixtures("patient_probes", "running_clock", "patient_fetches")
-@pytest.mark.parametrize("options", [{}, {"unreachable": "forward"}])
 @pytest.mark.slow
-def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_path: Path) -> None:
-    strategy = Gossip(folder=tmp_path / "run", peer_timeout=5.0, **options)
+def test_a_run_without_any_exchange_is_an_error(tmp_path: Path) -> None:
+    strategy = Gossip(folder=tmp_path / "run", peer_timeout=5.0, unreachable="report")
     with three_sites(closed=range(3)) as grid, pytest.raises(PeerUnreachable) as error:
         run(strategy, nodes=3, grid=grid)
     said = "No model was exchanged, so there is no global model."
@@ -127,7 +126,9 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     # Nobody waits for that site, so in a longer segment it could fall behind and miss models.
-    strategy = Gossip(folder=tmp_path / "run", peer_timeout=5.0, rounds_per_message=1)
+    strategy = Gossip(
+        folder=tmp_path / "run", peer_timeout=5.0, rounds_per_message=1, unreachable="report"
+    )
     with three_sites(closed=[2]) as grid, caplog.at_level(logging.INFO, logger="flwr"):
         result = run(strategy, nodes=3, grid=grid)
     said = (

@@ -270,7 +270,7 @@ def test_a_closed_site_joins_a_run(relay: TappedRelay, start: Start, monkeypatch
     def node_config(node: int) -> dict[str, Any]:
         return {"gossip-peer": hosts[node].local_address, "num-partitions": max(2, node + 1)}
 
-    strategy = Gossip("complete", relay=relay.address, admit_new_nodes=True)
+    strategy = Gossip("complete", relay=relay.address)
     with Growing(quadratic_app(calls), 3, max_workers=3, node_config=node_config) as grid:
         result = strategy.start(grid, initial("float64"), 4, timeout=60)
     assert_is_reference(result, 4)
@@ -452,8 +452,9 @@ def test_a_relay_that_is_down_is_named(
     """With leases, this is an outage, and the probes wait for its end."""
     monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
     monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
+    monkeypatch.setattr("flwr_gossip.strategies.loop.preparation._BUSY_S", 0.0)
     stop_after_its_check(relay, monkeypatch)
-    strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=5.0)
+    strategy = Gossip(relay=relay.address, peer_timeout=5.0)
     named = f"no-relay .*the relay {relay.address}: .*refused"
     with by_flower(), pytest.raises(PeerUnreachable, match=named):
         deployed(strategy, sites(start, 0, 2), None, ROUNDS)
@@ -470,7 +471,7 @@ def test_a_relay_that_goes_down_before_round_1_is_waited_for(
             relay.start()
 
     stop_after_its_check(relay, monkeypatch)
-    strategy = Gossip(relay=relay.address, unreachable="refuse")
+    strategy = Gossip(relay=relay.address)
     with ThreadPoolExecutor(1) as pool:
         starting = pool.submit(start_in_the_outage)
         assert_is_reference(deployed(strategy, sites(start, 0, 2), None, FEW_ROUNDS), FEW_ROUNDS)
@@ -604,7 +605,7 @@ def test_without_a_relay_a_closed_port_names_the_option_and_the_proxy(
     monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{free_port()}")
     hosts = [start(advertise=f"127.0.0.1:{port}") for port in (0, free_port())]
     with pytest.raises(PeerUnreachable, match=r"(?s)https_proxy is set.*start 'flwr-gossip relay'"):
-        deployed(Gossip(unreachable="refuse"), hosts, None, 2)
+        deployed(Gossip(peer_timeout=5.0), hosts, None, 2)
 
 
 @pytest.mark.parametrize("given", ["host", "host:0", "a:1,", "https://a:1", ["a:1", 2], True, {}])
