@@ -55,7 +55,7 @@ from .evaluating import (
 from .fetching import holder_leaves, mix_again, with_stored_start
 from .hooks import Hooks
 from .minimum import Minimum
-from .preparation import connect, leave_out_unreached, readmit
+from .preparation import check_connections, connect, leave_out_unreached, readmit
 from .segment_metrics import SegmentMetrics, add_training, takes_single_rounds
 from .start_arguments import OnRound, StartArguments
 from .steering import Steering
@@ -179,6 +179,7 @@ class SegmentLoop:
             readmit(run)
             if not self._minimum.await_nodes(self.save_models, self.is_stop_requested):
                 return False
+            check_connections(run)
             leave_out_unreached(run)
             plan = run.planner.next_plan(run.spec, run.state)
         run.apply(ProgressChange(plan=plan))
@@ -266,6 +267,11 @@ class SegmentLoop:
             order, run.roster.live, self.policy, run.spec.min_nodes, run.state.plan.has_idle_nodes
         )
         answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
+        try:
+            check_connections(run)  # each node's first order brings the results of its probes
+        except PeerUnreachable:
+            run.checkpointer.abandon_order()  # these rounds lack a site
+            raise
         self._count_failures(order, answers)
         self._minimum.check_segment(order.first, answers)
         if not is_adopted:  # replayed rounds take no time

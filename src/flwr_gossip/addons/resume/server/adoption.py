@@ -128,7 +128,6 @@ class Adoption:
                         "Nothing was trained; correct this and resume again."
                     )
         roster.check_alive()
-        roster.connections.check(roster.live)
         by_node = {node: section_in(report).progress for node, report in reports.items()}
         return {node: progress for node, progress in by_node.items() if progress}
 
