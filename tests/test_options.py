@@ -73,7 +73,7 @@ CASES: list[tuple[str, Any]] = [
     ("codec", "choco:bf16"),
     ("codec", "update:int4"),
     ("codec", "auto"),
-    ("unreachable", "refuse"),
+    ("unreachable", "forward"),
     ("relay", "127.0.0.1:9500"),
     ("compare", "alone"),
     ("folder", "mine"),

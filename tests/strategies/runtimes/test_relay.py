@@ -445,16 +445,46 @@ def stop_after_its_check(relay: TappedRelay, monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(Relays, "check", stop_afterwards)
 
 
+def give_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
+    monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
+    for name in ("node_peers.PROBE_S", "probe.DIAGNOSE_S", "routes.DIAGNOSE_S"):
+        monkeypatch.setattr(f"flwr_gossip.server_free.peers.client.{name}", 1.0)
+    monkeypatch.setattr("flwr_gossip.strategies.loop.preparation._BUSY_S", 0.0)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_fetches")
+def test_a_late_site_with_neither_a_port_nor_the_relay_stops_the_run(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, hosts = Calls(), sites(start, 2, 3)
+
+    class Growing(InProcessGrid):
+        def get_node_ids(self) -> list[int]:
+            if calls.trained:  # the healthy sites have reached each other
+                give_up_soon(monkeypatch)
+            return list(super().get_node_ids())[: 3 if calls.trained else 2]
+
+    def node_config(node: int) -> dict[str, Any]:
+        return {"gossip-peer": hosts[node].local_address, "num-partitions": -1}
+
+    stop_after_its_check(relay, monkeypatch)
+    strategy = Gossip("complete", relay=relay.address, peer_timeout=1.0)
+    grid = Growing(quadratic_app(calls), 3, max_workers=3, node_config=node_config)
+    with by_flower(), grid, pytest.raises(PeerUnreachable, match=r"(?s)^node 2 is .*no-relay"):
+        strategy.start(grid, initial("float64"), 4)
+    assert {node for node, _ in calls.trained} == {0, 1}
+
+
 @pytest.mark.slow
 def test_a_relay_that_is_down_is_named(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With leases, this is an outage, and the probes wait for its end."""
-    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
-    monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
-    monkeypatch.setattr("flwr_gossip.strategies.loop.preparation._BUSY_S", 0.0)
+    give_up_soon(monkeypatch)
     stop_after_its_check(relay, monkeypatch)
-    strategy = Gossip(relay=relay.address, peer_timeout=5.0)
+    strategy = Gossip(relay=relay.address, peer_timeout=1.0)
     named = f"no-relay .*the relay {relay.address}: .*refused"
     with by_flower(), pytest.raises(PeerUnreachable, match=named):
         deployed(strategy, sites(start, 0, 2), None, ROUNDS)
