@@ -43,7 +43,7 @@ def connect(run: TrainingRun, policy: Policy) -> None:
         nodes = run.planner.first_averagers(run.spec, run.state.plan, policy)
     if nodes:
         run.request(dict.fromkeys(nodes, Task()))
-        roster.check_alive()
+    roster.check_alive()
 
 
 def check_connections(run: TrainingRun) -> None:
