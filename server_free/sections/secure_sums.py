@@ -73,9 +73,6 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     in_turn: bool = False
     """True in a simulation without masks, whose sequential clients cannot wait for each other."""
     noise: SharedNoise | None = None
-    weighs_trainings: bool = False
-    """True if train metrics are weighted by examples, whichever weights the models have."""
-    weighs_evaluations: bool = False
     totals: OwnAggregation = OwnAggregation()
     compares_sizes: bool = False
     """True if the members find out whether their numbers of examples differ much."""

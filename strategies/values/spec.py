@@ -163,16 +163,12 @@ class RunSpec:
         settings = self.settings
         if not settings.secure:
             return None
-        # Flower's strategies weight metrics by examples, and so does the usual function of a user.
-        by_examples = True
         return Secure(
             count_key=settings.weighted_by_key,
             site_metrics=settings.site_metrics,
             update_bits=UPDATE_BITS[settings.codec],
             in_turn=in_turn,
             noise=self.noise,
-            weighs_trainings=by_examples or bool(settings.train_metrics_aggr_fn),
-            weighs_evaluations=by_examples or bool(settings.evaluate_metrics_aggr_fn),
             totals=self.totals,
             compares_sizes=self.compares_sizes and settings.pools_metrics,
         )

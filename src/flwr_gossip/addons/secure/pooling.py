@@ -65,14 +65,13 @@ class Input(NamedTuple):
         # Noise is cover too. Telling who has changed nothing would leak more than epsilon counts.
         if secure.noise and any(multipliers(secure.noise).values()):
             is_unchanged = False
-        weight = _metric_weight(reply, secure, secure.weighs_trainings)
+        weight = _metric_weight(reply, secure)
         return Input(examples if weighted_by else 1.0, reply, True, weight, is_unchanged)
 
     @staticmethod
     def of_evaluation(reply: Reply, secure: Secure) -> Input:
         """Return the input of a node that has evaluated."""
-        weight = _metric_weight(reply, secure, secure.weighs_evaluations)
-        return Input(weight, reply, is_evaluation=True)
+        return Input(_metric_weight(reply, secure), reply, is_evaluation=True)
 
     @property
     def hides(self) -> bool:
@@ -89,12 +88,10 @@ class Input(NamedTuple):
         return msgspec.msgpack.encode(about)
 
 
-def _metric_weight(reply: Reply | None, secure: Secure, by_examples: bool) -> float:
+def _metric_weight(reply: Reply | None, secure: Secure) -> float:
     """Return the weight of a reply's metrics. Without examples, they count in no mean."""
     count = reply.metrics.get(secure.count_key, 1) if reply else 0
-    if not is_examples(count):
-        return 1.0
-    return float(count if by_examples else count > 0)
+    return float(count) if is_examples(count) else 1.0
 
 
 NO_MODEL = Input(0.0, None, has_model=False)
@@ -147,7 +144,7 @@ class Heads:
         )
         size_class = 0
         if self.secure.compares_sizes:
-            size = _metric_weight(member_input.reply, self.secure, by_examples=True)
+            size = _metric_weight(member_input.reply, self.secure)
             size_class = math.ceil(math.log(max(size, 1), _SIZE_CLASS))
         return (
             *self._metrics.words(
@@ -175,7 +172,7 @@ class Heads:
         )
         replying = sorted({node, *self._replying})
         reply = self._metrics.reply(total[:-1], replying.index(node), len(replying))
-        size = _metric_weight(reply, self.secure, by_examples=True) - 1  # it may be rounded up
+        size = _metric_weight(reply, self.secure) - 1  # it may be rounded up
         mean_class = total[-1] / len(replying)
         is_uneven = 0 < mean_class < math.log(max(size, 1) / _UNEVEN, _SIZE_CLASS)
         names = tuple(map(sanitize, withheld))

@@ -104,11 +104,10 @@ def _objection(run: RunSetup) -> str:
         return "this run would leave out the masks, as a simulation does."
     if secure and run.training == OF_THE_SITE:
         return f"this run's training id is {OF_THE_SITE!r}, which the site reserves for itself."
-    site_metrics = secure is not None and secure.site_metrics
-    objection = site_objection(secure is not None, site_metrics, run.options.weighted_by)
-    if secure and (secure.weighs_trainings or secure.weighs_evaluations):
-        return objection or site_objection(True, site_metrics, secure.count_key)
-    return objection
+    if secure is None:
+        return site_objection(False, False, "")
+    objection = site_objection(True, secure.site_metrics, run.options.weighted_by)
+    return objection or site_objection(True, False, secure.count_key)  # it weights the metrics
 
 
 def _insists(minimum: int) -> str:

@@ -75,9 +75,7 @@ class PooledMetrics:
     totals.
     """
 
-    def __init__(
-        self, replies: Mapping[int, RecordDict], key: str, by_examples: bool = True, *, totals: bool
-    ) -> None:
+    def __init__(self, replies: Mapping[int, RecordDict], key: str, *, totals: bool) -> None:
         self._key = key
         self._totals = totals
         self._readers = defaultdict[str, set[object]](set)  # None stands for Flower's or our code
@@ -93,7 +91,7 @@ class PooledMetrics:
         self._weights = {w for count in self.counts.values() for w in (count, count / total)}
         # Every third one differs, so that the median is not the mean, however many there are.
         offsets = {n: 0.0 if rank % 3 else _SPREAD for rank, n in enumerate(self.counts)}
-        weights = [count if by_examples and count > 0 else 1 for count in self.counts.values()]
+        weights = [count if count > 0 else 1 for count in self.counts.values()]
         centre = fmean(offsets.values(), weights) if replies else 0.0
         self.contents = {
             n: self._watched(reply, self.counts[n], 1 + offsets[n] - centre)

@@ -107,21 +107,20 @@ class SecureRun(AddOn):
     ) -> MetricRecord | None:
         if not self._spec.settings.train_metrics_aggr_fn:
             return aggregate(records)
-        return self._watched(aggregate, records, by_examples=True)
+        return self._watched(aggregate, records)
 
     def _of_evaluation(
         self, aggregate: Aggregate, records: Mapping[int, RecordDict]
     ) -> MetricRecord | None:
-        secure = self._spec.secure(in_turn=False)
-        if secure is None or not self._spec.wants_evaluate_records:
+        if not self._spec.wants_evaluate_records:
             return aggregate(records)
-        return self._watched(aggregate, records, secure.weighs_evaluations)
+        return self._watched(aggregate, records)
 
     def _watched(
-        self, aggregate: Aggregate, records: Mapping[int, RecordDict], by_examples: bool
+        self, aggregate: Aggregate, records: Mapping[int, RecordDict]
     ) -> MetricRecord | None:
         key = self._spec.settings.weighted_by_key
-        pooled = PooledMetrics(records, key, by_examples, totals=True)
+        pooled = PooledMetrics(records, key, totals=True)
         metrics = aggregate(pooled.contents)
         pooled.check(metrics)
         return metrics
