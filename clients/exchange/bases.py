@@ -6,20 +6,27 @@ base has another digest fetches the sender's. So all readers decode the same mod
 traffic depends on what they already have.
 
 In an all-reduce, each part has its own base, and a part's average is sent as an update too.
+
+The base of codecs such as "bf16" is the initial model, which every node has. With them, the final
+model is a mean of exact models, so the plan's last round has no base and is not rounded. A run can
+also stop after any segment. So a node keeps the exact arrays of a segment's last round in its peer,
+under the id that a base would have, and readers fetch them if that round has become the last one.
 """
 
 from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
 from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model
-from flwr_gossip.server_free.arrays.roles import Roles
-from flwr_gossip.server_free.compression import Base, NoBase
+from flwr_gossip.server_free.arrays.roles import Array, Roles
+from flwr_gossip.server_free.compression import Base, NoBase, base_name
+from flwr_gossip.server_free.compression.compressor import INITIAL_BASE
+from flwr_gossip.server_free.compression.encoding import rounded_names
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
@@ -33,6 +40,9 @@ from .omissions import sent_bytes
 
 _NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
 """The name of a base: its slot, its node and its digest."""
+
+_INITIAL_NAME = re.compile(INITIAL_BASE + r"(?:,([0-9]{1,9}))?")
+"""The name of the initial model, or of the part of it that a slot names."""
 
 _SPARE_HOLDERS = 2
 """How many other nodes are asked for a base if the update's sender does not deliver it."""
@@ -56,7 +66,8 @@ class Bases:
     """Publishes this node's bases, and finds the bases that other nodes' updates name.
 
     Lookups work with any codec, since "auto" may have switched codecs after an update was
-    published. ``bytes_fetched`` counts the bases fetched from other nodes.
+    published. With ``is_initial``, this node's own base is the ``initial`` model. ``bytes_fetched``
+    counts the bases fetched from other nodes.
     """
 
     plan: Plan
@@ -64,7 +75,10 @@ class Bases:
     timeouts: FetchTimeouts
     parts: ModelParts
     roles: Roles
+    initial: Callable[[], Model] = dict
+    is_initial: bool = False
     bytes_fetched: int = 0
+    _initial_arrays: Model = field(default_factory=dict)
     _transfers: Counter[int] = field(default_factory=Counter)  # by holder
     _start: Model | None = None
     _local: dict[ModelId, _Stored | None] = field(default_factory=dict)  # None if the peer lacks it
@@ -73,6 +87,7 @@ class Bases:
     def begin(self, start: Model | None) -> None:
         """Free the previous round's bases, and keep ``start``, the next training's base, if any."""
         self._start = None if start is None else dict(start)
+        self._initial_arrays = {}
         self._local.clear()
         self._fetched.clear()
 
@@ -81,6 +96,10 @@ class Bases:
 
         Returns the bases, keyed by the model's slot or by the slots that name its parts.
         """
+        if self.is_initial and round < self.plan.num_rounds:
+            part_slots = self.parts.part_slots(slot, round)
+            by_part = {part_slot: self._initial(round, part_slot) for part_slot in part_slots}
+            return by_part or {slot: self._initial(round, None)}
         if self._start is None:
             return {}
         roles, context = self.roles, self.peer_client.context
@@ -93,10 +112,7 @@ class Bases:
         readers: dict[int, Collection[int]] = {**self.parts.readers(slot, round)}
         base_arrays = {} if readers else {slot: weights}
         for part_slot in readers:
-            slices = self.parts.part(round, part_slot).slices()
-            base_arrays[part_slot] = {
-                n: weights[n].reshape(-1)[cut] for n, cut in slices if n in weights
-            }
+            base_arrays[part_slot] = self._sliced(weights, round, part_slot)
         readers = readers or {slot: self.plan.readers(context.node, round)}
         bases, publications = {}, []
         for part_slot, arrays in base_arrays.items():
@@ -109,9 +125,38 @@ class Bases:
         self.peer_client.publish_all(publications, keep=round == context.last)
         return bases
 
+    def keep_exact(self, h: Model, publications: Sequence[Publication]) -> None:
+        """Store the arrays of ``h`` that these messages have rounded, for :meth:`exact`."""
+        copies = []
+        for id, message, *_ in publications if self.is_initial else ():
+            arrays = {name: h[name] for name in sorted(rounded_names(message))}
+            if id.kind == Kind.PART:
+                arrays = self._sliced(arrays, id.round, id.slot)
+            if arrays:
+                copies.append(Publication(replace(id, kind=Kind.BASE), arrays, ()))
+        if copies:
+            self.peer_client.publish_all(copies, keep=True)
+
+    def exact(self, id: ModelId, message: Model) -> Model:
+        """Return a message of the model ``id``, unrounded if the run has stopped after its round.
+
+        The rounded message serves if the sender does not deliver the exact arrays.
+        """
+        match = _INITIAL_NAME.fullmatch(base_name(message) or "")
+        if not match or id.round != self.plan.num_rounds or not rounded_names(message):
+            return message
+        copy = self._fetch(replace(id, slot=int(match[1] or id.slot), kind=Kind.BASE), waits=False)
+        return {**message, **copy.arrays} if copy else message
+
     def named(self, name: str, round: int) -> Base:
         """Return the base that an update of ``round`` names; raises ``NoBase`` if it is missing."""
         active = self.plan.active(round)
+        if match := _INITIAL_NAME.fullmatch(name):
+            if not match[1]:
+                return self._initial(round, None)
+            slot = int(match[1])
+            if slot < len(active) and slot in self.parts.part_slots(slot, round):
+                return self._initial(round, slot)
         if match := _NAME.fullmatch(name):
             slot, node = int(match[1]), int(match[2])
             if slot < len(active) and active[slot] != VACANT and node in active:
@@ -121,6 +166,18 @@ class Bases:
     def logical_traffic(self, traffic: Traffic) -> Traffic:
         """Return ``traffic`` without counting the bases as further models."""
         return count_as_models(traffic, self._transfers)
+
+    def _initial(self, round: int, part_slot: int | None) -> Base:
+        """Return the initial model as a base, or the part of it that ``part_slot`` names."""
+        self._initial_arrays = self._initial_arrays or self.initial()
+        if part_slot is None:
+            return Base(INITIAL_BASE, self._initial_arrays)
+        arrays = self._sliced(self._initial_arrays, round, part_slot)
+        return Base(f"{INITIAL_BASE},{part_slot}", arrays)
+
+    def _sliced(self, arrays: Model, round: int, part_slot: int) -> dict[str, Array]:
+        slices = self.parts.part(round, part_slot).slices()
+        return {name: arrays[name].reshape(-1)[cut] for name, cut in slices if name in arrays}
 
     def _find(self, id: ModelId, digest: str) -> _Stored:
         """Return the base with this digest, and fetch it only if this node does not have it."""

@@ -93,6 +93,8 @@ class Publisher(Struct, frozen=True):
             private = self._after_rounding(private, h, outgoing.decoded)
         self._publish_private(slot, round, private, is_last)
         private_bytes = peer_client.traffic.bytes_published - after_model
+        if is_last:
+            self.bases.keep_exact(h, publications)
 
         sizes = self._sizes(
             slot, round, after_base - before_base, after_model - after_base, private_bytes

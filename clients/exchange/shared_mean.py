@@ -104,7 +104,7 @@ class SharedMean:
         context, active = self.peer_client.context, self.plan.active(round)
         arrived = self.arrived
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
-        key = (context.key, context.training, round, active, withheld)
+        key = (context.key, context.training, round, active, withheld, self.options.mixes_anew)
         mean = _latest.get(key)
         is_weighted = bool(self.options.weighted_by)
         as_deployed = size <= MOST_READERS and not is_weighted

@@ -83,6 +83,8 @@ class ModelValidator(Struct, frozen=True):
         :meth:`.Bases.named`. Without it, deltas cannot be decoded.
     mean : ModelAtNodes, optional
         The server-directed mean. Its weights replace the examples that nodes claim.
+    find_exact : callable, optional
+        :meth:`.Bases.exact`.
     """
 
     signature: Signature
@@ -91,6 +93,7 @@ class ModelValidator(Struct, frozen=True):
     is_weighted: bool = False
     find_base: Callable[[str, int], Base] | None = None
     mean: ModelAtNodes | None = None
+    find_exact: Callable[[ModelId, Model], Model] | None = None
 
     def accept(
         self, id: ModelId, answer: Model | Missing, part: Signature | None = None
@@ -118,6 +121,8 @@ class ModelValidator(Struct, frozen=True):
         if meta.failure is not None:
             return _unusable(id, FAILED, not_trained(id.node, meta.failure), meta)
         try:
+            if self.find_exact and id.kind == Kind.HALF_STEP:
+                answer = self.find_exact(id, answer)
             if part is None:
                 model, _ = self._decode(id, answer, self.signature, label)
                 return ValidModel(id, model, meta)

@@ -1,14 +1,14 @@
 """Lossy compression (quantization) of the models that nodes exchange, set by the option ``codec``.
 
 A codec (:mod:`.codec`) combines a number format, the :class:`Quantizer`, with a :class:`Compressor`
-that decides what is rounded: the model itself (:mod:`.direct`), the change made by the local update
-(:mod:`.updates`), or a difference with error feedback (:mod:`.choco`). Clients encode a model
-before they publish it, and decode the models that they fetch.
+that decides what is rounded: the change since the initial model (:mod:`.direct`), the change made
+by the local update (:mod:`.updates`), or a difference with error feedback (:mod:`.choco`). Clients
+encode a model before they publish it, and decode the models that they fetch.
 
-The rounding error of a number is less than 0.1 % with "fp16", and less than 0.8 % with "bf16". With
-"block-int8:lossy" it is less than 6.3 %, and than 0.8 % of the largest of the 256 numbers in its
-block. "update:int8" has these bounds for the number's change. With "update:int4" the error is less
-than the change, and than 15 % of the largest change in the block.
+The rounding error of a number is less than 0.1 % of its change with "fp16", and less than 0.8 %
+with "bf16". With "block-int8:lossy" and "update:int8" it is less than 6.3 %, and than 0.8 % of the
+largest of the 256 changes in its block. With "update:int4" the error is less than the change, and
+than 15 % of the largest change in the block.
 
 A small weight may multiply a large feature, so these bounds hold whatever the shape of the array.
 The sender switches to another format if the default is too coarse or lacks the range:
@@ -19,9 +19,9 @@ The sender switches to another format if the default is too coarse or lacks the 
 - They use 12 bits or more for an array of fewer than 1,024 numbers. Fewer than 256 numbers are sent
   exactly, except that int8 rounds them if they are of similar size.
 - "bf16" and "fp16" send an array of at most 64 numbers exactly, and likewise such a slice in an
-  all-reduce. A regression with more coefficients can still be ruined by a column that is far from
-  zero, since the coefficient's error is multiplied by the column's values.
-- fp16 sends an array as bf16 if it has a number above 65504, or more than one in 1,000 below 1e-6.
+  all-reduce. A regression with more coefficients is disturbed by a column that is far from zero,
+  since the coefficient's error is multiplied by the column's values.
+- fp16 sends an array as bf16 if it has a change above 65504, or more than one in 1,000 below 1e-6.
 
 The size of an int4 or int8 message therefore varies, also because it is Huffman-coded. Zeros make
 it smaller. Weight decay makes it larger, since weights without a gradient then get tiny changes.
@@ -39,6 +39,8 @@ Scope and limits:
   processors.
 - The momentum that a slot of Teleportation takes to its next node is not compressed.
 - The models that the server receives are not compressed.
+- A run that goes on after its planned end starts from the exact models of that round, so it differs
+  by rounding from a run that was planned to be as long.
 - An all-reduce also compresses the averages, so its numbers are rounded twice. With momentum or
   exact diffusion, and after the last round of a plan, the averages are sent exactly.
 - A run warns once if its codec saves less than a tenth of the arrays that travel.

@@ -1,7 +1,7 @@
 """:class:`Compressor`, the interface through which a client compresses and decompresses models.
 
-A subclass decides what is quantized: the model itself (:mod:`.direct`), its difference to the
-readers' copy, with error feedback (:mod:`.choco`), or its difference to the *base*, the model from
+A subclass decides which difference is quantized. It is that to the readers' copy, with error
+feedback (:mod:`.choco`), or that to a *base*: the initial model (:mod:`.direct`), or the model from
 which the local update began (:mod:`.updates`). A ``Handling`` names the arrays that must not be
 rounded like ordinary weights.
 """
@@ -23,9 +23,12 @@ from .quantizers import Quantizer
 BASE = "base"
 """The metadata key for ``Base.name``, in a message that is a difference to that base."""
 
+INITIAL_BASE = "initial"
+"""The name of the initial model as a base, and the beginning of the names of its parts."""
+
 
 class Base(NamedTuple):
-    """The weights from which a local update began, and the name by which readers find them."""
+    """The weights to which a difference is added, and the name by which readers find them."""
 
     name: str
     arrays: Model
@@ -61,7 +64,7 @@ class Compressor(ABC):
     feeds_back : bool
         Whether :meth:`encode` returns a residual. A reader must then decode each message of a slot.
     needs_base : bool
-        Whether :meth:`encode` gets a base, which the node's peer then keeps for the readers.
+        Whether the base is the model before training, which the node's peer keeps for the readers.
     needs_same_sums : bool
         Whether the nodes of an exact average must get the same bits, and so add in the same order.
     """
@@ -78,6 +81,11 @@ class Compressor(ABC):
     def is_exact(self) -> bool:
         """True if the compressor is lossless."""
         return self.quantizer is None
+
+    @property
+    def needs_initial(self) -> bool:
+        """True if the base is the initial model."""
+        return False
 
     @abstractmethod
     def encode(

@@ -1,24 +1,34 @@
-"""The stateless compressor, which quantizes each published model independently.
+"""The stateless compressor, which rounds each model's difference from the initial model.
 
 It implements the codecs "fp16", "bf16" and "block-int8:lossy" and, without a quantizer, "none".
 
+Rounding the weights themselves would drown what fine-tuning learns. The errors of the difference
+are relative to what has been learned, and every node has the initial model. An array that is
+smaller than its difference, such as a gradient, is rounded itself.
+
 The rounding is stochastic, so that its errors average out. The random bits are a function of
-(seed, round, slot), so that a run is reproducible.
+(seed, round, slot), so that a run is reproducible. No later training would repair the errors of the
+last round, so its models are sent exactly; see ``clients/exchange/bases.py``.
 """
 
 from __future__ import annotations
 
 from functools import partial
 
-from flwr_gossip.server_free.arrays.models import LazyModel, Model
+from flwr_gossip.server_free.arrays.models import LazyModel, Model, with_metadata
 from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Handling
 
-from .compressor import Base, Compressor, Encoded
-from .encoding import coding_words, compress, decompress
+from .compressor import BASE, Base, Compressor, Encoded
+from .encoding import coding_words, compress, decompress, is_near
 
 
 class Direct(Compressor):
     """Sends each model independently of earlier ones."""
+
+    @property
+    def needs_initial(self) -> bool:
+        """True if there is a quantizer."""
+        return self.quantizer is not None
 
     def encode(
         self,
@@ -30,9 +40,14 @@ class Direct(Compressor):
         handling: Handling = ALL_WEIGHTS,
         base: Base | None = None,
     ) -> Encoded:
-        """Return the rounded model."""
-        if self.quantizer is None:
+        """Return the rounded model; without a base, the model itself."""
+        if base is None or self.quantizer is None:
             return Encoded(h, h)
-        bits = coding_words(self.seed, round, slot)
-        message = compress(h, self.quantizer, bits, handling=handling)
-        return Encoded(message, LazyModel(partial(decompress, message)))
+        old = {
+            name: array
+            for name, array in base.arrays.items()
+            if name in h and name not in handling.exact and is_near(h[name], array)
+        }
+        message = compress(h, self.quantizer, coding_words(self.seed, round, slot), old, handling)
+        decoded = LazyModel(partial(decompress, message, old))
+        return Encoded(with_metadata(message, **{BASE: base.name}), decoded)

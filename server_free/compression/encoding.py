@@ -42,7 +42,7 @@ from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.support.rng import Words, random_words
 
 from .deflate import deflate, inflate
-from .half import WORD
+from .half import WORD, pieces
 from .quantizers import Quantizer, get_quantizer
 
 Array = NDArray[Any]
@@ -185,6 +185,25 @@ def _compress_tensor(
     return np.concatenate([coded.view(np.uint8), mask]), replace(entry, mask_bytes=len(mask))
 
 
+def is_near(array: Array, old: Array) -> bool:
+    """Return whether an array's difference to ``old`` is smaller than the array, and finite."""
+    if (array.shape, array.dtype) != (old.shape, old.dtype) or not _is_supported(array):
+        return False
+    return bool(_are_near(array.reshape(1, -1), old.reshape(-1))[0])
+
+
+def _are_near(rows: Array, old: Array) -> NDArray[np.bool_]:
+    """Return :func:`is_near` for each of the rows, (m, count)."""
+    gain = np.zeros(len(rows))
+    with np.errstate(all="ignore"):
+        for piece in pieces(len(old)):
+            new = rows[:, piece]
+            # Zeros travel exactly, as a mask. NaN times False stays NaN, which is not near.
+            difference = np.abs(new - _widen(old[piece])) * (new != 0)
+            gain += (np.abs(new) - difference).sum(axis=1)
+    return gain > 0
+
+
 def _pruned(weights: Array, changes: Array) -> NDArray[np.bool_] | None:
     """Return which of the weights have changed to zero, or None if none has."""
     pruned: NDArray[np.bool_] = weights == 0
@@ -225,17 +244,21 @@ def claimed_signature(model: Model) -> tuple[TensorSpec, ...]:
     )
 
 
-def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[Words]) -> Array:
+def as_decoded(
+    name: str, rows: Array, initial: Array, quantizer: Quantizer, streams: Sequence[Words]
+) -> Array:
     """Quantize and decode one tensor of m models, (m, count), for the vectorized simulation.
 
-    Each row has its own stream of random words. The result equals :func:`compress` followed by
-    :func:`decompress` for each row, but is much faster for many small tensors. The quantizer must
-    be meant for whole models.
+    ``initial`` is the (count,) initial tensor, and each row has its own stream of random words. The
+    result is what readers decode from :class:`.Direct`, but much faster for many small tensors.
     """
+    # A zero is exact, since it is its own base.
+    old = np.where(_are_near(rows, initial)[:, None] & (rows != 0), initial, 0)
+    changes = rows - old
     by_format = defaultdict[str, list[int]](list)
     formats: dict[str, Quantizer] = {}
-    for index, row in enumerate(rows):
-        if (fmt := quantizer.for_values(row)) is not None:
+    for index, change in enumerate(changes):
+        if (fmt := quantizer.for_values(change)) is not None:
             formats[fmt.name] = fmt
             by_format[fmt.name].append(index)
     decoded, count = rows.copy(), rows.shape[1]
@@ -243,16 +266,16 @@ def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[W
         fmt = formats[label]
         if not _would_shrink(rows[0], fmt):
             continue
-        padded = np.zeros((len(indices), -(-count // fmt.unit) * fmt.unit), rows.dtype)
-        padded[:, :count] = rows[indices]
-        words = [streams[index](padded.shape[1] // WORD) for index in indices]
+        padded = np.zeros((2, len(indices), -(-count // fmt.unit) * fmt.unit), rows.dtype)
+        values, weights = padded
+        values[:, :count], weights[:, :count] = changes[indices], rows[indices]
+        words = [streams[index](values.shape[1] // WORD) for index in indices]
         try:
-            coded = fmt.encode(padded.reshape(-1), _join_words(words))
+            coded = fmt.encode(values.reshape(-1), _join_words(words), weights.reshape(-1))
         except OverflowError as error:
             raise _too_large(name, error) from None
-        decoded[indices] = fmt.decode(coded, padded.size, rows.dtype).reshape(padded.shape)[
-            :, :count
-        ]
+        rounded = fmt.decode(coded, values.size, rows.dtype).reshape(values.shape)
+        decoded[indices] = old[indices] + rounded[:, :count]
     return decoded
 
 

@@ -88,8 +88,8 @@ class ModelFormat(NamedTuple):
 _MAX_EXACT = 64
 """Arrays of up to this many numbers are not rounded to 16 bits, unless errors are fed back.
 
-Rounding them would save at most 128 bytes of float32, and ruin a regression on a column such as the
-year.
+Rounding them would save at most 128 bytes of float32, and disturb the training and the evaluations
+of a regression on a column such as the year.
 """
 
 TAPERED_INT8 = Tapered("tapered-int8", refinements=1)

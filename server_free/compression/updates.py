@@ -37,7 +37,7 @@ from typing import ClassVar
 from flwr_gossip.server_free.arrays.models import LazyModel, Model, same_bits, with_metadata
 from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Handling
 
-from .compressor import BASE, Base, Compressor, Encoded
+from .compressor import BASE, INITIAL_BASE, Base, Compressor, Encoded
 from .encoding import coding_words, compress, decompress
 from .small_replies import rounded_directly
 
@@ -59,8 +59,8 @@ class Updates(Compressor):
         base: Base | None = None,
     ) -> Encoded:
         """Return the update. Arrays without a base are exact."""
-        # The average of parts that were published with another codec has no base.
-        if base is None or self.quantizer is None:
+        # The average of parts that were published with another codec is no update.
+        if base is None or base.name.startswith(INITIAL_BASE) or self.quantizer is None:
             return Encoded(h, h)
         old = base.arrays
         exact = (h.keys() - old.keys()) | handling.exact

@@ -108,13 +108,14 @@ SAVED_MODEL = Format(
 )
 MODEL_FILE = Format(
     "model file",
-    6,
+    7,
     PeerError,
     {
         1: stores.model_1_to_3,
         3: stores.model_3_to_4,
         4: stores.model_4_to_5,
         5: stores.model_5_to_6,
+        6: stores.model_6_to_7,
     },
 )
 STORE = Format(

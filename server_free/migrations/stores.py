@@ -74,6 +74,11 @@ def model_5_to_6(file: ModelFile) -> ModelFile:
     return file
 
 
+def model_6_to_7(file: ModelFile) -> ModelFile:
+    """Change nothing: format 7 adds the initial model as a base, which a message has to name."""
+    return file
+
+
 def with_kind(round: int, slot: int, node: int, num_slots: int) -> tuple[int, str] | None:
     """Decode the slot number in a model file of format 3 into the real slot and the model's kind.
 

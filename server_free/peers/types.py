@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.reachability import RelayAccess, Relayed
 from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 
-WIRE_VERSION = 18
+WIRE_VERSION = 19
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
@@ -48,7 +48,10 @@ class Kind(StrEnum):
     These are the algorithm's unmixed state and, with error feedback, the model before compression.
     """
     BASE = "base"
-    """The weights from which a local update began, or a part of them, for decoding deltas."""
+    """The weights from which a local update began, or a part of them, for decoding deltas.
+
+    If the deltas refer to the initial model instead, these are the exact weights after the update.
+    """
     PART = "part"
     """A part of the node's half-step model in an all-reduce; the slot identifies the part."""
     INITIAL_PART = "initial-part"
@@ -154,6 +157,9 @@ class ModelId:
 
 INITIAL = ModelId(round=0, slot=0, node=-1)
 """The initial arrays. Every peer holds a copy, so each client reads them from its own peer."""
+
+SECOND_MIXING = 1 << 60
+"""Added to the slot in the id of an average or a mean if its round is mixed a second time."""
 
 
 def final_id(node: int) -> ModelId:

@@ -457,11 +457,12 @@ class SegmentLoop:
         is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle
         if not run.spec.settings.rehearsal:
             log(INFO, "Stopping early after round %d", state.last)
+            run.discard_rounded()
         run.apply(ProgressChange(plan=replace(state.plan, num_rounds=state.last)))
         if run.spec.orders_models:  # the strategy has evaluated, and decides on the final model
             self.evaluate(self.policy)
             return
-        if state.result.served_round < state.last or holder_leaves(run):
+        if state.result.served_round < state.last or holder_leaves(run) or run.mixes_anew:
             mix_again(run, with_mean=True)
         self.check_exchange()
         if is_shared(run.spec, state.plan) or run.planner.saving(run.spec) or not is_evaluated:

@@ -20,11 +20,11 @@ from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.serialization import Decoder
-from flwr_gossip.server_free.compression import Codec, Direct
+from flwr_gossip.server_free.compression import Base, Codec, Direct
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId, RunContext
+from flwr_gossip.server_free.peers.types import INITIAL, Kind, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 from flwr_gossip.server_free.topologies import from_spec
@@ -96,6 +96,10 @@ def one_round(
             link = stack.enter_context(connect(hosts[node].local_address, context, timeout_s=120))
             signature = models.signature(model_of(0) if node != foreign else FOREIGN)
             options = ExchangeOptions(codec=codec, in_parts=True, **TIMEOUTS)
+            if codec != "none":
+                link.publish(
+                    INITIAL, {name: np.zeros_like(a) for name, a in model_of(0).items()}, ()
+                )
             exchanges[node] = open_exchange(plan, link, signature, options)
         for node in live:
             if (slot := plan.slot(node, 1)) is None:
@@ -294,7 +298,9 @@ def test_a_part_without_floats_must_be_empty(codec: str) -> None:
     """Of a model with integers only, each part is empty, and so is its signature."""
     whole = models.signature({"n": np.zeros(9, np.int8)})
     coder = Direct(Codec(codec).quantizer)
-    message = coder.encode(1, 1, {"w": np.ones(9, np.float32)}, whole=True).message
+    message = coder.encode(
+        1, 1, {"w": np.ones(9, np.float32)}, whole=True, base=Base("initial", {})
+    ).message
     part = parts.Part(whole, count=3, index=1).signature()
     answer = ModelValidator(whole, coder).accept(ModelId(1, 1, 1), message, part)
     assert isinstance(answer, Missing)

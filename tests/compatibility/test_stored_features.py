@@ -24,7 +24,10 @@ def test_an_interrupted_run_keeps_its_weights_graph_and_averages(name, tmp_path)
     right = unpack(ARCHIVE, tmp_path, f"{name}/")["results"][name]
     result = train(name, tmp_path / name / "peers", resume=tmp_path / name / "checkpoint")
     found = about_result(result)
-    np.testing.assert_allclose(found.pop("model"), right.pop("model"), rtol=1e-12)
+    # The rounds after the checkpoint are now rounded otherwise. Each run is within a step of bf16
+    # of the exact one, whereas a stored model that was read as a difference would be 1 too large.
+    rtol = 2 * 2**-7 if "bf16" in name else 1e-12
+    np.testing.assert_allclose(found.pop("model"), right.pop("model"), rtol=rtol)
     assert found == right
 
 

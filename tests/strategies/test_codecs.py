@@ -160,6 +160,7 @@ def test_the_codec_follows_the_speed_of_the_network(
         result, calls = run(resumed, 4, rounds=12, **deployed)
     assert not (result.missing_models or result.failures)
     assert result.codecs == {4: "bf16", 10: "none"}
+    result.codecs |= {6: "none", 7: "bf16"}  # the first run has sent its last round exactly
     check(resumed, result, calls, 12)
     says = (
         "The slowest node trains for 1 s, and a transfer takes 2 s: from round 4 on, the codec is"
@@ -249,9 +250,9 @@ def test_fewer_bytes_travel() -> None:
         return bytes_between(strategy, big)
 
     exact = fetched("none")
-    assert fetched("bf16") == pytest.approx(exact / 2, rel=0.02)
-    assert fetched("block-int8:lossy") == pytest.approx(exact / 3.94, rel=0.02)
     # 19 differences and one whole copy
+    assert fetched("bf16") == pytest.approx(exact * (19 / 2 + 1) / 20, rel=0.02)
+    assert fetched("block-int8:lossy") == pytest.approx(exact * (19 / 3.94 + 1) / 20, rel=0.02)
     assert fetched("choco:block-int8") == pytest.approx(exact * (19 / 3.94 + 1) / 20, rel=0.02)
 
 
@@ -344,9 +345,9 @@ def test_small_arrays_are_exact_in_parts_and_on_the_clock(codec: str) -> None:
     for result in results:
         found = zip(result.arrays.to_numpy_ndarrays(), exact, strict=True)
         assert [np.allclose(*pair, **CLOSE) for pair in found] == [True, False, True]
-    # Only the averages of the last round are not compressed.
+    # The models and the averages of the last round are not compressed.
     between = results[1].traffic.bytes_between_clients
-    assert between == pytest.approx(2 * (3 * coded_bytes + exact_bytes), rel=0.02)
+    assert between == pytest.approx(2 * (2 * coded_bytes + 2 * exact_bytes), rel=0.02)
 
 
 @pytest.mark.parametrize(

@@ -34,19 +34,28 @@ def reference(
     """
     if codec == "none" and not changes:
         return with_algorithm(plan, x0, train, num_rounds, missing)
-    code = _code({0: codec, **(changes or {})}, seed, tensors)
+    code = _code({0: codec, **(changes or {})}, seed, tensors, np.asarray(x0), plan.num_rounds)
     if Codec(codec).feeds_back:
         return choco(plan, x0, train, num_rounds, code, missing)
     return dense(plan, x0, train, num_rounds, missing, code)
 
 
-def _code(codecs: Mapping[int, str], seed: int, tensors: Callable[[Vector], Model]) -> Code:
+def _code(
+    codecs: Mapping[int, str], seed: int, tensors: Callable[[Vector], Model], x0: Vector, last: int
+) -> Code:
     def code(vector: Vector, slot: int, round: int) -> Vector:
         codec = Codec(codecs[max(first for first in codecs if first <= round)])
-        if codec.quantizer is None:
+        if codec.quantizer is None or (round == last and not codec.feeds_back):
             return vector
-        bits = None if codec.feeds_back else random_words(seed, round, f"coding {slot}")
-        seen = decompress(compress(tensors(vector), codec.quantizer, bits))
+        model, bits, base = tensors(vector), None, None
+        if not codec.feeds_back:  # the difference from x0 is rounded, if it is the smaller one
+            bits = random_words(seed, round, f"coding {slot}")
+            base = {
+                name: start
+                for name, start in tensors(x0).items()
+                if np.abs(model[name] - start).sum() < np.abs(model[name]).sum()
+            }
+        seen = decompress(compress(model, codec.quantizer, bits, base), base)
         return np.concatenate([array.astype(np.float64).ravel() for array in seen.values()])
 
     return code

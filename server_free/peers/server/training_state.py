@@ -27,6 +27,7 @@ from flwr_gossip.server_free.arrays.serialization import EncodedModel, ModelBuff
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers.inventory import to_inventory
 from flwr_gossip.server_free.peers.types import (
+    SECOND_MIXING,
     SUM_KINDS,
     Answer,
     Kind,
@@ -576,7 +577,8 @@ class TrainingState:
 
     def _is_read_sum(self, id: ModelId) -> bool:
         """Return whether this is a delivered partial sum of a mean. The mean itself has slot 0."""
-        return id.kind == Kind.MEAN and id.slot > 0 and self._rounds[id.round][id].was_read
+        is_partial = id.slot not in (0, SECOND_MIXING)
+        return id.kind == Kind.MEAN and is_partial and self._rounds[id.round][id].was_read
 
     def drop(self, should_drop: Callable[[ModelId], bool]) -> list[ModelId]:
         """Drop the selected models, and return their ids."""

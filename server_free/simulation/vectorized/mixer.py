@@ -147,6 +147,8 @@ class Compression:
         Seed of the stochastic rounding.
     layout : Layout
         Of a model, and of each further array that is mixed beside it.
+    initial : Tensor
+        The initial model, (layout.width,), from which the differences are rounded.
     whole_bytes : int
         Size of a model without compression, if nodes average in parts where they can; otherwise 0.
     network : Network, optional
@@ -158,9 +160,11 @@ class Compression:
         quantizer: Quantizer,
         seed: int,
         layout: Layout,
+        initial: Tensor,
         whole_bytes: int,
         network: Network | None,
     ) -> None:
+        self._initial = initial.detach().cpu().numpy()
         self._network = network
         self._quantizer, self._seed, self._layout = quantizer, seed, layout
         self._whole_bytes, self._whole = whole_bytes, layout.signature
@@ -230,14 +234,17 @@ class Compression:
         finite = [i for i, row in enumerate(row_indices) if is_finite[row]]
         # A few rows at a time, so that the temporary arrays are small.
         step = max(1, _CACHE_NUMBERS // matrix.shape[1])
+        # As at a client, the arrays beside the model have no initial values to subtract.
+        initial = np.pad(self._initial, (0, matrix.shape[1] - len(self._initial)))
         for chunk in (finite[start : start + step] for start in range(0, len(finite), step)):
             rows = [row_indices[i] for i in chunk]
             values = matrix[rows].cpu().numpy()
             for part, stream_ids in zip(messages, numbers, strict=True):
                 streams = [coding_words(self._seed, round, stream_ids[i]) for i in chunk]
                 for name, columns in self._columns(matrix.shape[1], part):
-                    decoded = as_decoded(name, values[:, columns], self._quantizer, streams)
-                    values[:, columns] = decoded
+                    values[:, columns] = as_decoded(
+                        name, values[:, columns], initial[columns], self._quantizer, streams
+                    )
             matrix[rows] = torch.from_numpy(values).to(matrix.device)
 
     def _columns(self, width: int, part: Part | None) -> Iterator[tuple[str, slice]]:

@@ -28,7 +28,7 @@ from flwr_gossip.server_free.algorithms.registry import warn_of_bias
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import coded_bytes
-from flwr_gossip.server_free.compression.codec import NONE, Codec
+from flwr_gossip.server_free.compression.codec import Codec
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import OptionScope, overlap_advice, refuse
 from flwr_gossip.server_free.plans import Plan, auto_period
@@ -224,7 +224,7 @@ def simulate(
         raise PlanError("evaluate_nodes is True, but there are no test_data; give both.")
     batched.check(node_data.inputs[:2], node_data.targets[:2])
     batched.check_batches(*node_data.extremes())
-    if weight_decay or options.codec != NONE:
+    if weight_decay:
         batched.warn_of_unused(node_data.inputs[:2], node_data.targets[:2])
     evaluator = None
     if test_data is not None:
@@ -240,9 +240,12 @@ def simulate(
     quantizer = Codec(options.codec).quantizer
     compression = None
     if quantizer is not None:
-        compression = Compression(quantizer, options.seed, batched.layout, whole_bytes, network)
+        compression = Compression(
+            quantizer, options.seed, batched.layout, batched.start, whole_bytes, network
+        )
     array_bytes = coded_bytes(parts.empty(batched.layout.signature), quantizer)
     model_bytes = (1 + len(plan.algorithm.mixed)) * array_bytes
+    last_bytes = (1 + len(plan.algorithm.mixed)) * batched.layout.num_bytes
     slot_bytes = len(plan.algorithm.own) * batched.layout.num_bytes
     if optimizer.momentum and momentum_travels:
         slot_bytes += batched.layout.num_bytes
@@ -254,6 +257,8 @@ def simulate(
         new_timeline = partial(
             Timeline,
             model_bytes=model_bytes,
+            last_bytes=last_bytes,
+            has_codec=quantizer is not None,
             slot_bytes=slot_bytes,
             whole_bytes=whole_bytes,
             local_steps=local_steps,
@@ -296,6 +301,7 @@ def simulate(
         seed=seed,
         chunk_nodes=chunk_nodes,
         model_bytes=model_bytes,
+        last_bytes=last_bytes,
         slot_bytes=slot_bytes,
         keeps_all=evaluate_nodes,
         is_weighted=options.weighting == EXAMPLES,
@@ -392,6 +398,12 @@ def _rounds_within(max_seconds: float, plan: Plan, new_timeline: Callable[[Plan]
             True,
             key=lambda n: new_timeline(replace(plan, num_rounds=n)).rounds_within(max_seconds) < n,
         )
+    elif timeline.last_bytes > timeline.model_bytes:  # the last exchange takes longer than others
+        while num_rounds:
+            shorter = new_timeline(replace(plan, num_rounds=num_rounds))
+            if shorter.rounds_within(max_seconds) == num_rounds:
+                break
+            num_rounds -= 1
     if num_rounds:
         return num_rounds
     raise PlanError(

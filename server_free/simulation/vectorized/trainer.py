@@ -134,6 +134,7 @@ class Trainer:
     seed: int
     chunk_nodes: int | None
     model_bytes: int
+    last_bytes: int
     slot_bytes: int
     keeps_all: bool
     is_weighted: bool = False
@@ -204,7 +205,7 @@ class Trainer:
             losses.append(self._train(start, slots, nodes[slots], drawn, counts, rate))
             self._samples += self.local_steps * int(counts.sum())
         self._keep(self.plan.algorithm.after_training(start, saved_state), vacant)
-        if self.compression:
+        if self.compression and round < self.plan.num_rounds:  # the final models are exact
             exact = self._h.clone() if self._own else None
             self.compression.apply(self._h, occupied, round, self.mixer.plan)
             if exact is not None:
@@ -225,7 +226,8 @@ class Trainer:
         if self.timeline is None or self._step is None:
             self._mix(round)
             transfers, handovers = self.mixer.transfers(round)
-            size = transfers * self.model_bytes + handovers * self.slot_bytes
+            model_bytes = self.model_bytes if round < self.plan.num_rounds else self.last_bytes
+            size = transfers * model_bytes + handovers * self.slot_bytes
             return {"transfers": transfers, "bytes": size}
         is_last = round == self.plan.num_rounds
         previous = self._step

@@ -7,7 +7,7 @@ import pytest
 
 from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.arrays.roles import BY_NAME
-from flwr_gossip.server_free.compression import Compressor, Direct, NoBase, get_quantizer
+from flwr_gossip.server_free.compression import Base, Compressor, Direct, NoBase, get_quantizer
 from flwr_gossip.server_free.compression.choco import Choco, with_residual
 from flwr_gossip.server_free.topologies import Topology, from_spec
 
@@ -18,9 +18,11 @@ def gossip(
     topology: Topology, coders: list[Compressor], start: np.ndarray, rounds: int
 ) -> np.ndarray:
     """Return the nodes' models after rounds of mixing alone, each node with its own coder."""
-    h = start.copy()
+    h, zeros = start.copy(), Base("initial", {})
     for t in range(1, rounds + 1):
-        written = [c.encode(s, t, {"w": h[s]}, whole=False) for s, c in enumerate(coders)]
+        written = [
+            c.encode(s, t, {"w": h[s]}, whole=False, base=zeros) for s, c in enumerate(coders)
+        ]
         mixed = []
         for s, coder in enumerate(coders):
             row = {s: 0.0} | topology.weights(s, t)

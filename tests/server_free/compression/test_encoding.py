@@ -13,7 +13,14 @@ from hypothesis.extra import numpy as hnp
 
 from flwr_gossip.server_free.arrays import serialization as codecs
 from flwr_gossip.server_free.arrays.models import Model, num_bytes, signature, with_metadata
-from flwr_gossip.server_free.compression import Direct, NoBase, compress, decompress, get_quantizer
+from flwr_gossip.server_free.compression import (
+    Base,
+    Direct,
+    NoBase,
+    compress,
+    decompress,
+    get_quantizer,
+)
 from flwr_gossip.server_free.compression.encoding import COMPRESSION, as_decoded, coding_words
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.support.rng import random_words
@@ -110,7 +117,9 @@ def test_rounding_depends_on_seed_round_and_slot_only() -> None:
 
     def message(seed: int, slot: int, round: int) -> bytes:
         coder = Direct(get_quantizer("bf16"), seed)
-        return coder.encode(slot, round, model, whole=True)[0]["w"].tobytes()
+        return coder.encode(slot, round, model, whole=True, base=Base("initial", {}))[0][
+            "w"
+        ].tobytes()
 
     assert message(1, 2, 3) == message(1, 2, 3)
     assert len({message(1, 2, 3), message(0, 2, 3), message(1, 0, 3), message(1, 2, 0)}) == 4
@@ -199,10 +208,23 @@ def test_many_models_at_once_are_rounded_like_single_ones(name: str, dtype: str)
     for rows in tensors.values():  # so that the rows need different formats
         rows[1] *= np.logspace(-9, 0, rows.shape[1])
         rows[2] = np.sign(rows[2]) + rows[2] / 8
+        rows[0, ::5] = 0  # pruned
+    # Only the first row is near the initial model.
+    initial = {
+        key: rows[0] + rng.normal(size=rows.shape[1]).astype(dtype) / 100
+        for key, rows in tensors.items()
+    }
     streams = [coding_words(5, 2, slot) for slot in range(3)]
-    together = {key: as_decoded(key, rows, quantizer, streams) for key, rows in tensors.items()}
+    together = {
+        key: as_decoded(key, rows, initial[key], quantizer, streams)
+        for key, rows in tensors.items()
+    }
     for slot in range(3):
         model = {key: rows[slot] for key, rows in tensors.items()}
-        seen = Direct(quantizer, 5).encode(slot, 2, model, whole=True).decoded
+        seen = (
+            Direct(quantizer, 5)
+            .encode(slot, 2, model, whole=True, base=Base("initial", initial))
+            .decoded
+        )
         for key, rows in together.items():
             np.testing.assert_array_equal(rows[slot], seen[key])

@@ -54,7 +54,7 @@ def test_numbers_beyond_a_format_travel_exactly_or_are_an_error():
     message = compress({"v": huge}, bf16, handling=Handling(fragile=frozenset("v")))
     assert np.array_equal(decompress(message)["v"], huge)
     with pytest.raises(ModelError, match="maximum of the codec"):
-        as_decoded("w", huge[None], bf16, [coding_words(0, 1, 0)])
+        as_decoded("w", huge[None], 0 * huge, bf16, [coding_words(0, 1, 0)])
 
 
 def test_a_residual_that_is_lost_or_unfit_changes_nothing():
@@ -88,8 +88,37 @@ def test_only_choco_rounds_arrays_of_up_to_64_numbers(codec, scale):
     numbers = scale * np.random.default_rng(0).normal(size=65)
     model = {"small": numbers[:64].reshape(8, 8), "large": numbers, "one": np.array(scale / 3)}
     zeros = {name: np.zeros_like(one) for name, one in model.items()}
-    encoded = compressor_for(Codec(codec), 0, lambda: zeros).encode(0, 1, model, whole=False)
+    encoded = compressor_for(Codec(codec), 0, lambda: zeros).encode(
+        0, 1, model, whole=False, base=Base("initial", zeros)
+    )
     exact = {name for name in model if np.array_equal(encoded.decoded[name], model[name])}
     assert exact == (set() if codec.startswith("choco") else {"small", "one"})
     sent = sum(one.nbytes for one in encoded.message.values())
     assert sent == coded_bytes(model, Codec(codec).quantizer)
+
+
+@pytest.mark.parametrize("codec", ["bf16", "fp16"])
+@pytest.mark.parametrize(
+    ("initial", "h"),
+    [
+        (np.full(512, np.nan, np.float32), NEW),
+        (np.full(512, np.inf, np.float32), NEW),
+        (np.full(512, -3e38, np.float32), np.full(512, 3e38, np.float32)),
+        (OLD.astype(np.float64), OLD + 1e-3 * NEW),
+        (OLD[:100], NEW),
+        (OLD, 1e-3 * NEW),
+    ],
+    ids=["NaN", "infinite", "overflow", "other dtype", "other shape", "a gradient"],
+)
+def test_an_array_is_rounded_itself_if_the_initial_one_is_of_no_use(codec, initial, h):
+    compressor, base = compressor_for(Codec(codec), 0, dict), Base("initial", {"w": initial})
+    message = compressor.encode(0, 1, {"w": h}, whole=True, base=base).message
+    assert message["w"].nbytes == h.nbytes / 2
+    np.testing.assert_allclose(compressor.decode(0, 1, message, base)["w"], h, rtol=0.008)
+
+
+def test_a_change_beyond_the_range_of_fp16_arrives():
+    initial, change = 1e7 * OLD, 1e5 * NEW
+    compressor, base = compressor_for(Codec("fp16"), 0, dict), Base("initial", {"w": initial})
+    decoded = compressor.encode(0, 1, {"w": initial + change}, whole=True, base=base).decoded
+    np.testing.assert_allclose(decoded["w"] - initial, change, rtol=0.008, atol=4)

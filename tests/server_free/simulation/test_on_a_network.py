@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from flwr_gossip.server_free.compression import Codec, Direct
+from flwr_gossip.server_free.compression import Base, Codec, Direct
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import (
     LogNormal,
@@ -158,10 +158,15 @@ def test_compressed_models_are_mixed_and_sent(codec: str, count: int, size: int)
     z = np.tile(x0, (N, 1))
     for round in range(1, ROUNDS + 1):
         h = z - RATE * (z - targets)
-        seen = [compressor.encode(i, round, {"x": h[i]}, whole=True)[1]["x"] for i in range(N)]
+        base = Base("initial", {"x": x0}) if round < ROUNDS else None  # the last round is exact
+        seen = [
+            compressor.encode(i, round, {"x": h[i]}, whole=True, base=base)[1]["x"]
+            for i in range(N)
+        ]
         z = weights(plan, round) @ np.array(seen)
     np.testing.assert_allclose(result.models.numpy(), z, rtol=0, atol=1e-12)
-    assert all(record["bytes"] == 2 * N * size for record in result.history)
+    sizes = [size] * (ROUNDS - 1) + [x0.nbytes]
+    assert [record["bytes"] for record in result.history] == [2 * N * one for one in sizes]
 
 
 def test_momentum_that_travels_is_sent_to_the_next_holder() -> None:

@@ -452,9 +452,10 @@ def test_bytes_are_those_that_the_clients_publish() -> None:
     assert result.traffic.bytes_between_clients == in_rounds + 3 * BYTES  # and the final mean
 
 
-@pytest.mark.parametrize(("codec", "share"), [("bf16", 0.25), ("choco:bf16", 0.4)])
+@pytest.mark.parametrize("codec", ["bf16", "choco:bf16"])
 @pytest.mark.slow
-def test_a_codec_saves_bytes(codec: str, share: float) -> None:
+def test_a_codec_saves_bytes(codec: str) -> None:
+    share = (4 / 4 + 1) / 5  # the last round is exact
     strategy = Gossip("ring", codec=codec, rounds_per_message=5)
     result = run(strategy, Network(), 4, 5, shifting_app(), large(1024))
     assert result.traffic.bytes_between_clients == pytest.approx((share * 40 + 3) * 8192, rel=0.02)
@@ -467,7 +468,8 @@ def test_auto_chooses_a_codec_on_slow_links() -> None:
     runs.append((Gossip("ring", codec="auto"), Network.lan()))
     auto, plain, fast = (run(*one, 4, 10, shifting_app(), large(2048)) for one in runs)
     assert (auto.codecs, fast.codecs) == ({3: "bf16"}, {})
-    assert auto.simulated_seconds < 0.6 * plain.simulated_seconds
+    # The last of the ten exchanges is not compressed, which costs it 7.5 % of the plain run.
+    assert auto.simulated_seconds < (0.6 + 0.075) * plain.simulated_seconds
 
 
 @pytest.mark.parametrize("make", [lambda: Gossip("ring"), lambda: serverless(FedAvg())])
