@@ -15,6 +15,7 @@ from flwr.serverapp import Grid
 from flwr_gossip.server_free.arrays.model_files import read_model
 from flwr_gossip.server_free.arrays.models import Model, check_signature, signature
 from flwr_gossip.server_free.arrays.serialization import decode
+from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.decisions import Decision
 from flwr_gossip.server_free.errors import CheckpointError, ModelError, PeerError, WireError
@@ -119,6 +120,9 @@ class SavedRun:
             log(WARNING, text, plan.topology.spec)
         if by_name(plan, sites).topology.payload == self.state.plan.topology.payload:
             del current["rows of the topology"]
+        # A server optimizer needs an update codec, and stored models name their own format.
+        if Codec(settings.codec).sends_updates and Codec(stored["codec"]).rounds_models:
+            del current["codec"]
         for name in [*LATER_SETTINGS, *current]:  # these first, since they change the default plan
             if stored.get(name) != current[name]:
                 raise self._mismatch_error(name, current[name], f"a run with {stored.get(name)!r}")
