@@ -1,4 +1,4 @@
-"""A codec keeps the result of Flower's own strategy, or the run says why it may not.
+"""A codec keeps the result of Flower's own strategy, or the run stops and says why.
 
 The clients return weights, changes or gradients, and the server may have an optimizer.
 """
@@ -119,11 +119,21 @@ class Case:
     sizes: tuple[int, ...] = (10_000, 300, 10)
     start: str = "random"
     make_strategy: Callable | None = None
+    rounds: int = ROUNDS
 
     def pretrained(self):
         rng = np.random.default_rng(0)
         make = {"random": rng.standard_normal, "ones": np.ones, "zeros": np.zeros}[self.start]
         return [make(size).astype(np.float32) for size in self.sizes]
+
+    def shifts(self, node):
+        """Return how far a site's best weights are from the pretrained ones."""
+        shared, local = np.random.default_rng(99), np.random.default_rng(node + 1)
+        return [self.scale * (shared.normal(size=n) + local.normal(size=n)) for n in self.sizes]
+
+    def optimum(self):
+        shifts = [np.concatenate(self.shifts(node)) for node in range(NODES)]
+        return np.average(shifts, axis=0, weights=range(1, NODES + 1))
 
     def app(self):
         app, pretrained = ClientApp(mods=[gossip_mod]), self.pretrained()
@@ -131,12 +141,10 @@ class Case:
         @app.train()
         def train(message, context):
             node = context.node_config["partition-id"]
-            shared, local = np.random.default_rng(99), np.random.default_rng(node + 1)
+            given = message.content["arrays"].to_numpy_ndarrays()
             arrays = []
-            for start, array in zip(pretrained, message.content["arrays"].values(), strict=True):
-                shift = shared.normal(size=start.size) + local.normal(size=start.size)
-                weights = array.numpy()
-                gradient = weights - start - np.float32(self.scale * shift)
+            for start, shift, weights in zip(pretrained, self.shifts(node), given, strict=True):
+                gradient = weights - start - np.float32(shift)
                 step = -0.1 * gradient
                 replies = {
                     "weights": weights + step,
@@ -161,7 +169,9 @@ class Case:
         if options:
             strategy = serverless(strategy, **options)
         pretrained = self.pretrained()
-        self.result = play(strategy, self.app(), NODES, ROUNDS, ArrayRecord(pretrained), grid=grid)
+        self.result = play(
+            strategy, self.app(), NODES, self.rounds, ArrayRecord(pretrained), grid=grid
+        )
         return np.concatenate(self.result.arrays.to_numpy_ndarrays()) - np.concatenate(pretrained)
 
     def error(self, **options):
@@ -172,34 +182,29 @@ class Case:
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 3)) for seed in range(60)]
 )
-def test_a_drawn_run_keeps_its_result_or_warns(seed, caplog):
+def test_a_drawn_run_keeps_its_result_or_stops(seed, caplog):
     draw = random.Random(seed)
     reply = draw.choice(["weights", "changes", "gradients"])
     optimizers = list(OPTIMIZERS) if reply == "weights" else ["by hand"]
     case = Case(reply, 10 ** draw.uniform(-3, 0), draw.choice([None, draw.choice(optimizers)]))
     codec = draw.choice(["update:int8"] * 3 + ["update:int4", *WHOLE_MODEL_CODECS])
     secure = codec.startswith("update") and draw.random() < 0.3
-    is_adaptive_sum = secure and reply == "weights" and case.optimizer != "wrapped momentum"
-    may_harm = case.optimizer and reply == "weights" and codec in WHOLE_MODEL_CODECS
-    if case.optimizer == "at the nodes" and (may_harm or is_adaptive_sum):
+    may_be_adaptive = case.optimizer != "wrapped momentum"
+    may_harm = codec in WHOLE_MODEL_CODECS or (secure and may_be_adaptive)
+    if case.optimizer and reply == "weights" and may_harm:
         with pytest.raises(PlanError, match="codec"):
             case.error(codec=codec, secure=secure)
         return
     error = case.error(codec=codec, secure=secure)
-    warnings = warnings_in(caplog)
-    if may_harm:
-        (warning,) = warnings
-        assert "update:int8" in warning
-    elif not (case.optimizer and is_adaptive_sum):
-        assert not warnings
-    if codec == "update:int8" and not warnings:
+    assert not warnings_in(caplog)
+    if codec != "update:int4":
         assert error < 0.05
 
 
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=[pytest.mark.slow] * (seed > 1)) for seed in range(24)]
 )
-def test_a_drawn_adaptive_optimizer_keeps_its_result_or_warns(seed, caplog):
+def test_a_drawn_adaptive_optimizer_keeps_its_progress(seed, caplog):
     draw = random.Random(seed)
     kind = [FedAdagrad, FedAdam, FedYogi][seed % 3]
     settings = draw.choice([{}, {"eta": 10 ** draw.uniform(-3, 0)}])
@@ -207,18 +212,26 @@ def test_a_drawn_adaptive_optimizer_keeps_its_result_or_warns(seed, caplog):
     case = Case(
         scale=10 ** draw.uniform(-3, -1), make_strategy=lambda: wrap(kind(**settings, **PLAIN))
     )
-    error = case.error(codec="update:int8")
-    warnings = warnings_in(caplog)
-    if not settings:
-        assert len(warnings) == (kind is FedAdagrad)
-    assert error < 0.05 or "multiplies small updates by up to" in warnings[0]
+    exact, rounded = case.learned(), case.learned(codec="update:int8")
+    assert not warnings_in(caplog)
+    # An optimizer that overshoots takes another path, which must not end further from the optimum.
+    best = case.optimum()
+    lost = np.linalg.norm(rounded - best) - np.linalg.norm(exact - best)
+    assert lost < 0.05 * np.linalg.norm(exact)
 
 
-@pytest.mark.parametrize("reply", ["multiple", "fraction", "packed"])
-def test_a_reply_that_hides_its_update_in_the_weights_gets_a_warning(reply, caplog):
-    assert Case(reply).error(codec="update:int8") > 0.05
-    (warning,) = warnings_in(caplog)
-    assert "neither the weights nor only their changes" in warning
+@pytest.mark.parametrize(
+    ("reply", "codec", "rounds"),
+    [
+        ("multiple", "update:int8", 1),
+        ("fraction", "update:int8", ROUNDS),
+        ("packed", "update:int4", ROUNDS),
+        ("fraction", "bf16", ROUNDS),
+    ],
+)
+def test_a_reply_that_hides_its_update_in_the_weights_stops_the_run(reply, codec, rounds):
+    with pytest.raises(PlanError, match=f"neither the weights nor only their changes.*{codec}"):
+        Case(reply, rounds=rounds).learned(codec=codec)
 
 
 @pytest.mark.parametrize(
@@ -245,11 +258,10 @@ def test_real_peers_round_changes_as_a_simulation_does(secure, small_parts, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("optimizer", list(OPTIMIZERS)[1:])
-def test_an_optimizer_in_the_server_app_is_recognized(optimizer, caplog):
+def test_an_optimizer_in_the_server_app_is_recognized(optimizer):
     case = Case(optimizer=optimizer)
-    case.learned(codec="bf16")
-    (warning,) = warnings_in(caplog)
-    assert "as a server optimizer does" in warning and "use codec='update:int8'" in warning
+    with pytest.raises(PlanError, match=r"as a server optimizer does.*Use codec='update:int8'"):
+        case.learned(codec="bf16")
 
     slow_links = {"network": Network(compute_s=0.01, upload_bytes_per_s=1e4)}
     case.learned(grid=slow_links, codec="auto")
@@ -296,6 +308,13 @@ def test_a_resumed_run_keeps_the_update_codec_of_an_observed_optimizer(tmp_path)
         result = start(6, {}, resume=tmp_path)
     assert not result.failures
     assert set(result.codecs.values()) <= {"update:int8", "update:int4"}
+
+
+def test_a_run_with_bf16_resumes_with_an_update_codec(tmp_path):
+    Case(rounds=1).learned(codec="bf16", checkpoint=tmp_path)
+    resumed = Case(rounds=2).learned(codec="update:int8", resume=tmp_path)
+    exact = Case(rounds=2).learned()
+    assert np.linalg.norm(resumed - exact) < 0.02 * np.linalg.norm(exact)
 
 
 @pytest.mark.parametrize("reply", ["weights", "changes"])

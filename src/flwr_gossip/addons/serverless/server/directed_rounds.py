@@ -19,7 +19,7 @@ from flwr.app import ArrayRecord, RecordDict
 
 from flwr_gossip.addons.secure.server.conduct import unequal
 from flwr_gossip.server_free.arrays.layouts import Names
-from flwr_gossip.server_free.compression.codec import NONE
+from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import ModelError, PeerError
 from flwr_gossip.server_free.flower_internals import record_with
 from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
@@ -35,7 +35,7 @@ from .directed_steps import Cohort, DirectedSteps, Silent
 from .known_models import KnownModels
 from .model_store import ModelRef
 from .server_steps import STEPS_AT_NODES, check_stepped
-from .step_watch import comment_on_codec, is_optimizer_step, warn_of_hidden_updates
+from .step_watch import check_optimizer, check_replies, is_optimizer_step
 from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
@@ -225,7 +225,13 @@ class DirectedRounds(Rounds):
         """Fetch the final model, and let the nodes save it."""
         run = self._run
         run.planner.arrivals.wait_for(self._store.absent_holders(), run.spec.settings.join_timeout)
-        self._steps.finish(self._ref_of(self._current, run.state.last))
+        ref = self._ref_of(self._current, run.state.last)
+        # In a run of one round, no further training shows the step. Other codecs send it exactly.
+        if self._watches_steps and run.state.last == 1 and Codec(run.codecs.current).sends_updates:
+            self._watch_step(ref, 1)
+        if "start" not in self._strategy.strategy_info.overridden:  # else it returns its own copy
+            ref = self._store.final(ref)
+        self._steps.finish(ref)
 
     def close(self, final: Any | None) -> None:
         """End the run with this model, or with the current one."""
@@ -314,11 +320,11 @@ class DirectedRounds(Rounds):
         name = self._strategy.strategy_info.name
         if not self._has_judged_replies:
             self._has_judged_replies = True
-            warn_of_hidden_updates(name, run.spec.settings, start, means[0], self._start)
+            check_replies(name, run.spec.settings.codec, start, means[0], self._start)
         if is_optimizer_step(start, means[0], self._start):
             self._watches_steps, self._start = False, None
             run.apply(ModelChange(codecs=run.codecs.suit_optimizer(round)))
-            comment_on_codec(name, run.spec.settings, may_be_adaptive=True, may_move=False)
+            check_optimizer(name, run.spec.settings, may_be_adaptive=True, may_move=False)
 
     def _check_steps(self, sent: set[ModelRef], round: int) -> None:
         """Refuse unless the nodes train the result of one optimizer step, and get its moments."""

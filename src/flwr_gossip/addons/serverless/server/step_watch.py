@@ -1,48 +1,41 @@
-"""Detects a server optimizer that runs in the ServerApp, and warns if the codec would spoil it.
+"""Stops a run whose strategy would amplify the rounding errors of its codec.
 
-An optimizer subtracts the model from the mean of the replies, and scales or accumulates that
-update. If a codec has rounded whole models, the optimizer takes the rounding errors for updates.
+An optimizer in the ServerApp subtracts the model from the mean of the replies, and scales or
+accumulates that update. If a codec has rounded more than the update, the optimizer takes the
+rounding errors for updates. Flower's optimizers are known by their classes before round 1. Any
+other one is recognized by its first step that differs from plain averaging.
 
-Flower's optimizers are known by their classes before round 1. Any other one is recognized by its
-first step that differs from plain averaging. Such runs get a warning instead of an error, since
-earlier releases ran them.
-
-An update codec gets a warning if the optimizer is likely to overshoot, or if the replies are
-neither weights nor changes, so that it cannot isolate the update.
+No codec can isolate the update in replies that are neither weights nor changes, such as a multiple
+of the weights. The strategy's first step shows these too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from logging import INFO, WARNING
+from logging import INFO
 
 import numpy as np
 from flwr.app import ArrayRecord
 
-from flwr_gossip.server_free.algorithms.server_optimizers import FedAdagrad
 from flwr_gossip.server_free.arrays.roles import Array
-from flwr_gossip.server_free.compression.codec import AUTO, Codec
+from flwr_gossip.server_free.compression.codec import NONE, Codec
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.settings import Settings
 
 _ROUNDED_MODELS = (
-    "%s changes the mean as a server optimizer does, which amplifies the errors of the codec %r, "
-    "since that rounds whole models. This can spoil the result: use codec='update:int8'."
+    "%s changes the mean as a server optimizer does, which would amplify the rounding errors of "
+    "the codec %r. Use codec='update:int8'."
 )
 _COARSE_SUM = (
-    "%s changes the mean as a server optimizer does. An adaptive one turns the rounding errors of "
-    "a secure sum with a codec into large steps: leave codec out, or use FedAvgM."
+    "%s changes the mean as a server optimizer does. An adaptive one would turn the rounding "
+    "errors of a secure sum with the codec %r into large steps: leave codec out, or use FedAvgM."
 )
 _STEPS_AT_SERVER = (
     "%s overrides a method, so the ServerApp takes the steps of its optimizer, and their results "
     "reach the nodes uncompressed. If it only logs or saves, add checkpoint=True: the nodes then "
     "take the steps, and the codec saves more."
-)
-_HIGH_GAIN = (
-    "%s multiplies small updates by up to %.0f, which is eta * (1 - beta_1) / tau. If its steps "
-    "overshoot, they amplify the rounding errors of the codec %r: compare the result with that of "
-    "a run without a codec, or lower eta."
 )
 _HIDDEN_UPDATES = (
     "The replies to %s are neither the weights nor only their changes, but for instance a multiple "
@@ -50,41 +43,33 @@ _HIDDEN_UPDATES = (
     "leave codec out, or return either the weights or their changes in each array."
 )
 
-_MAX_GAIN = 15  # Flower's defaults have 1 in FedYogi, 10 in FedAdam and 100 in FedAdagrad
 _SAMPLE_SIZE = 1024
 _SHORT = 64  # the codecs hardly round shorter arrays
 _TOLERANCE = 0.05
 
 
-def comment_on_codec(name: str, settings: Settings, may_be_adaptive: bool, may_move: bool) -> None:
-    """Log how the codec affects the optimizer of the strategy ``name``.
+def check_optimizer(name: str, settings: Settings, may_be_adaptive: bool, may_move: bool) -> None:
+    """Raise ``PlanError`` if the codec does not suit the optimizer of the strategy ``name``.
 
     ``may_move`` is True if the nodes could take the optimizer's steps.
     """
     codec = Codec(settings.codec)
     if not codec.sends_updates:
         if codec.quantizer:
-            log(WARNING, _ROUNDED_MODELS, name, settings.codec)
+            raise PlanError(_ROUNDED_MODELS % (name, settings.codec))
     elif settings.secure:
         if may_be_adaptive:
-            log(WARNING, _COARSE_SUM, name)
+            raise PlanError(_COARSE_SUM % (name, settings.codec))
     elif may_move:
         log(INFO, _STEPS_AT_SERVER, name)
 
 
-def warn_of_high_gain(name: str, settings: Settings, optimizer: FedAdagrad) -> None:
-    """Warn if an adaptive optimizer is likely to overshoot on the rounded updates."""
-    gain = optimizer.eta * (1 - optimizer.beta_1) / optimizer.tau if optimizer.tau else np.inf
-    if gain > _MAX_GAIN and _may_round_updates(settings):
-        log(WARNING, _HIGH_GAIN, name, gain, settings.codec)
-
-
-def warn_of_hidden_updates(
-    name: str, settings: Settings, start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
+def check_replies(
+    name: str, codec: str, start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
 ) -> None:
-    """Warn if the replies make an update codec round the weights instead of the small update."""
-    if _may_round_updates(settings) and any(map(_hides_update, _samples(start, mean, result))):
-        log(WARNING, _HIDDEN_UPDATES, name, settings.codec)
+    """Raise ``PlanError`` if the replies make the codec round the weights instead of the update."""
+    if codec != NONE and any(map(_hides_update, _samples(start, mean, result))):
+        raise PlanError(_HIDDEN_UPDATES % (name, codec))
 
 
 def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord) -> bool:
@@ -93,10 +78,6 @@ def is_optimizer_step(start: ArrayRecord, mean: ArrayRecord, result: ArrayRecord
     It does not if the strategy continues from the mean, or if the replies are deltas or gradients.
     """
     return any(map(_is_stepped, _samples(start, mean, result)))
-
-
-def _may_round_updates(settings: Settings) -> bool:
-    return settings.codec == AUTO or Codec(settings.codec).sends_updates
 
 
 def _samples(*records: ArrayRecord) -> Iterator[Array]:
