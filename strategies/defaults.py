@@ -25,6 +25,7 @@ from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import ChosenOptions, obstacle_to_averages, refuse
 from flwr_gossip.server_free.topologies import Topology, from_spec
+from flwr_gossip.server_free.topologies.specs import LAZY
 
 from .settings import ONE_PEER, DefaultSpec, Settings
 
@@ -101,7 +102,7 @@ def _can_weigh(line: Line) -> bool:
         options["Teleportation's topology"] = topology
     elif isinstance(topology, Topology):
         options["topology"] = topology
-    elif topology and ":" not in topology:  # no graph with arguments is directed
+    elif topology and ":" not in topology.replace(f"{LAZY}:", ""):  # others are all symmetric
         # The number of nodes is still open, and the smallest directed graphs are symmetric.
         with suppress(PlanError):
             options["topology"] = from_spec(topology, num_nodes=8)

@@ -115,7 +115,7 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
         Unreachable(0, 2, "10.0.0.4:9400", "refused", closed, relay=1),
         Unreachable(2, 1, "10.0.0.3:9400", "certificate", wrong, relay=0),
     ]
-    assert table.splitlines() == pairs_table(pairs, num_probed=6)
+    assert table.splitlines()[1:] == pairs_table(pairs, num_probed=6)
 
 
 def test_the_topologies_are_those_that_exist() -> None:

@@ -168,9 +168,9 @@ def too_wide(dtypes: Mapping[str, str]) -> str:
     """Describe a training whose arrays have these wider ``dtypes``, which the run cannot adopt."""
     widest = np.result_type(*set(dtypes.values()))
     return (
-        f"returns {format_list(list(dtypes))} in {widest}, and small changes would be lost in the "
-        "narrower dtype of the model. A run adopts a dtype only if all nodes return it in round 1, "
-        f"and not with secure or overlap. Give these initial arrays as {widest}."
+        f"returns {format_list(list(map(repr, dtypes)))} in {widest}, whose precision the model "
+        "lacks. A run adopts a dtype only if all nodes need it in round 1, and not with secure or "
+        f"overlap. Give these initial arrays as {widest}."
     )
 
 

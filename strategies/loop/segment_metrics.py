@@ -46,13 +46,14 @@ def add_training(strategy: SegmentStrategy, run: TrainingRun, first: int, answer
                 raise PlanError(f"{type(strategy).__name__}.aggregate_train {CHANGES_ARRAYS}")
     match returned:  # a method that only looks at the replies may return nothing
         case (_, metrics) if metrics is not None:
-            if metrics and run.spec.settings.pools_metrics:
+            last = max(run.metrics_by_round(answers.replies.values()), default=answers.last)
+            is_default = metrics is run.state.result.train_metrics_clientapp.get(last)
+            if metrics and run.spec.settings.pools_metrics and not is_default:
                 raise PlanError(
                     f"aggregate_train returns {format_list([repr(name) for name in metrics])}, but "
                     "with secure=True each reply has only the group's means. For a weighted mean, "
                     "use train_metrics_aggr_fn; for each site's own value, set site_metrics=True."
                 )
-            last = max(run.metrics_by_round(answers.replies.values()), default=answers.last)
             run.apply(MetricChange(train_metrics={last: metrics}))
 
 

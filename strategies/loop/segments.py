@@ -32,7 +32,7 @@ from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_shared, occupied_slots
 from flwr_gossip.strategies.planning.partitioning import next_cutting
 from flwr_gossip.strategies.planning.resting import warn_of_resting, with_only
-from flwr_gossip.strategies.records.provenance import Provenance
+from flwr_gossip.strategies.records.provenance import Provenance, lacks_examples
 from flwr_gossip.strategies.results import METRICS
 from flwr_gossip.strategies.values.order import Policy, SegmentOrder, Task, UserRecords
 from flwr_gossip.strategies.values.outcome import (
@@ -138,7 +138,9 @@ class SegmentLoop:
         self._minimum = Minimum(run)
         run.runtime.time.before_waiting(self.save_models)
         configure = self.strategy._own_rounds
-        self._steering = Steering(run, configure) if configure else None
+        self._steering = (
+            Steering(run, configure, self.strategy._weigh_equally) if configure else None
+        )
         # Exclude absent nodes only after they have registered: in a resumed run, their peers may
         # have models.
         unfinished = run.checkpointer.unfinished
@@ -407,7 +409,13 @@ class SegmentLoop:
     def _check_trained(self) -> None:
         """Raise ``NoNodesLeft`` if no training has counted, before any site saves a model."""
         run = self.run
-        for reason in filter(None, (addon.why_untrained(run.state) for addon in run.addons)):
+        reasons = [addon.why_untrained(run.state) for addon in run.addons]
+        if run.spec.weighs_by_default and lacks_examples(run.state):
+            reasons.append(
+                f"the train metric {run.spec.settings.weighted_by_key!r} is 0 at all nodes, so no "
+                "training has counted. Return the number of examples, or write weighting='equal'."
+            )
+        for reason in filter(None, reasons):
             verdict = Verdict(is_untrained=True, is_secure=run.spec.settings.secure)
             run.apply(ProgressChange(verdict=verdict))
             run.checkpointer.abandon_order()

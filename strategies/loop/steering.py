@@ -56,6 +56,7 @@ class Steering:
 
     run: TrainingRun
     configure: ConfigureRound
+    weigh_equally: Callable[[], bool]
     _warned: set[str] = field(default_factory=set)
 
     def next_plan(self) -> Plan:
@@ -152,7 +153,8 @@ class Steering:
         ]
         if self.run.spec.settings.weighting == EXAMPLES:
             is_symmetric = all(isclose(w, rows[other].get(slot, 0.0)) for slot, other, w in entries)
-            if not (is_symmetric and isinstance(self.run.state.plan.schedule, AllActive)):
+            is_kept = is_symmetric and isinstance(self.run.state.plan.schedule, AllActive)
+            if not (is_kept or (round == 1 and self.weigh_equally())):
                 raise PlanError(
                     f"{where} changes the weights or empties a slot, but weights by examples "
                     "allow that only in Gossip, with symmetric weights. Write weighting='equal', "

@@ -591,7 +591,7 @@ def test_a_failed_node_may_be_back_under_another_flower_node_id() -> None:
     strategy = Gossip("ring", fraction_evaluate=0.0)
     result = play(strategy, app, 4, 6, initial("float64"), grid_type=Restarted)
     assert list(result.failures) == [1]
-    assert {t for node, t in calls.trained if node == 1} == {1, 4, 5, 6}
+    assert {t for node, t in calls.trained if node == 1} == {1, 3, 4, 5, 6}
     assert result.train_metrics_clientapp[6]["loss"] == np.average(
         [6, 7, 8, 9], weights=[1, 2, 3, 4]
     )

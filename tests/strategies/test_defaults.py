@@ -206,6 +206,7 @@ LINES = [
     (lambda: Gossip("ring"), "equal", "ring", None),
     (lambda: Gossip("ring", strategy=FedAvg()), "examples", "ring", None),
     (lambda: Gossip(ONE_PEER, strategy=FedAvg()), "equal", ONE_PEER, None),
+    (lambda: Gossip(f"lazy:{ONE_PEER}", strategy=FedAvg()), "equal", ONE_PEER, None),
     (
         lambda: Gossip(topologies.directed_ring(12), strategy=FedAvg()),
         "equal",
@@ -304,9 +305,34 @@ def test_sites_that_report_no_examples_have_equal_weight():
     np.testing.assert_allclose(shares, 0.25)
 
 
-def test_the_run_stops_if_only_some_sites_report_examples():
-    with pytest.raises(ModError, match="'num-examples' is missing at node 2"):
-        Federation(sizes=(5, 5, None, 5)).run(Gossip())
+@pytest.mark.parametrize(
+    ("secure", "says"), [(False, "'num-examples' is missing at node 2"), (True, "only some nodes")]
+)
+def test_the_run_stops_if_only_some_sites_report_examples(secure, says):
+    with pytest.raises(ModError, match=says):
+        Federation(sizes=(5, 5, None, 5)).run(Gossip(secure=secure))
+
+
+@pytest.mark.parametrize("make", [Gossip, lambda: Teleportation(2)])
+def test_the_run_stops_if_no_site_has_examples(make):
+    with pytest.raises(NoNodesLeft, match="'num-examples' is 0 at all nodes"):
+        Federation(sizes=(0,) * 4, num_rounds=3).run(make())
+
+
+def test_a_rule_with_its_own_weights_replaces_those_by_examples():
+    class Directed(Gossip):
+        def configure_round(self, server_round, planned, nodes):
+            return Round(planned.active, {n: {n: 0.5, (n + 1) % len(nodes): 0.5} for n in nodes})
+
+    np.testing.assert_allclose(Federation().shares(Directed()), 1 / len(SIZES))
+
+
+@pytest.mark.parametrize("options", [{}, {"strategy": FedAvg()}])
+def test_gossip_sends_about_one_model_for_each_local_update(options):
+    federation = Federation(sizes=SIZES * 2, num_rounds=50)
+    result = federation.run(Gossip(**options))
+    model_bytes = result.arrays["0"].numpy().nbytes
+    assert 0.5 < result.traffic.bytes_between_clients / (12 * 50 * model_bytes) <= 1.2
 
 
 def test_weights_that_the_user_has_asked_for_need_the_examples():
@@ -343,9 +369,10 @@ def test_a_resumed_run_keeps_the_equal_weights_of_its_strategy(tmp_path):
     np.testing.assert_allclose(shares, 1 / len(SIZES))
 
 
-def test_a_plain_mean_that_shows_too_late_stops_the_run():
+@pytest.mark.parametrize("federation", [Federation(num_rounds=1), Federation(sizes=(9, 5, 0))])
+def test_a_plain_mean_that_shows_too_late_stops_the_run(federation):
     with pytest.raises(PlanError, match=r"takes a plain mean .* write weighting='equal'"):
-        Federation(num_rounds=1).run(Gossip(strategy=PlainMean()))
+        federation.run(Gossip(strategy=PlainMean()))
 
 
 # ----- the project's server code

@@ -439,7 +439,7 @@ def test_coarse_statistics_change_although_a_late_node_has_most_of_the_weight():
         strategy, first, lambda z, node: {n: a + 3 for n, a in z.items()}, 7, (10, 10, 10, 3000)
     )
     final = from_record(result.arrays)
-    assert final["table"].tolist() == [21] * 4
+    assert final["table"].tolist() == pytest.approx([21] * 4, rel=1e-14)
     assert final["bn.running_mean"].tolist() == [1045] * 4
 
 

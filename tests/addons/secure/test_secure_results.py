@@ -154,6 +154,7 @@ USES = {
     "all weighted": (all_weighted, None),
     "ratio": (lambda rows: {"x": sum(column(rows, "correct")) / sum(SIZES)}, None),
     "rounded": (lambda rows: {"x": round(100 * plainly_weighted(rows), 1), "rate": 0.01}, None),
+    "four digits": (lambda rows: {"x": round(plainly_weighted(rows), 4)}, None),
     "logged": (lambda rows: print(min(column(rows, "loss"))) or {"x": weighted(rows)}, None),
     "rounded worst": (lambda rows: {"x": round(np.max(column(rows, "loss")), 2)}, "loss"),
     "worst site": (
@@ -191,6 +192,7 @@ USES = {
         ("gossip", "train", "filter"),
         ("serverless", "train", "largest"),
         ("serverless", "evaluate", "rounded"),
+        ("serverless", "evaluate", "four digits"),
         ("serverless", "evaluate", "logged"),
         ("gossip", "train", "rounded worst"),
         ("serverless", "evaluate", "worst site"),
@@ -343,6 +345,15 @@ def test_a_subclass_of_gossip_may_log_the_worst_site_but_not_report_it(method, r
         assert np.allclose(strategy.worst, 2.3, rtol=1e-3)  # the group's mean
 
 
+def test_a_subclass_of_gossip_may_return_the_usual_metrics():
+    class Own(Gossip):
+        def aggregate_train(self, server_round, replies):
+            return super().aggregate_train(server_round, replies)
+
+    found, usual = (run(kind(secure=True)).train_metrics_clientapp for kind in (Own, Gossip))
+    assert found == usual
+
+
 @pytest.mark.slow
 def test_the_old_api_is_watched_too():
     def average(pairs):
@@ -401,5 +412,5 @@ def test_equal_weights_leave_the_metrics_as_in_a_plain_run(make, masks, caplog):
     ("sizes", "warns"), [(SIZES, 1), ([400, 100, 100], 1), ([64, 128, 64, 128], 0), ([1, 2, 1], 0)]
 )
 def test_gossip_warns_of_unequal_sites(sizes, warns, caplog):
-    run(Gossip(secure=True), sizes=sizes)
+    run(Gossip("complete", secure=True), sizes=sizes)
     assert caplog.text.count("very different numbers of examples") == warns

@@ -310,9 +310,12 @@ def test_a_resumed_run_keeps_the_update_codec_of_an_observed_optimizer(tmp_path)
     assert set(result.codecs.values()) <= {"update:int8", "update:int4"}
 
 
-def test_a_run_with_bf16_resumes_with_an_update_codec(tmp_path):
-    Case(rounds=1).learned(codec="bf16", checkpoint=tmp_path)
-    resumed = Case(rounds=2).learned(codec="update:int8", resume=tmp_path)
+@pytest.mark.parametrize(
+    ("before", "after"), [("bf16", "update:int8"), ("bf16", "none"), ("update:int8", "none")]
+)
+def test_a_run_resumes_with_the_codec_that_an_error_advises(before, after, tmp_path):
+    Case(rounds=1).learned(codec=before, checkpoint=tmp_path)
+    resumed = Case(rounds=2).learned(codec=after, resume=tmp_path)
     exact = Case(rounds=2).learned()
     assert np.linalg.norm(resumed - exact) < 0.02 * np.linalg.norm(exact)
 

@@ -66,14 +66,15 @@ class Sites(InProcessGrid):
         return [one for one in super().get_node_ids() if one - 1000 not in self.offline]
 
 
-def assert_dense(result, partitions=(0, 2, 3, 1)):
-    def train(z, node, round):
-        return local_update(z, partitions[node], round)
-
-    plan = result.plan
+def assert_fedavg(result, partitions=(0, 2, 3, 1)):
+    """Compare with a FedAvg of the same sites; runs as short as these average in every round."""
     assert not result.missing_models
-    z = dense(plan, to_vector(X0), train, plan.num_rounds)
-    np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-10)
+    x = to_vector(X0)
+    for round in range(1, result.plan.num_rounds + 1):
+        sites = [partitions[node] for node in result.plan.active(round) if node >= 0]
+        trained = [local_update(x, site, round) for site in sites]
+        x = np.average(trained, axis=0, weights=np.add(sites, 1))
+    np.testing.assert_allclose(to_vector(result.arrays), x, atol=1e-10)
 
 
 @pytest.mark.parametrize("until", [None, 2])
@@ -90,7 +91,7 @@ def test_three_of_four_sites_train_and_admit_the_fourth(make, until, caplog):
     with Sites(until=until) as grid:
         result = make().start(grid, X0, 4)
     assert result.plan.joined == ((3,) if until else ())
-    assert_dense(result)
+    assert_fedavg(result)
     assert str(result.verdict) == WITHOUT_1
     assert caplog.text.count("begins with 3 sites; not ready: partition-id 1.") == 1
 
@@ -115,7 +116,7 @@ def test_a_strategy_that_waits_by_itself_sees_the_site_come():
     with Sites() as sites:
         result = Gossip(strategy=Waiting()).start(sites, X0, 3)
     assert result.plan.num_nodes == 4
-    assert_dense(result)
+    assert_fedavg(result)
 
 
 def test_a_site_that_has_just_come_is_offered_for_evaluations_and_gives_no_error():
@@ -130,7 +131,7 @@ def test_a_site_that_has_just_come_is_offered_for_evaluations_and_gives_no_error
             return super().aggregate_evaluate(server_round, replies)
 
     with Sites() as sites:
-        assert_dense(Gossip(strategy=Waiting()).start(sites, X0, 3))
+        assert_fedavg(Gossip(strategy=Waiting()).start(sites, X0, 3))
 
 
 def trained_under_old_server(strategy):
@@ -228,7 +229,7 @@ def test_the_log_names_options_that_skip_the_wait(monkeypatch, caplog):
     assert re.match("3 of 4 nodes.*join_timeout=.*min_available_nodes.* skips it", lines[-1])
     with Sites(until=1) as grid:
         result = Gossip(min_available_nodes=3).start(grid, X0, 3)
-    assert_dense(result)
+    assert_fedavg(result)
     assert str(result.verdict) == WITHOUT_1
 
 
@@ -241,7 +242,7 @@ def test_a_resumed_run_still_admits_and_names_the_site(until, joined, tmp_path):
         result = Gossip(resume=tmp_path).start(grid, X0, 5)
     assert result.plan.joined == (joined,)
     assert str(result.verdict) == WITHOUT_1
-    assert_dense(result)
+    assert_fedavg(result)
 
 
 class Broken(Sites):
@@ -265,7 +266,7 @@ def test_a_site_whose_app_fails_is_absent_too(monkeypatch, caplog):
         result = Gossip().start(grid, X0, 2)
     assert str(result.verdict) == "The run began without berlin."
     assert "disk full" in caplog.text
-    assert_dense(result)
+    assert_fedavg(result)
     with Broken(monkeypatch, [0, 1]) as grid, pytest.raises(ModError, match="disk full"):
         Gossip().start(grid, X0, 2)
 
@@ -328,7 +329,8 @@ def test_the_others_gossip_while_a_site_loads_its_app(returns, options):
         return is_back.is_set() or not all(starts)
 
     app = quadratic_app(before_train=before_train)
-    strategy = Gossip(evaluate_every=1, peer_timeout=10 * TIMEOUT_S, **options)
+    topology = None if "wait_for" in options else "one-peer-exponential"
+    strategy = Gossip(topology, evaluate_every=1, peer_timeout=10 * TIMEOUT_S, **options)
     with peers(4) as hosts, Loading([] if returns else [1], app=app, **over_grpc(hosts)) as grid:
         result = strategy.start(
             grid, X0, 5000, evaluate_fn=lambda *_: None, should_stop=should_stop
@@ -336,4 +338,9 @@ def test_the_others_gossip_while_a_site_loads_its_app(returns, options):
     assert is_back.is_set()
     assert starts == [True] * 6  # for its join request, and for its lease
     if not returns and "wait_for" not in options:
-        assert_dense(result)
+        plan, sites = result.plan, (0, 2, 3, 1)
+        z = dense(
+            plan, to_vector(X0), lambda z, n, t: local_update(z, sites[n], t), plan.num_rounds
+        )
+        assert not result.missing_models
+        np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-10)

@@ -128,7 +128,7 @@ def test_a_run_that_cannot_take_the_dtype_stops(options, is_wide):
         return fine_tuning(given, node, round, state) if is_wide(node, round) else given
 
     with pytest.raises(
-        ModelError, match=r"returns w and head in float32.*initial arrays as float32"
+        ModelError, match=r"returns 'w' and 'head' in float32.*initial arrays as float32"
     ):
         final(serverless(FedAvg(**QUIET), **options), update, HALF)
 

@@ -321,8 +321,8 @@ def test_written_weights_and_empty_slots_stay():
             return Round([0, 1, 2], {slot: {slot: 0.3, (slot + 1) % 3: 0.7} for slot in range(3)})
 
         def configure_train(self, round, arrays, config, grid):
-            content = next(iter(super().configure_train(round, arrays, config, grid))).content
-            return [Message(content, id, "train") for id in list(grid.get_node_ids())[1:]]
+            messages = super().configure_train(round, arrays, config, grid)
+            return [one for one in messages if one.metadata.dst_node_id != min(grid.get_node_ids())]
 
     plan = play(Own(4, "ring", folder=""), quadratic_app(), NODES, 2).plan
     assert plan.active(1) == (-1, 1, 2, -1)

@@ -19,10 +19,10 @@ from flwr_gossip.addons.resume.own_state.snapshots import OwnState
 from flwr_gossip.addons.resume.own_state.values import Unstorable
 from flwr_gossip.addons.resume.supervised.training import current_training
 from flwr_gossip.addons.resume.supervised.wrap_up import wrap_up
-from flwr_gossip.server_free.flower_internals import to_record
+from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.events import Event, still_absent
-from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.logs import format_list, log
 from flwr_gossip.strategies.loop.contract import SegmentStrategy
 from flwr_gossip.strategies.loop.start_arguments import CurrentModel, Resuming, StartArguments
 from flwr_gossip.strategies.loop.training_run import Checkpointer
@@ -181,6 +181,12 @@ class EarlierRun(Resuming):
             whole_models=saved.header.whole_models,
             one_part_each=saved.header.one_part_each,
         )
+        if saved.header.is_lenient and (names := _rounded_arrays(spec.initial)):
+            text = (
+                "The run to resume began before version 0.15, and goes on rounding these arrays to "
+                "their dtypes: %s. If their training needs more precision, start a new run."
+            )
+            log(WARNING, text, format_list(names))
         return spec.reshaped(saved.state.reshaped) if saved.state.reshaped else spec
 
     def waits_for_relays(self) -> bool:
@@ -208,3 +214,10 @@ class EarlierRun(Resuming):
     def checkpointer(self, strategy: str) -> Checkpointer:
         """Return the checkpointer for the next run of the strategy with this name."""
         return RunCheckpointer(strategy, self._checkpoint, self._own_state)
+
+
+def _rounded_arrays(initial: InitialModel) -> list[str]:
+    """Return the names of the arrays in float16, and of the integers that are averaged."""
+    model = from_record(initial.shared)
+    halves = [name for name, array in model.items() if array.dtype.name == "float16"]
+    return [*halves, *initial.roles.averaged_integers(model)]

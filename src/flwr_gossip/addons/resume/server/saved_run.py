@@ -16,6 +16,7 @@ from flwr_gossip.server_free.arrays.model_files import read_model
 from flwr_gossip.server_free.arrays.models import Model, check_signature, signature
 from flwr_gossip.server_free.arrays.serialization import decode
 from flwr_gossip.server_free.compression import Codec
+from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.decisions import Decision
 from flwr_gossip.server_free.errors import CheckpointError, ModelError, PeerError, WireError
@@ -120,8 +121,11 @@ class SavedRun:
             log(WARNING, text, plan.topology.spec)
         if by_name(plan, sites).topology.payload == self.state.plan.topology.payload:
             del current["rows of the topology"]
-        # A server optimizer needs an update codec, and stored models name their own format.
-        if Codec(settings.codec).sends_updates and Codec(stored["codec"]).rounds_models:
+        # Some strategies need an update codec, or none. Stored models name their own format.
+        before, now = Codec(stored["codec"]), Codec(settings.codec)
+        if (before.rounds_models and now.sends_updates) or (
+            (before.rounds_models or before.sends_updates) and settings.codec == NONE
+        ):
             del current["codec"]
         for name in [*LATER_SETTINGS, *current]:  # these first, since they change the default plan
             if stored.get(name) != current[name]:

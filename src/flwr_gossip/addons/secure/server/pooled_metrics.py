@@ -138,6 +138,8 @@ class PooledMetrics:
         floats = [number for number in unknown if not isinstance(number, Integral)]
         if (floats and uses - {_Use.WEIGHTED}) or (unknown and _Use.RANKED in uses):
             return True
+        if uses == {_Use.WEIGHTED} and len(self._readers[name] - {None}) == 1:
+            return False  # a number near the weighted mean has been rounded from it
         # A single value, or a plain mean or a sum by a function that notes no use.
         near = np.outer([1, 100, len(self.counts)], list(_numbers(self._means[name])))
         is_near = any(_num_close(number, near, 2 * _SPREAD) for number in floats)

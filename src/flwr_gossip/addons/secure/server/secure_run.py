@@ -38,7 +38,8 @@ class SecureRun(AddOn):
     def __init__(self, spec: RunSpec, warned: set[str]) -> None:
         self.causes = Causes()
         self._spec = spec
-        self._sums = SumWatch(warned)
+        is_weighted = spec.weighs_by_default and not spec.noise
+        self._sums = SumWatch(warned, spec.settings.weighted_by_key if is_weighted else None)
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return the changes that record an order's sums and their members."""

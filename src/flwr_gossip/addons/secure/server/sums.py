@@ -18,6 +18,7 @@ from itertools import islice, takewhile
 from logging import WARNING
 
 from flwr_gossip.server_free.arrays.weighting import EQUAL_WEIGHTS
+from flwr_gossip.server_free.errors import ModError
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.runs.events import Event
@@ -62,6 +63,7 @@ class SumWatch:
     """Records and logs the sums of one run; ``warned`` has the warnings so far."""
 
     warned: set[str]
+    weighted_by: str | None = None  # the train metric that all nodes must report if any does
     _members: tuple[int, ...] = ()  # of the latest training's sum that has opened
     _refused: set[int] = field(default_factory=set)  # the rounds whose training a site has refused
 
@@ -71,6 +73,11 @@ class SumWatch:
         sums = {round: _combined(reported[round]) for round in new}
         events = []
         for round, summed in sums.items():
+            if any(self.weighted_by in report.withheld for report in reported[round].values()):
+                raise ModError(
+                    f"in round {round}, only some nodes return the train metric "
+                    f"{self.weighted_by!r}. Return it at all nodes, or write weighting='equal'."
+                )
             self._log(f"round {round}", "training", summed, reported[round])
             for report in reported[round].values():
                 for name in (sanitize(name, 200) for name in report.swallowed):
