@@ -128,7 +128,6 @@ class RunLog:
         self._earlier_passes_s = 0.0  # the simulated time of a search before its current pass
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
-        self._done = 0  # the latest round with all metrics
         self._previous_report = (0, 0.0)  # (round, seconds)
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
@@ -337,7 +336,6 @@ class RunLog:
             self._add_row(done, cells, now, is_evaluation=False)
         self._previous_report = now
         self._exchanged = {t: size for t, size in self._exchanged.items() if t >= done}
-        self._done = done
 
     def _add_row(
         self, round: int, cells: Cells, now: tuple[int, float], is_evaluation: bool = True
