@@ -90,9 +90,11 @@ class SecureRun(AddOn):
 
     def around(self, aggregate: Aggregate, evaluating: bool) -> Aggregate:
         """Return a function that watches how the user's code reads the group's metrics."""
-        if not self._spec.settings.pools_metrics:
+        spec, settings = self._spec, self._spec.settings
+        is_read = spec.wants_evaluate_records if evaluating else settings.train_metrics_aggr_fn
+        if not (settings.pools_metrics and is_read):
             return aggregate
-        return partial(self._of_evaluation if evaluating else self._of_training, aggregate)
+        return partial(self._watched, aggregate)
 
     def why_stuck(self, state: RunState) -> str:
         """Return why skipped sums make further rounds useless, or ""."""
@@ -101,20 +103,6 @@ class SecureRun(AddOn):
     def why_untrained(self, state: RunState) -> str:
         """Return the error of a run that has had only skipped sums, or ""."""
         return self._sums.why_untrained(state.result)
-
-    def _of_training(
-        self, aggregate: Aggregate, records: Mapping[int, RecordDict]
-    ) -> MetricRecord | None:
-        if not self._spec.settings.train_metrics_aggr_fn:
-            return aggregate(records)
-        return self._watched(aggregate, records)
-
-    def _of_evaluation(
-        self, aggregate: Aggregate, records: Mapping[int, RecordDict]
-    ) -> MetricRecord | None:
-        if not self._spec.wants_evaluate_records:
-            return aggregate(records)
-        return self._watched(aggregate, records)
 
     def _watched(
         self, aggregate: Aggregate, records: Mapping[int, RecordDict]
