@@ -82,11 +82,6 @@ class Compressor(ABC):
         """True if the compressor is lossless."""
         return self.quantizer is None
 
-    @property
-    def needs_initial(self) -> bool:
-        """True if the base is the initial model."""
-        return False
-
     @abstractmethod
     def encode(
         self,

@@ -25,11 +25,6 @@ from .encoding import coding_words, compress, decompress, is_near
 class Direct(Compressor):
     """Sends each model independently of earlier ones."""
 
-    @property
-    def needs_initial(self) -> bool:
-        """True if there is a quantizer."""
-        return self.quantizer is not None
-
     def encode(
         self,
         slot: int,
