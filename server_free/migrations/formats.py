@@ -45,7 +45,8 @@ class Format:
         The exception for data that cannot be upgraded.
     steps : mapping of int to callable
         Old number -> the function that upgrades it to the next listed number, or to the current
-        one. ``dict`` means no change. Numbers that no release wrote are left out.
+        one. ``dict``, ``list`` or ``tuple`` means no change. Numbers that no release wrote are left
+        out.
     unnumbered : callable, optional
         Infers the number of content that has none. By default, such content is refused.
     """
@@ -113,9 +114,9 @@ MODEL_FILE = Format(
     {
         1: stores.model_1_to_3,
         3: stores.model_3_to_4,
-        4: stores.model_4_to_5,
-        5: stores.model_5_to_6,
-        6: stores.model_6_to_7,
+        4: tuple,  # format 5 adds encodings of compressed tensors, and keeps the former ones
+        5: tuple,  # format 6 adds excerpts, whose tensors are in another file
+        6: tuple,  # format 7 adds the initial model as a base, which a message has to name
     },
 )
 STORE = Format(

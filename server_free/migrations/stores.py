@@ -64,21 +64,6 @@ def model_3_to_4(file: ModelFile) -> ModelFile:
     return header | {"about": header["about"] | {"has_kind": False}}, chunks
 
 
-def model_4_to_5(file: ModelFile) -> ModelFile:
-    """Change nothing: format 5 adds encodings of compressed tensors, and keeps the former ones."""
-    return file
-
-
-def model_5_to_6(file: ModelFile) -> ModelFile:
-    """Change nothing: format 6 adds excerpts, whose tensors are in another file."""
-    return file
-
-
-def model_6_to_7(file: ModelFile) -> ModelFile:
-    """Change nothing: format 7 adds the initial model as a base, which a message has to name."""
-    return file
-
-
 def with_kind(round: int, slot: int, node: int, num_slots: int) -> tuple[int, str] | None:
     """Decode the slot number in a model file of format 3 into the real slot and the model's kind.
 
