@@ -7,7 +7,6 @@ from .serving import (
     has_lease,
     if_server_is_silent,
     is_dismissed,
-    received_notices,
     send_interim,
     serve_lease,
 )
@@ -16,7 +15,6 @@ __all__ = [
     "has_lease",
     "if_server_is_silent",
     "is_dismissed",
-    "received_notices",
     "send_interim",
     "serve_lease",
 ]

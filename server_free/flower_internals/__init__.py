@@ -61,7 +61,6 @@ from .old_server import (
 )
 from .packed_messages import pack, unpack, unpack_reply
 from .record_contents import (
-    WatchedValues,
     content_of,
     filled,
     from_record,
@@ -81,7 +80,6 @@ __all__ = [
     "OldCaller",
     "Placement",
     "QuietRounds",
-    "WatchedValues",
     "WorkflowCaller",
     "announced_replies",
     "content_bytes",
