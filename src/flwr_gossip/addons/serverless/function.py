@@ -69,7 +69,7 @@ def serverless(
     These options let the nodes mix their models by a fixed rule: a sparse ``topology``, ``robust``,
     ``mixer``, ``max_staleness``, ``overlap``, ``algorithm``, ``momentum``, ``weighting="equal"``
     and the choco codecs. Your strategy then still chooses nodes and configs. The run stops if it
-    drops or reweights replies or changes the mean, and warns that a discarded round counts.
+    drops or reweights replies, changes the mean or discards a round.
 
     With ``secure``, the nodes have summed their updates before your strategy gets the replies. It
     may change the mean, but the run stops if it drops, repeats or reweights replies, discards a

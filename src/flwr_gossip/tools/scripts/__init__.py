@@ -14,9 +14,8 @@ With ``flwr-gossip simulate`` in one process:
 
 With ``flwr run``, and in shards:
 
-- ``start_client``: the script runs again in each new process, on a SuperNode for each lease. An
-  optimizer's state or a counter is lost, and the log warns of it. The code after the call does not
-  run.
+- ``start_client``: a SuperNode keeps the script's process for the whole run. In Flower's
+  simulation, a client can lose its state, and the log warns. The code after the call does not run.
 - ``start_simulation``: each node also runs the script up to the call, with its side effects. A
   second call is refused.
 
