@@ -16,7 +16,7 @@ TRAINED = {"w": np.float32(0.9) * START["w"], "n": np.array(1)}
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_reader_decodes_what_the_writer_has_seen(codec: str) -> None:
     writer, reader = (compressor_for(Codec(codec), 1, lambda: START) for _ in range(2))
-    base = Base("start", START) if writer.needs_base or writer.needs_initial else None
+    base = Base("start", START) if writer.needs_base or Codec(codec).rounds_models else None
     encoded = writer.encode(0, 1, TRAINED, whole=False, base=base)
     message = decode(encode(encoded.message))
     assert raw_metadata_of(message) == raw_metadata_of(encoded.message)
