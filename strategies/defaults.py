@@ -39,8 +39,9 @@ BY_SIZE = DefaultSpec(COMPLETE)
 MAX_COMPLETE = 32
 GROUPS = "base-graph:3"
 
-_AS_FEDAVG = "No topology is named, so the defaults follow FedAvg"
-_AS_PAPERS = "A topology is named, so this is the published algorithm"
+_AS_FEDAVG = "Without a named topology, the defaults follow FedAvg"
+_NAMED = "A topology is named"
+_AS_PAPERS = f"{_NAMED}, so this is the published algorithm"
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +86,8 @@ def choose_defaults(line: Line) -> Defaults:
     if is_open and "average_every" not in line.given:
         average_every = 1 if line.teleports else "auto"
     if line.topology is not None:
-        return Defaults(weighting, line.topology, average_every, _AS_PAPERS)
+        is_published = weighting == EQUAL and not line.settings.average_every
+        return Defaults(weighting, line.topology, None, _AS_PAPERS if is_published else _NAMED)
 
     is_averaged = is_open and bool(average_every or line.settings.average_every)
     is_averaged = is_averaged and not obstacle_to_averages(line.options)

@@ -165,6 +165,7 @@ class RunLog:
             text += ", and evaluate the global model"
         elif nodes_evaluate and is_shared(spec, plan):
             text += ", and evaluate their own models until the last round"
+            text += " (the table leaves out idle nodes)" * plan.has_idle_nodes
         elif nodes_evaluate:
             text += ", and evaluate their own models"
             self._final_models = " for their own models"

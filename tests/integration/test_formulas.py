@@ -72,6 +72,7 @@ OVERLAP = Case(
     "gossip",
     {
         "overlap": True,
+        "weighting": "equal",
         "momentum": 0.9,
         "rounds_per_message": ROUNDS // 2,
         "fraction_evaluate": 0.0,

@@ -10,7 +10,6 @@ from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.runs.saved_models import list_models
 from integration.cases import SHARED_NODES
 from support.local_flower import run_app
-from support.reference import dense
 from support.script_projects import write
 from support.simulated_apps import run_command
 
@@ -124,7 +123,12 @@ def test_it_saves_the_means_of_the_reference(deployment, files, strategy, tmp_pa
         seed = int(re.search(r"drawn with seed=(\d+)", text)[1])
         planner = Teleportation(2, "complete", seed=seed)
     plan = planner.plan(NODES, ROUNDS)
-    wanted = [dense(plan, [1.0, -2.0], train, t + 1).mean(axis=0) for t in range(ROUNDS)]
+    wanted, model = [], np.array([1.0, -2.0])
+    for round in range(1, ROUNDS + 1):
+        nodes = plan.active(round)
+        trained = [train(model, node, round) for node in nodes]
+        model = np.average(trained, axis=0, weights=np.add(nodes, 1))
+        wanted.append(model)
     np.testing.assert_allclose(saved, wanted, rtol=1e-9)
     assert "runtime: deployment" in text
     new = [info for path, info in saved_at_sites(deployment).items() if path not in earlier]

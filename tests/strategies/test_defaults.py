@@ -245,7 +245,7 @@ def test_each_line_gets_its_weights_graph_and_averages(make, weighting, topology
         ),
         (
             lambda: Gossip("ring", strategy=FedAvg()),
-            "algorithm: nodes count by their examples, and evaluate the global model",
+            "is named: nodes count by their examples, and evaluate the global model",
         ),
     ],
 )

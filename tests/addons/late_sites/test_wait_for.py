@@ -210,8 +210,8 @@ SMALL_SLOW = (30, 30, 30, 10)  # sizes with which its update is added in full
     ("strategy", "equal"),
     [
         (without_server, False),
-        (lambda: Gossip(wait_for=0.75), True),
-        (lambda: Gossip("complete", wait_for=0.75, weighting="examples"), False),
+        (lambda: Gossip("complete", wait_for=0.75), True),
+        (lambda: Gossip(wait_for=0.75), False),
     ],
 )
 def test_a_slow_nodes_newest_update_stands_in_for_it(strategy, equal):
@@ -325,7 +325,7 @@ def test_a_node_that_misses_the_timeout_fails_and_is_asked_again():
 
 @pytest.mark.slow
 def test_the_verdict_counts_the_updates_that_stood_in():
-    result = Sites().run(Gossip(wait_for=0.75), 8, network=ONE_SLOW)
+    result = Sites().run(Gossip("complete", wait_for=0.75), 8, network=ONE_SLOW)
     assert "ode 3 has 12.5 % of the training instead of 25.0 %" in str(result.verdict)
 
 

@@ -571,7 +571,9 @@ def test_a_node_that_trains_on_after_a_stop_has_no_finite_epsilon(
         return step(model, node, round)
 
     monkeypatch.setattr(Runtime, "shorten", shorten_unheard)
-    strategy = Teleportation(1, rounds_per_message=2, folder=tmp_path / "run")
+    strategy = Teleportation(
+        1, "one-peer-exponential", rounds_per_message=2, folder=tmp_path / "run"
+    )
     (first,), (second,) = map(strategy.plan(4, 2).active, (1, 2))
     assert first != second
     app = app_of(stop, metrics=lambda node, round: OPACUS)

@@ -424,7 +424,9 @@ def test_idle_nodes_without_a_budget_still_count_in_the_metrics(workers: int) ->
             seen.update(result.without_budget)
 
     limit = opacus_epsilon(110)  # enough for five rounds
-    strategy = Teleportation(2, max_epsilon=limit, evaluate_every=50, rounds_per_message=3)
+    strategy = Teleportation(
+        2, "one-peer-exponential", max_epsilon=limit, evaluate_every=50, rounds_per_message=3
+    )
     app = noisy(reports(lambda node: OPACUS))
     play(strategy, app, 12, 100, on_round=check, grid={"max_workers": workers})
     assert len(seen) > 2

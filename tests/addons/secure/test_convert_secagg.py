@@ -274,14 +274,14 @@ def test_own_code_for_metrics_still_gets_those_of_the_sites(old, new, shows, tmp
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("running_clock", "patient_probes")
-@pytest.mark.parametrize(("strategy", "weights"), [(None, [1, 2, 3]), ("Teleportation", None)])
-def test_the_converted_project_gives_the_unmasked_mean(tmp_path, strategy, weights):
+@pytest.mark.parametrize("strategy", [None, "Teleportation"])
+def test_the_converted_project_gives_the_unmasked_mean(tmp_path, strategy):
     text, _ = converted(make(tmp_path, f"{USUAL}\nmain.context = context"), strategy)
-    assert ", secure=True)" in text.replace(', average_every="auto", evaluate_every=1', "")
+    assert ", secure=True)" in text
     server, client = (runpy.run_path(tmp_path / name) for name in ("server.py", "client.py"))
     with InProcessGrid(client["app"], 3, max_workers=3) as grid:
         server["app"](grid, new_context())
-    context, step = server["main"].context, np.average([-50, 50, 150], weights=weights)
+    context, step = server["main"].context, np.average([-50, 50, 150], weights=[1, 2, 3])
     np.testing.assert_allclose(model_in(context), [[2 * step] * 2], rtol=1e-7)
     assert dict(context.history.losses_distributed) == pytest.approx({1: step, 2: 2 * step})
 

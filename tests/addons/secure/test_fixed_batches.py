@@ -140,10 +140,10 @@ def test_teleportation_trains_batches_and_all_evaluate_the_latest_mean(caplog):
     calls = Calls()
     found = run(Teleportation(3, secure=True, evaluate_every=2), None, quadratic_app(calls))
     assert by_round(calls.trained) == turns()
-    assert_model(found, fedavg(turns(), lambda node: 1))
+    assert_model(found, fedavg(turns()))
     assert by_round(calls.evaluated) == [tuple(range(NODES))] * 2
     for round in (2, 4):
-        expected = fedavg(turns()[:round], lambda node: 1)[0]
+        expected = fedavg(turns()[:round])[0]
         assert found.evaluate_metrics_clientapp[round]["first"] == pytest.approx(expected, abs=1e-7)
     assert not found.missing_models
     assert len(lines(caplog, "2 fixed batches of 3 or 4 nodes")) == 1
@@ -171,7 +171,7 @@ def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(grid):
 
     strategy = Teleportation(3, secure=True, fraction_evaluate=0)
     found = run(strategy, grid, quadratic_app(before_train=fail))
-    assert_model(found, fedavg(expected, lambda node: 1))
+    assert_model(found, fedavg(expected))
 
 
 def on_members(kind, trainers, evaluators):

@@ -74,7 +74,7 @@ def test_the_model_and_the_metrics_are_flowers(kind):
 def test_gossip_gives_all_nodes_the_same_bits():
     calls = Calls()
     found = run(Gossip(secure=True), quadratic_app(calls))
-    np.testing.assert_allclose(to_vector(found.arrays), fedavg(ALL, lambda node: 1), atol=1e-8)
+    np.testing.assert_allclose(to_vector(found.arrays), fedavg(ALL), atol=1e-8)
     assert len({calls.given[node, ROUNDS].tobytes() for node in range(NODES)}) == 1
 
 
