@@ -6,7 +6,7 @@ sites have a port, and there is no relay. With ``--direct``, only the site behin
 the relay for its models. Services restart as their systemd units say.
 ``flwr-gossip run`` starts each run once, with the default options. The sites are unequal, and keep
 an Adam and a layer of their own. They train with ``serverless(FedAvg())`` and an ``evaluate_fn``,
-or with ``Gossip()``, and write each training into a ledger.
+or with Gossip on "one-peer-exponential", and write each training into a ledger.
 
 Each event gets a run of its own, which is then recomputed in numpy. It passes if:
 

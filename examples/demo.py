@@ -31,6 +31,7 @@ from safetensors.numpy import load_file
 
 from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.plans import auto_period
 from flwr_gossip.server_free.runs import MODEL, Run, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from harness import demo_app, demo_fedavg
@@ -102,6 +103,7 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
         strategy=FedAvg(),
         weighting="equal",
         average_every="auto",
+        evaluate_every=auto_period(few_rounds),
         seed=SEED,
         folder=folder / "gossip",
     )
@@ -111,6 +113,7 @@ def compare(folder: Path, output: Console) -> list[Outcome]:
         topology=TOPOLOGY,
         weighting="equal",
         average_every="auto",
+        evaluate_every=auto_period(many_rounds),
         seed=SEED,
         folder=folder / "teleportation",
     )

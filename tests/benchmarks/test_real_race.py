@@ -167,5 +167,5 @@ def test_the_server_rounds_to_bf16_without_bias():
 def test_the_steps_are_those_of_the_example():
     readme = (EXAMPLE / "README.md").read_text()
     assert f"num-server-rounds = {Rules().most_rounds}" in (EXAMPLE / "pyproject.toml").read_text()
-    for recipe in STEPS.values():
-        assert recipe.line.replace("every=3", 'every="auto"') + ".start(" in readme
+    lines = [recipe.line for name, recipe in STEPS.items() if name[0].isdigit()]
+    assert [f"{line}.start(" in readme for line in lines] == [True, True]

@@ -36,9 +36,9 @@ def test_methods_get_the_same_time_and_make_as_many_rounds_as_fit(tmp_path, monk
     console = Console(record=True, width=140)
     console.print(slow_links.compare(rows, [0.1], 1, tmp_path / "results", workers=1))
     # A round takes 0.1 s of training and, per model, 3.4 s or, with int8, 0.9 s. An average
-    # in parts moves 15/8 models, at four fifths of the rate.
+    # in parts moves 15/8 models, at four fifths of the rate. The last one has no codec.
     rounds = {name: slow_links.train(row).rounds for name, row in rows.items()}
-    assert list(rounds.values()) == [4, 6]
+    assert list(rounds.values()) == [4, 4]
     table = console.export_text()
     assert all(name in table for name in rows)
     assert len((tmp_path / "results").read_text().splitlines()) == 2 * (1 + 2 + 1)

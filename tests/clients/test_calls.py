@@ -120,7 +120,7 @@ def test_a_planned_round_needs_no_order_call_or_thread(costs, make, expected) ->
 
 @pytest.mark.slow
 def test_teleportation_opens_a_stream_to_each_holder_at_most_once(costs) -> None:
-    for round in steady_rounds(Teleportation(NODES, **PATIENT), costs):
+    for round in steady_rounds(Teleportation(NODES, "one-peer-exponential", **PATIENT), costs):
         assert round["PublishWhole"] == NODES
         assert round["Ask"] + round["Fetch"] <= 3 * NODES  # a first request gets the challenge
         assert not round.keys() & {"Begin", "order", "Attach"}

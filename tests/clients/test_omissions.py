@@ -96,7 +96,7 @@ def cut_alike(monkeypatch: pytest.MonkeyPatch) -> None:
 EXACT = {"topology": "complete", "weighting": "examples"}
 SETTINGS = [
     {**EXACT, "codec": "block-int8:lossy"},
-    {"num_active": 2, "momentum": 0.9},
+    {"num_active": 2, "topology": "one-peer-exponential", "momentum": 0.9},
     {**EXACT, "momentum": 0.9, "codec": "bf16"},
     {**EXACT, "codec": "update:int4"},
     pytest.param({"make": lambda: serverless(FedAdam(fraction_train=0.75), seed=0)}, id="adam"),

@@ -58,7 +58,7 @@ def has_arrays(value):
     [
         lambda: run(Gossip, "ring", momentum=0.5),
         lambda: run(Gossip, "complete", private=["scale"], codec="bf16"),
-        lambda: run(Teleportation, 2),
+        lambda: run(Teleportation, 2, "ring"),
     ],
 )
 @pytest.mark.usefixtures("wide_model")

@@ -241,9 +241,8 @@ def test_list_valued_and_int_metrics(workers: int) -> None:
     strategy = Gossip("ring", fraction_evaluate=0.0)
     result = play(strategy, app, 2, 4, grid={"max_workers": workers})
     for t, metrics in result.train_metrics_clientapp.items():
-        assert metrics["losses"] == [0.5, t, t / 2]
-        assert metrics["losses-weighted"] == [0.75, t, 0.75 * t]
-        assert metrics["classes"] == [0.5, t]
+        assert metrics["losses"] == metrics["losses-weighted"] == [0.75, t, 0.75 * t]
+        assert metrics["classes"] == [0.75, t]
         assert metrics["steps"] == 10 * t
 
 

@@ -41,7 +41,7 @@ def test_the_hospitals_gain_on_average(runs: Path) -> None:
     mean = overall(found, "c-index")
     assert mean is not None and mean.verdict == GAINED
     pair = f"{100 * mean.together.value:.1f} % with Gossip and {100 * mean.alone.value:.1f} % alone"
-    assert (mean.together.value, mean.alone.value) == pytest.approx((0.66, 0.54), abs=0.01)
+    assert (mean.together.value, mean.alone.value) == pytest.approx((0.635, 0.55), abs=0.01)
     assert verdict([together, alone], "c-index") == (
         f"On average, the sites gained by training together: the c-index is {pair}."
     )

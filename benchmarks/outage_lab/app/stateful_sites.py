@@ -121,12 +121,12 @@ def evaluate_fn(round: int, arrays: ArrayRecord) -> MetricRecord:
 
 @server.main()
 def main(grid: Grid, context: Context) -> None:
-    """Train with the default options, and write the result."""
+    """Train, and write the result."""
     config = context.run_config
     options = {"relay": config["relay"]} if config["relay"] else {}
     arguments = (grid, _record(initial()), int(config["num-rounds"]))
     if config["strategy"] == "gossip":
-        result = Gossip(**options).start(*arguments)
+        result = Gossip("one-peer-exponential", unreturned="keep", **options).start(*arguments)
     else:
         result = serverless(FedAvg(), **options).start(*arguments, evaluate_fn=evaluate_fn)
     (Path(str(config["folder"])) / RESULT).write_text(json.dumps(_described(result)))

@@ -19,7 +19,8 @@ def main(grid: Grid, context: Context) -> None:
     settings = context.run_config
     for rehearsal in (True, False):
         if settings["secure"]:
-            strategy = Gossip(secure=True, rehearsal=rehearsal)
+            # A hospital's step is a sum over its patients, so it has its weight already.
+            strategy = Gossip(secure=True, weighting="equal", rehearsal=rehearsal)
         else:
             # Hospitals differ in size and patients. Plain gossip would keep their models apart.
             strategy = Gossip(algorithm="exact-diffusion", compare="alone", rehearsal=rehearsal)

@@ -299,14 +299,13 @@ class TrainingTwice(FedAvg):
 
 @pytest.mark.parametrize("where", ["before", "after"])
 @pytest.mark.slow
-def test_a_strategy_may_train_again_within_a_round(where, caplog):
+def test_a_strategy_may_train_again_within_a_round(where):
     start = {"evaluate_fn": read}
     ours, theirs = both(lambda: TrainingTwice(where), start=start, num_nodes=3, rounds=3)
     for name in ("train_metrics_clientapp", "evaluate_metrics_serverapp"):
         wanted = {t: pytest.approx(dict(one)) for t, one in getattr(theirs, name).items()}
         assert {t: dict(one) for t, one in getattr(ours, name).items()} == wanted
     assert ours.served_round == 6
-    assert caplog.text.count("TrainingTwice trains more than once in a round") == 1
 
 
 @pytest.mark.slow

@@ -336,10 +336,8 @@ def test_secure_sums_take_updates_only_for_a_linear_step(project, tmp_path):
 
 @SLOW
 @pytest.mark.usefixtures("running_clock", "patient_probes")
-@pytest.mark.parametrize(("name", "warnings"), [("FedAdam", 1), ("FedAvgM", 0)])
-def test_an_adaptive_subclass_is_warned_of_a_secure_sum_with_updates(
-    name, warnings, tmp_path, caplog
-):
+@pytest.mark.parametrize("name", ["FedAdam", "FedAvgM"])
+def test_an_adaptive_subclass_is_refused_a_secure_sum_with_updates(name, tmp_path):
     class Logging(getattr(new, name)):
         def aggregate_train(self, server_round, replies):
             return super().aggregate_train(server_round, replies)
@@ -348,8 +346,11 @@ def test_an_adaptive_subclass_is_warned_of_a_secure_sum_with_updates(
     project.num_nodes = 3
     with tls_peers(3, tmp_path) as project.hosts:
         strategy = serverless(Logging(**SETTINGS[name]), secure=True, codec="update:int8")
-        project.start(strategy, **ORDERED)
-    assert caplog.text.count("leave codec out, or use FedAvgM") == warnings
+        if name == "FedAvgM":
+            assert project.start(strategy, **ORDERED).secure_sums
+        else:
+            with pytest.raises(PlanError, match="leave codec out, or use FedAvgM"):
+                project.start(strategy, **ORDERED)
 
 
 @SLOW

@@ -362,10 +362,9 @@ def test_with_a_sparse_topology_a_change_in_place_stops_the_run():
 
 
 @pytest.mark.slow
-def test_with_a_sparse_topology_a_discarded_round_counts_after_a_warning(caplog):
-    ours = Project().start(serverless(doing(discard, (2, 3)), topology="ring"))
-    assert_close(ours.arrays, Project().start(serverless(FedAvg(), topology="ring")).arrays)
-    assert sum("discards round 2" in line for line in caplog.messages) == 1
+def test_with_a_sparse_topology_a_discarded_round_stops_the_run():
+    with pytest.raises(PlanError, match="discards the trained models in round 2"):
+        Project().start(serverless(doing(discard, (2, 3)), topology="ring"))
 
 
 @pytest.mark.parametrize(

@@ -54,11 +54,12 @@ def start(trial: Trial, grid: Grid, evaluator: Evaluator, **options: Any) -> Res
     else:
         options = {
             "average_every": "auto",
-            "evaluate_every": auto_period(trial.rounds),
+            "evaluate_every": options.get("average_every", auto_period(trial.rounds)),
             "momentum": trial.setting.momentum,
             **options,
         }
-        strategy = Gossip("one-peer-exponential", strategy=FedAvg(fraction_evaluate=0.0), **options)
+        graph = "complete" if options.get("weighting") == "examples" else "one-peer-exponential"
+        strategy = Gossip(graph, strategy=FedAvg(fraction_evaluate=0.0), **options)
 
     def evaluate(round: int, arrays: ArrayRecord) -> MetricRecord:
         evaluator.see(round, arrays.to_numpy_ndarrays())
