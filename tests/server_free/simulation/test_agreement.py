@@ -46,7 +46,7 @@ STRATEGIES = [
     Gossip(robust=1),
     Gossip(UNEQUAL, robust=1),
     Gossip("ring", average_every=3),
-    Teleportation(4, momentum=0.7, average_every=3),
+    Teleportation(4, "one-peer-exponential", momentum=0.7, average_every=3),
 ]
 
 
@@ -88,7 +88,11 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
 
 @pytest.mark.parametrize(
     "strategy",
-    [*STRATEGIES, Gossip(overlap=True), Gossip("complete", overlap=True, momentum=0.9)],
+    [
+        *STRATEGIES,
+        Gossip("one-peer-exponential", overlap=True),
+        Gossip("complete", overlap=True, momentum=0.9),
+    ],
     ids=lambda one: f"{one.describe()} {one.settings.method}",
 )
 def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakeProblem) -> None:
@@ -117,7 +121,7 @@ def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakePr
         Gossip("ring", average_every=3),
         Teleportation(1, seed=3),
         Teleportation(4, "ring", seed=2, algorithm="gradient-tracking"),
-        Teleportation(4, momentum=0.7, average_every=3),
+        Teleportation(4, "one-peer-exponential", momentum=0.7, average_every=3),
     ],
     ids=lambda one: f"{one.describe()} {one.settings.method}",
 )

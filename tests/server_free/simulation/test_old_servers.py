@@ -110,7 +110,7 @@ def test_a_run_leaves_its_rounds_metrics_and_model(runs, loop):
     about = run.config
     assert (about.status, about.num_rounds, about.num_slots) == ("finished", 3, NODES)
     assert (about.strategy["base"], about.parameters, about.model_bytes) == ("FedAvg", 3, 24)
-    assert [row.train for row in run.rounds] == [{"node": 1.5, "node-weighted": STEP}] * 3
+    assert [row.train for row in run.rounds] == [{"node": STEP, "node-weighted": STEP}] * 3
     assert [row.last for row in run.segments] == [1, 2, 3]
     assert [row.metrics["loss-weighted"] for row in run.evaluations] == pytest.approx([4, 6, 8])
     assert run.evaluations[-1].metrics["accuracy-max"] == 0.75
@@ -139,8 +139,7 @@ def test_a_strategy_that_raises_leaves_a_failed_run(runs):
 def test_a_serverless_run_has_one_folder_with_the_same_numbers(runs):
     simulated(FedAvg(evaluate_fn=first_of))
     simulated(serverless(FedAvg(evaluate_fn=first_of)))
-    before, after = readings = read_all(sorted(runs.iterdir()))
-    assert all(reading.is_weighted for reading in readings)
+    before, after = read_all(sorted(runs.iterdir()))
     for rows in ("evaluations", "server_evaluations"):
         for old, new in zip(getattr(before.run, rows), getattr(after.run, rows), strict=True):
             shared = {

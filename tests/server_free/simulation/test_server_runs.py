@@ -31,7 +31,6 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.tools.report import read_all
-from flwr_gossip.tools.report.verdicts import remarks
 from support.apps import first_of, initial, quadratic_app
 from support.simulated_apps import run_app_in_process
 from support.source_tree import ROOT
@@ -131,7 +130,7 @@ def test_the_report_has_the_mean_of_flowers_result(runs: Path, other: str) -> No
     app = quadratic_app(mods=[gossip_mod, with_own_loss])
     result: Result = simulated(lambda grid: FedAvg().start(grid, initial(), 1), app)
     expected = result.evaluate_metrics_clientapp[1]["loss"]
-    assert only_run(runs).evaluations[0].metrics["loss"] != pytest.approx(expected)
+    assert only_run(runs).evaluations[0].metrics["loss"] == pytest.approx(expected)
     if other != "none":
         strategy = serverless(FedAvg()) if other == "serverless" else Gossip()
         simulated(lambda grid: strategy.start(grid, initial(), 1), app)
@@ -139,8 +138,6 @@ def test_the_report_has_the_mean_of_flowers_result(runs: Path, other: str) -> No
     readings = read_all(list(runs.iterdir()))
     for reading in readings:
         assert reading.evaluations[-1].metrics["loss"].mean == pytest.approx(expected)
-    differs_from_a_log = any("weighted by examples" in one for one in remarks(readings, "loss"))
-    assert differs_from_a_log == (other == "gossip")
 
 
 def test_every_byte_through_the_server_is_counted(runs: Path) -> None:

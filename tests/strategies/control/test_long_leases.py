@@ -85,7 +85,11 @@ def test_only_a_lone_run_with_saved_states_extends_its_leases(case, count, monke
     monkeypatch.setattr(training_run, "is_only_run", lambda: case != "second run")
     if case == "unsaved":
         monkeypatch.setattr(StateStore, "write", refuse)
-    strategy = Gossip(evaluate_every=1, checkpoint=case != "no checkpoint" and tmp_path / "c")
+    strategy = Gossip(
+        "one-peer-exponential",
+        evaluate_every=1,
+        checkpoint=case != "no checkpoint" and tmp_path / "c",
+    )
     x0 = initial("float64")
     store = None if case == "no store" else Store(tmp_path / "b")
     with PeerHost(store=Store(tmp_path / "a")) as one, PeerHost(store=store) as other:

@@ -170,7 +170,7 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
 
     monkeypatch.setattr(reporter, "send_interim", count)
     monkeypatch.setattr(reporter, "INTERVAL_S", PATIENCE_S)
-    train(Gossip(train_metrics_aggr_fn=aggregate, **ONE_SEGMENT))
+    train(Gossip("one-peer-exponential", train_metrics_aggr_fn=aggregate, **ONE_SEGMENT))
     assert max(sent.values()) == 2  # the first round, and the rest
     assert aggregated == [[t, t + 1, t + 2] for t in range(1, ROUNDS + 1)]
 
@@ -200,11 +200,11 @@ def test_an_invalid_interim_report_changes_no_metric(report: Any, monkeypatch: A
         return send(metadata, content)
 
     monkeypatch.setattr(reporter, "send_interim", lie)
-    result = train(Gossip(**ONE_SEGMENT), num_rounds=3)
+    result = train(Gossip("one-peer-exponential", **ONE_SEGMENT), num_rounds=3)
     ((reason,),) = result.failures.values()
     assert reason.startswith("interim report: ")
     losses = [one["loss"] for one in result.train_metrics_clientapp.values()]
-    assert losses == [round + 1 for round in (1, 2, 3)]
+    assert losses == pytest.approx([round + 4 / 3 for round in (1, 2, 3)])
 
 
 def test_a_crashed_node_keeps_its_metrics_and_returns_at_once(
@@ -332,7 +332,9 @@ def test_a_site_that_may_not_join_ends_no_segment(tmp_path: Path, monkeypatch: A
     app = quadratic_app(before_train=connect)
     with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
         grid.away = frozenset({2})
-        strategy = Gossip("ring", folder=tmp_path, min_available_nodes=2, **ONE_SEGMENT)
+        strategy = Gossip(
+            "ring", folder=tmp_path, min_available_nodes=2, admit_new_nodes=False, **ONE_SEGMENT
+        )
         assert_exact(strategy.start(grid, X0, ROUNDS))
 
 
@@ -361,7 +363,9 @@ def test_a_segment_ends_when_the_leases_are_due(
             monkeypatch.setattr(terms.LeaseConfig, "lease_s", lease_s)
             assert shortened.wait(PATIENCE_S)
 
-    assert_exact(train(Teleportation(2, folder=tmp_path, **ONE_SEGMENT), expire))
+    assert_exact(
+        train(Teleportation(2, "one-peer-exponential", folder=tmp_path, **ONE_SEGMENT), expire)
+    )
     assert segments(tmp_path) == [(1, 4), (5, ROUNDS)]
 
 
