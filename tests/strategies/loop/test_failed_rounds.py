@@ -135,7 +135,7 @@ def test_the_others_count_alike_if_a_node_keeps_failing(error: type[BaseExceptio
 
     app = quadratic_app(update=towards_own_axis, before_train=raising(fails, error))
     zeros = to_record(np.zeros(11), "float64")
-    result = play(Gossip(fraction_evaluate=0.0), app, 6, 105, zeros)
+    result = play(Gossip("one-peer-exponential", fraction_evaluate=0.0), app, 6, 105, zeros)
     shares = np.delete(to_vector(result.arrays)[:6], 1)
     # Each attempt moves the shares by a few per cent, which the pause after it makes up for.
     np.testing.assert_allclose(shares, shares.mean(), rtol=0.03)

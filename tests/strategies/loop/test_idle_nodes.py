@@ -36,7 +36,9 @@ def newest_models(calls: Calls, round: int) -> dict[int, tuple[int, float]]:
 )
 def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_path: Path) -> None:
     calls = Calls()
-    strategy = Teleportation(ACTIVE, evaluate_every=every, folder=tmp_path / "run")
+    strategy = Teleportation(
+        ACTIVE, "one-peer-exponential", evaluate_every=every, folder=tmp_path / "run"
+    )
     result = play(strategy, quadratic_app(calls), NODES, ROUNDS, **start)
     *rows, final = read_run(tmp_path / "run").evaluations
     assert [row.round for row in rows] == list(range(every, ROUNDS, every))
@@ -47,10 +49,11 @@ def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_
         assert {node: own["first"] for node, own in row.nodes.items()} == values
         assert row.idle == {node: t for node, (t, _) in models.items() if t < row.round} != {}
         metrics = result.evaluate_metrics_clientapp[row.round]
-        active = [values[node] for node in values.keys() - row.idle.keys()]
+        active = values.keys() - row.idle.keys()
         assert metrics["first-min"] == min(values.values())
-        assert metrics["first"] == pytest.approx(np.mean(list(values.values())))
-        assert metrics["first-active"] == pytest.approx(np.mean(active))
+        for name, nodes in (("first-all", values), ("first", active), ("first-active", active)):
+            mean = np.average([values[node] for node in nodes], weights=[n + 1 for n in nodes])
+            assert metrics[name] == pytest.approx(mean)
         needed |= {(node, t) for node, (t, _) in models.items()}
     assert calls.evaluated.keys() == needed
     assert not final.idle
@@ -59,7 +62,9 @@ def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_
 
 @pytest.mark.slow
 def test_a_fraction_of_the_idle_nodes_evaluates(tmp_path: Path) -> None:
-    strategy = Teleportation(2, evaluate_every=20, fraction_evaluate=0.5, folder=tmp_path / "run")
+    strategy = Teleportation(
+        2, "one-peer-exponential", evaluate_every=20, fraction_evaluate=0.5, folder=tmp_path / "run"
+    )
     play(strategy, quadratic_app(), 8, 41)
     rows = read_run(tmp_path / "run").evaluations
     assert [(len(row.nodes), len(row.idle)) for row in rows] == [(4, 3), (4, 3), (4, 0)]
@@ -67,7 +72,10 @@ def test_a_fraction_of_the_idle_nodes_evaluates(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_no_replaced_model_counts_after_a_failure(tmp_path: Path) -> None:
-    strategy, calls = Teleportation(ACTIVE, evaluate_every=6, folder=tmp_path / "run"), Calls()
+    strategy, calls = (
+        Teleportation(ACTIVE, "one-peer-exponential", evaluate_every=6, folder=tmp_path / "run"),
+        Calls(),
+    )
     plan = strategy.plan(NODES, 60)
 
     def fail(node: int, round: int) -> None:
@@ -86,7 +94,9 @@ def test_a_resumed_run_has_the_same_metrics(
     interrupted_after: int, fraction: float, tmp_path: Path
 ) -> None:
     def run(on_round: Any = None, **options: Any) -> GossipResult:
-        strategy = Teleportation(ACTIVE, evaluate_every=4, fraction_evaluate=fraction, **options)
+        strategy = Teleportation(
+            ACTIVE, "one-peer-exponential", evaluate_every=4, fraction_evaluate=fraction, **options
+        )
         return play(strategy, quadratic_app(), NODES, ROUNDS, on_round=on_round)
 
     def interrupt(round: int, result: GossipResult) -> None:
@@ -102,7 +112,7 @@ def test_a_resumed_run_has_the_same_metrics(
 @pytest.mark.parametrize("options", [{}, {"final_average": False}, {"fraction_evaluate": 0.5}])
 @pytest.mark.slow
 def test_after_an_early_stop_only_final_models_count(options: dict[str, Any]) -> None:
-    strategy = Teleportation(ACTIVE, evaluate_every=4, **options)
+    strategy = Teleportation(ACTIVE, "one-peer-exponential", evaluate_every=4, **options)
     result = play(strategy, quadratic_app(), NODES, ROUNDS, should_stop=lambda round, _: round == 8)
     metrics = result.evaluate_metrics_clientapp[8]
     assert metrics["first-min"] == pytest.approx(metrics["first-max"])
@@ -112,6 +122,11 @@ def test_after_an_early_stop_only_final_models_count(options: dict[str, Any]) ->
 @pytest.mark.slow
 def test_private_layers_are_of_the_same_round_as_the_others() -> None:
     calls = Calls()
-    play(Teleportation(ACTIVE, evaluate_every=8, private=["w"]), quadratic_app(calls), NODES, 9)
+    play(
+        Teleportation(ACTIVE, "one-peer-exponential", evaluate_every=8, private=["w"]),
+        quadratic_app(calls),
+        NODES,
+        9,
+    )
     for node, (round, _) in newest_models(calls, 8).items():
         np.testing.assert_array_equal(calls.evaluated[node, round], calls.given[node, round + 1])

@@ -61,12 +61,16 @@ def test_a_resumed_run_reports_the_round_whose_metrics_were_missing(tmp_path: Pa
             raise Stopped
 
     log, folder = Log(), tmp_path / "checkpoint"
-    strategy = Gossip(evaluate_every=EVERY, rounds_per_message=3, checkpoint=folder)
+    strategy = Gossip(
+        "one-peer-exponential", evaluate_every=EVERY, rounds_per_message=3, checkpoint=folder
+    )
     with pytest.raises(Stopped):
         play(strategy, quadratic_app(), NODES, ROUNDS, grid=CONCURRENT, on_round=stop)
     assert log.rounds == [1, 2, 3, 4, 5]
     again = Log()
-    strategy = Gossip(evaluate_every=EVERY, rounds_per_message=3, resume=folder)
+    strategy = Gossip(
+        "one-peer-exponential", evaluate_every=EVERY, rounds_per_message=3, resume=folder
+    )
     play(strategy, quadratic_app(), NODES, ROUNDS, grid=CONCURRENT, on_round=again.add)
     assert again.rounds == list(range(3, ROUNDS + 1))  # the checkpoint is that of round 3
     assert again.evaluated == EVALUATED

@@ -54,8 +54,8 @@ print("The script goes on.", signal.getsignal(signal.SIGINT) is signal.default_i
     [
         (partial(Gossip, "ring"), 1, 4),
         (partial(Gossip, "ring"), NODES, 1),
-        (partial(Teleportation, 3), 1, 12),
-        (partial(Teleportation, 3), NODES, 4),
+        (partial(Teleportation, 3, "ring"), 1, 12),
+        (partial(Teleportation, 3, "ring"), NODES, 4),
     ],
 )
 def test_the_result_is_that_of_the_rounds_that_were_done(
@@ -123,7 +123,9 @@ def test_all_nodes_get_the_mean_if_the_server_has_already_evaluated_it(workers: 
     assert metrics["first-min"] == metrics["first-max"] == to_vector(result.arrays)[0]
 
 
-@pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2)], ids=["gossip", "tele"])
+@pytest.mark.parametrize(
+    "strategy", [Gossip("ring"), Teleportation(2, seed=0)], ids=["gossip", "tele"]
+)
 @pytest.mark.slow
 def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized) -> None:
     """With should_stop, nodes evaluate at once and not as they train."""
@@ -142,7 +144,9 @@ def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized)
 @pytest.mark.parametrize("strategy", [Gossip, partial(Teleportation, 2)], ids=["gossip", "tele"])
 @pytest.mark.slow
 def test_evaluations_during_a_run_send_no_further_models(strategy: Any) -> None:
-    results = [play(strategy(evaluate_every=every), quadratic_app(), NODES, 4) for every in (1, 4)]
+    results = [
+        play(strategy("ring", evaluate_every=every), quadratic_app(), NODES, 4) for every in (1, 4)
+    ]
     often, once = (result.traffic.bytes_between_clients for result in results)
     assert often == once
 

@@ -6,6 +6,7 @@ import random
 import re
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from functools import partial
 
 import numpy as np
 import pytest
@@ -34,6 +35,7 @@ from support.apps import Calls, initial, local_update, quadratic_app, to_vector
 pytestmark = pytest.mark.usefixtures("whole_segments")
 
 X0 = initial("float64")
+ONE_PEER = "one-peer-exponential"
 ADMIT = {"rounds_per_message": 4, "evaluate_every": 100}
 ADMIT_SOON = ADMIT | {"rounds_per_message": 2}
 
@@ -98,7 +100,9 @@ def assert_dense(result, grid, lost=None):
 @pytest.mark.slow
 def test_newcomers_get_the_base_of_the_updates():
     with sites(5, {3: 1, 4: 3}) as grid:
-        result = Gossip(codec="update:int8", **ADMIT_SOON).start(grid, X0, 6, timeout=60)
+        result = Gossip("complete", codec="update:int8", **ADMIT_SOON).start(
+            grid, X0, 6, timeout=60
+        )
     assert result.plan.joined == (3, 5)
     assert not result.missing_models
     z = reference.dense(result.plan, to_vector(X0), local_update, 6)
@@ -127,7 +131,7 @@ def test_newcomers_change_no_earlier_round(spec):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [Gossip, lambda **o: Teleportation(2, **o)])
+@pytest.mark.parametrize("make", [partial(Gossip, ONE_PEER), partial(Teleportation, 2, ONE_PEER)])
 @pytest.mark.usefixtures("no_charts")
 def test_newcomers_join_at_the_next_segment(make, tmp_path, monkeypatch):
     # With spare nodes, Teleportation would first start their ClientApps, which takes rounds.
@@ -222,7 +226,9 @@ def test_two_sites_may_swap_their_flower_node_ids():
 @pytest.mark.slow
 def test_a_node_that_cannot_join_is_named_once(options, config, text, caplog):
     with sites(3, {2: 1}, config={2: config}) as grid:
-        result = Gossip(**ADMIT_SOON | options).start(grid, X0, 6, timeout=60)
+        result = Gossip(**{"topology": ONE_PEER, **ADMIT_SOON, **options}).start(
+            grid, X0, 6, timeout=60
+        )
     assert (result.plan.num_nodes, result.failures) == (2, {})
     assert_dense(result, grid)
     assert len({id(one) for one in caplog.records if text in one.getMessage()}) == 1
@@ -261,7 +267,9 @@ def remover(folder, site, when):
 @pytest.mark.slow
 def test_a_removed_site_is_out_for_good(when, own_key, tmp_path):
     with sites(4, {}, own_key, before_train=remover(tmp_path / "run", 2, when)) as grid:
-        result = Gossip(folder=tmp_path / "run", **ADMIT_SOON).start(grid, X0, 6, timeout=60)
+        result = Gossip(ONE_PEER, folder=tmp_path / "run", **ADMIT_SOON).start(
+            grid, X0, 6, timeout=60
+        )
         assert not isinstance(last_model_for(1, grid), Missing)
         answer = last_model_for(2, grid)
     assert isinstance(answer, Missing)
@@ -286,7 +294,9 @@ def test_the_final_model_does_not_come_from_a_removed_site(rounds, evaluates, tm
     options = {"evaluate_every": 4, "rounds_per_message": 4, "folder": tmp_path / "run"}
     evaluate_fn = (lambda round, arrays: None) if evaluates else None
     with sites(4, {}, True, before_train=before_train) as grid:
-        result = Gossip(**options).start(grid, X0, rounds, timeout=60, evaluate_fn=evaluate_fn)
+        result = Gossip(ONE_PEER, **options).start(
+            grid, X0, rounds, timeout=60, evaluate_fn=evaluate_fn
+        )
     assert result.plan.num_rounds == 4
     assert {grid.requests[node].holders[-1] for node in (1, 2, 3)} == {1}
     if rounds > 4 and not evaluates:  # otherwise it was asked before it was removed

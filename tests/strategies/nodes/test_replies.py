@@ -101,7 +101,7 @@ def test_metrics_that_cannot_be_are_noted_and_cost_nothing_else(by_round: Any) -
     (reason,) = result.failures[1]
     assert reason.startswith("metrics of node 1: they do not fit its 1 completed rounds: ")
     losses = [metrics["loss"] for metrics in result.train_metrics_clientapp.values()]
-    everybody, others = np.mean([0, 1, 2, 3]), np.mean([0, 2, 3])
+    everybody, others = (np.average(n, weights=np.add(n, 1)) for n in ([0, 1, 2, 3], [0, 2, 3]))
     assert losses == pytest.approx([others + 1, everybody + 2, everybody + 3, everybody + 4])
     assert result.served_slots == (0, 1, 2, 3)
 

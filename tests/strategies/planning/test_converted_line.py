@@ -234,7 +234,7 @@ def test_auto_gives_way_and_keeps_its_evaluations(project, make, options, named,
 
     result, calls = run_with(average_every="auto")
     assert caplog.text.count(f"{named} {GIVES_WAY}") == bool(named)
-    without, its_calls = run_with(evaluate_every=2)
+    without, its_calls = run_with()
     np.testing.assert_equal(calls.evaluated, its_calls.evaluated)
     assert result.digest == without.digest
     with pytest.raises(PlanError, match="average_every is 2"):
