@@ -50,9 +50,7 @@ STRATEGIES = [
 ]
 
 
-def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
-    """Return the mean model, and each node's mixed model after the last round."""
-    evaluated: dict[int, Any] = {}
+def app_of(problem: Any, evaluated: dict[int, Any]) -> ClientApp:
     app = ClientApp(mods=[gossip_mod])
 
     @app.train()
@@ -75,7 +73,13 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
         metrics = MetricRecord({"num-examples": 1})
         return Message(RecordDict({"metrics": metrics}), reply_to=msg)
 
-    x0 = problem.x0
+    return app
+
+
+def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
+    """Return the mean model, and each node's mixed model after the last round."""
+    evaluated: dict[int, Any] = {}
+    app, x0 = app_of(problem, evaluated), problem.x0
     if not strategy.settings.average_every:
         strategy.settings = replace(strategy.settings, final_average=False)
     try:
@@ -185,3 +189,17 @@ def transfers(plan: Any, round: int) -> int:
         if w[reader, slot] > 0 or reader == slot
     }
     return sum(receivers[reader] != senders[slot] for reader, slot in needed)
+
+
+@pytest.mark.parametrize("make", [Gossip, lambda: Teleportation(4, seed=1)])
+def test_the_vectorized_runtime_follows_the_same_defaults(make, make_problem) -> None:
+    problem, rounds = make_problem(SIZES), 14  # every second one gossips
+    result = simulate(
+        problem.model, problem.loss, problem.data, make(), num_rounds=rounds, learning_rate=RATE
+    )
+    x0 = problem.x0
+    with InProcessGrid(app_of(problem, {}), len(SIZES)) as grid:
+        wanted = make().start(grid, ArrayRecord({"x": Array(x0)}), rounds).arrays["x"].numpy()
+    assert len(set(SIZES)) > 1
+    for model in result.models.numpy():
+        np.testing.assert_allclose(model, wanted, rtol=1e-9, atol=1e-12)

@@ -357,8 +357,10 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
     saved = tmp_path / "checkpoint"
     with sites(5, {4: 1}, before_train=remover(tmp_path / "run", 1, 2)) as grid:
         with pytest.raises(InterruptedError):
-            Dying(folder=tmp_path / "run", checkpoint=saved, **ADMIT_SOON).start(grid, X0, 7)
-        resumed = Dying(folder=tmp_path / "next", resume=saved, **ADMIT_SOON)
+            Dying(ONE_PEER, folder=tmp_path / "run", checkpoint=saved, **ADMIT_SOON).start(
+                grid, X0, 7
+            )
+        resumed = Dying(ONE_PEER, folder=tmp_path / "next", resume=saved, **ADMIT_SOON)
         result = resumed.start(grid, X0, 7, timeout=60)
     events = [(one.kind, one.round, one.nodes) for one in read_run(tmp_path / "next").events]
     assert events[1:4] == [("removal", 3, (1,)), ("join", 3, (4,)), ("resume", dies_after + 1, ())]

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.slow  # pandas is optional
 NODES, ROUNDS = 4, 4
 TRAFFIC = ["bytes_between_clients", "bytes_through_server"]
 RING = partial(Gossip, "ring", evaluate_every=2)
-TELEPORTATION = partial(Teleportation, 2, evaluate_every=2)
+TELEPORTATION = partial(Teleportation, 2, "ring", evaluate_every=2)
 
 
 class Client(NumPyClient):

@@ -31,7 +31,7 @@ def run(strategy, grid, nodes=NODES, rounds=1, reads_mean=True):
 
 
 def percentages(caplog):
-    lines = [line for line in caplog.messages if "for_devices" in line]
+    lines = [line for line in caplog.messages if "Repeating" in line]
     return [int(re.search(r"Repeating global averages took (\d+) %", line)[1]) for line in lines]
 
 

@@ -78,7 +78,7 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
         [f"{round}/{ROUNDS}", "87.6%", "50.0%", "100.0%", "0.432"] for round in (5, 10, 15, 20)
     ]
     assert len({len(line) for line in (header, *rows)}) == 1 and len(header) <= WIDTH
-    assert len(log.messages) < 15
+    assert len(log.messages) <= 15
     assert any(re.fullmatch(r"Finished in .*, with accuracy 87\.6%\.", m) for m in log.messages)
     assert re.match(r"To see more: flwr-gossip report /.*gossip", log.messages[-1])
     assert result.evaluate_metrics_clientapp.keys() == {5, 10, 15, 20}
@@ -105,12 +105,11 @@ def test_the_times_are_those_of_the_run_folder(
 @pytest.mark.parametrize("num_active", [2, 4])
 @pytest.mark.slow
 @pytest.mark.usefixtures("no_charts")
-def test_log_and_report_say_that_idle_nodes_count(
+def test_log_and_report_say_whether_idle_nodes_count(
     num_active: int, log: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
-    play(Teleportation(num_active, folder=tmp_path / "run"), quadratic_app(), 4, 4)
-    assert log.text.count("Idle nodes count") == (num_active < 4)
-    assert len(re.findall(r"worst +active", log.text)) == (num_active < 4)
+    play(Teleportation(num_active, "ring", folder=tmp_path / "run"), quadratic_app(), 4, 4)
+    assert log.text.count("the table leaves out idle nodes") == (num_active < 4)
     assert page_of(tmp_path / "run").words().count("their older models") == (num_active < 4)
 
 

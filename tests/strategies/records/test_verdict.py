@@ -256,12 +256,12 @@ def test_an_old_checkpoint_accuses_no_node_that_was_never_drawn(
 
 @pytest.mark.slow
 def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
-    first = run(Gossip(checkpoint=tmp_path), rounds=2, failing=[1])
+    first = run(Gossip("one-peer-exponential", checkpoint=tmp_path), rounds=2, failing=[1])
     assert first.verdict.left_out == (1,)
-    assert run(Gossip(resume=tmp_path), rounds=2).verdict == first.verdict
-    second = run(Gossip(resume=tmp_path), rounds=4, failing=[1, 2])
+    assert run(Gossip("one-peer-exponential", resume=tmp_path), rounds=2).verdict == first.verdict
+    second = run(Gossip("one-peer-exponential", resume=tmp_path), rounds=4, failing=[1, 2])
     assert second.verdict.left_out == without_mark(second) == (1,)
-    third = run(Gossip(resume=tmp_path), rounds=6, failing=[2])
+    third = run(Gossip("one-peer-exponential", resume=tmp_path), rounds=6, failing=[2])
     assert str(third.verdict) == (
         "6 of 6 rounds lacked the models of nodes 1 and 2. Node 2 has 2.9 % of the training "
         "instead of 16.7 %, and node 1 has 5.7 % instead of 16.7 %."

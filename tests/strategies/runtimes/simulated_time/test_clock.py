@@ -236,7 +236,11 @@ def test_losses_and_outages_give_the_numbers_of_the_reference(
     active: int | None, message_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     calls, options = Calls(), {"peer_timeout": 1.0, "weighting": "equal"}
-    strategy = Teleportation(active, **options) if active else Gossip(**options)
+    strategy = (
+        Teleportation(active, "one-peer-exponential", **options)
+        if active
+        else Gossip("one-peer-exponential", **options)
+    )
     result = run(strategy, replace(ROUGH, message_s=message_s), 7, 14, quadratic_app(calls))
     assert {one.kind for one in result.missing_models} == {"lost", "offline"}
     assert len(calls.trained) < 14 * (active or 7)
@@ -305,7 +309,7 @@ def test_staleness_names_the_server_code_for_which_all_nodes_wait(caplog):
             replace(UNEVEN, loss_probability=0.1),
         ),
         (lambda: Gossip("ring", rounds_per_message=3), ONE_OUTAGE),
-        (lambda: Teleportation(3, rounds_per_message=10), ONE_OUTAGE),
+        (lambda: Teleportation(3, "one-peer-exponential", rounds_per_message=10), ONE_OUTAGE),
     ],
 )
 @pytest.mark.slow
@@ -340,7 +344,11 @@ class Told(Timeline):
 @pytest.mark.usefixtures("only_rounds")
 def test_times_per_example_are_exact(active: int | None, every: int, tmp_path: Path) -> None:
     options = {"rounds_per_message": every, "folder": tmp_path / "run"}
-    strategy = Teleportation(active, **options) if active else Gossip("ring", **options)
+    strategy = (
+        Teleportation(active, "one-peer-exponential", **options)
+        if active
+        else Gossip("ring", **options)
+    )
     network = replace(UNEVEN, compute_per="example", loss_probability=0.1)
     result = run(strategy, network, 8, 9, shifting_app())
     timeline = Told(network, result.plan, BYTES, replan_every=every)
@@ -498,7 +506,9 @@ def test_a_failing_node_pauses_as_without_a_network() -> None:
             raise ValueError("no data")
 
     app, network = quadratic_app(before_train=fail), replace(UNEVEN, compute_per="example")
-    plain, timed = (run(Teleportation(4), one, 5, 14, app) for one in (None, network))
+    plain, timed = (
+        run(Teleportation(4, "one-peer-exponential"), one, 5, 14, app) for one in (None, network)
+    )
     assert plain.verdict.incomplete_rounds > len(plain.failures[2])
     assert (timed.digest, timed.failures) == (plain.digest, plain.failures)
     assert timed.simulated_seconds > 14

@@ -77,8 +77,10 @@ def vectorized(strategy: Any, network: Network, nodes: int, x0: Any, **options: 
 def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
     advised: Advised, caplog: pytest.LogCaptureFixture
 ) -> None:
-    assert run(Gossip(), EVEN).simulated_seconds == pytest.approx(22)
-    assert run(Gossip(overlap=True), EVEN, rounds=14).simulated_seconds == pytest.approx(17)
+    assert run(Gossip("one-peer-exponential"), EVEN).simulated_seconds == pytest.approx(22)
+    assert run(
+        Gossip("one-peer-exponential", overlap=True), EVEN, rounds=14
+    ).simulated_seconds == pytest.approx(17)
     (advice,) = advised()
     assert advice.endswith("would take 17 s, and learn about as much as these 10 in 22 s.")
     assert caplog.messages[caplog.messages.index(advice) - 1].startswith("Finished in 22 s of sim")
@@ -91,8 +93,12 @@ def test_the_clock_says_when_it_does_not_pay(
 ) -> None:
     network = Network(compute_s=training_s, upload_bytes_per_s=BYTES / transfer_s)
     mean_s = 2 * transfer_s  # the final sum and its upload
-    assert run(Gossip(overlap=True), network).simulated_seconds == pytest.approx(40.2 + mean_s)
-    assert run(Gossip(), network).simulated_seconds == pytest.approx(42 + mean_s)
+    assert run(
+        Gossip("one-peer-exponential", overlap=True), network
+    ).simulated_seconds == pytest.approx(40.2 + mean_s)
+    assert run(Gossip("one-peer-exponential"), network).simulated_seconds == pytest.approx(
+        42 + mean_s
+    )
     text = DOES_NOT_PAY.replace("40 s", f"{40.2 + mean_s:.0f} s")
     assert advised() == [text.replace("42 s", f"{42 + mean_s:.0f} s")]
 
@@ -150,7 +156,7 @@ def test_the_advised_time_is_close_on_an_uneven_network(overlap: bool, advised: 
         server_bytes_per_s=BYTES,
         message_s=0.5,
     )
-    run(Gossip(overlap=overlap), network, 8, 14 if overlap else 40)
+    run(Gossip("one-peer-exponential", overlap=overlap), network, 8, 14 if overlap else 40)
     (advice,) = advised()
     rounds = int(advice.split(" rounds")[0].split()[-1])
     words = advice.split("would take ")[1].split(",")[0].split()  # such as 1 min 21 s
@@ -158,7 +164,7 @@ def test_the_advised_time_is_close_on_an_uneven_network(overlap: bool, advised: 
         float(n) * {"s": 1, "min": 60}[unit]
         for n, unit in zip(words[::2], words[1::2], strict=True)
     )
-    switched = run(Gossip(overlap=not overlap), network, 8, rounds)
+    switched = run(Gossip("one-peer-exponential", overlap=not overlap), network, 8, rounds)
     assert seconds == pytest.approx(switched.simulated_seconds, rel=0.05)
 
 
