@@ -413,7 +413,7 @@ def test_a_node_that_was_late_once_is_waited_for_again(shortened: Event, monkeyp
     result = train(Gossip("complete", **ONE_SEGMENT), hang, timeout=8.0)
     assert {one.holder for one in result.missing_models} == {2}
     assert max(one.round for one in result.missing_models) <= 5
-    assert result.train_metrics_clientapp[ROUNDS]["loss"] == ROUNDS + 1
+    assert result.train_metrics_clientapp[ROUNDS]["loss"] == pytest.approx(ROUNDS + 4 / 3)
 
 
 @pytest.mark.slow
@@ -430,7 +430,9 @@ def test_a_member_that_makes_up_a_late_node_ends_no_segment(
         wait_until(lambda: read_run(tmp_path).last_round >= min(round - 1, 2))
 
     monkeypatch.setattr(reporter, "interim_report", lie)
-    assert_exact(train(Gossip(folder=tmp_path, **ONE_SEGMENT), wait_for_the_lie))
+    assert_exact(
+        train(Gossip("one-peer-exponential", folder=tmp_path, **ONE_SEGMENT), wait_for_the_lie)
+    )
     assert segments(tmp_path) == [(1, ROUNDS)]
 
 

@@ -50,7 +50,7 @@ def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_
         assert row.idle == {node: t for node, (t, _) in models.items() if t < row.round} != {}
         metrics = result.evaluate_metrics_clientapp[row.round]
         active = values.keys() - row.idle.keys()
-        assert metrics["first-min"] == min(values.values())
+        assert metrics["first-min"] == min(values[node] for node in active)
         for name, nodes in (("first-all", values), ("first", active), ("first-active", active)):
             mean = np.average([values[node] for node in nodes], weights=[n + 1 for n in nodes])
             assert metrics[name] == pytest.approx(mean)

@@ -217,7 +217,7 @@ class Stubborn(Mixer):
         (FedAvg, Gossip, {"overlap": True}, "overlap"),
         (FedAvg, Gossip, {"robust": 1}, "robust"),
         (FedAvg, Gossip, {"mixer": Stubborn()}, "mixer"),
-        (FedAvg, Gossip, {"final_average": False}, "final_average"),
+        (FedAvg, Gossip, {"final_average": False, "topology": "ring"}, "final_average"),
         (FedAvg, Gossip, {"topology": ISLANDS}, "topology"),
         (FedAvg, Gossip, {"algorithm": "gradient-tracking"}, "algorithm"),
         (FedAvg, OwnRounds, {}, "configure_round"),

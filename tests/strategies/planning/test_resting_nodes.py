@@ -396,7 +396,10 @@ def test_sites_do_not_warn_of_the_models_of_a_pause(caplog):
 @slow
 def test_the_clock_charges_the_same_for_each_way():
     grid = {"network": Network(compute_s=[1] * 7 + [50], server_bytes_per_s=1e9)}
-    first, second = (run(way, lambda t: set(range(7 + t % 2)), 4, grid=grid)[0] for way in WAYS[:2])
+    first, second = (
+        run(way, lambda t: set(range(7 + t % 2)), 4, grid=grid, topology="ring")[0]
+        for way in WAYS[:2]
+    )
     assert second.simulated_seconds == first.simulated_seconds == pytest.approx(102, abs=0.1)
     assert second.traffic == first.traffic
 

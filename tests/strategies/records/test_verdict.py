@@ -358,12 +358,16 @@ def test_the_verdict_stays_short_with_thousands_of_nodes() -> None:
 def test_agreement_is_claimed_only_for_models_that_were_compared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run(Gossip(folder=tmp_path / "all"))
+    run(Gossip("one-peer-exponential", folder=tmp_path / "all"))
     assert headline_of(tmp_path / "all") == "The loss is 1, and the nodes agree."
-    run(Teleportation(1, folder=tmp_path / "one"))
+    run(Teleportation(1, "one-peer-exponential", folder=tmp_path / "one"))
     assert headline_of(tmp_path / "one") == "The loss is 1."
-    run(Gossip(checkpoint=tmp_path / "saved"), rounds=2)
-    run(Gossip(resume=tmp_path / "saved", folder=tmp_path / "some"), rounds=12, failing=[4, 5])
+    run(Gossip("one-peer-exponential", checkpoint=tmp_path / "saved"), rounds=2)
+    run(
+        Gossip("one-peer-exponential", resume=tmp_path / "saved", folder=tmp_path / "some"),
+        rounds=12,
+        failing=[4, 5],
+    )
     said = (
         "10 of 12 rounds lacked the models of nodes 4 and 5. Node 5 has 2.0 % of the training "
         "instead of 16.7 %, and node 4 has 2.4 % instead of 16.7 %."
@@ -377,6 +381,6 @@ def test_agreement_is_claimed_only_for_models_that_were_compared(
             raise Crash
 
     app = quadratic_app(update=lambda z, node, round: z + 1, before_train=crash)
-    play(Gossip(folder=tmp_path / "lost"), app, NODES, 4)
+    play(Gossip("one-peer-exponential", folder=tmp_path / "lost"), app, NODES, 4)
     text = headline(read_all([tmp_path / "lost"]), "first")
     assert text.endswith("and the 4 nodes that were compared agree.")

@@ -100,14 +100,13 @@ def assert_is_reference(result: GossipResult, rounds: int = ROUNDS) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("num_open", "kind", "first"), [(0, Teleportation, 2), (2, Gossip, "ring")]
-)
+@pytest.mark.parametrize(("num_open", "kind", "first"), [(0, Teleportation, (2,)), (2, Gossip, ())])
 def test_closed_sites_give_the_reference(
     relay: TappedRelay, start: Start, num_open: int, kind: Any, first: Any
 ) -> None:
-    options = {"topology" if kind is Gossip else "num_active": first, "relay": relay.address}
-    result = deployed(kind(**options), sites(start, num_open), Calls(), ROUNDS)
+    result = deployed(
+        kind(*first, "ring", relay=relay.address), sites(start, num_open), Calls(), ROUNDS
+    )
     assert_is_reference(result)
     assert {holder for _, holder in result.relayed} == set(range(num_open, 4))
     assert result.relayed.total() == result.traffic.bytes_relayed

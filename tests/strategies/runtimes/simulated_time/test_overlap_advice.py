@@ -226,7 +226,9 @@ def rehearsed(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Forecast]:
         speed = MeasuredSpeed([training_s] * 2, [training_s] * 2, [0.0] * 2, links)
         monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
         monkeypatch.setattr(rehearsal, "MAX_ROUNDS", 1)
-        strategy = Gossip(rehearsal=True, rounds_per_message=1000, **options)
+        strategy = Gossip(
+            "one-peer-exponential", rehearsal=True, rounds_per_message=1000, **options
+        )
         with peers(2) as hosts:
             return deployed(strategy, hosts, None, rounds).forecast
 
