@@ -345,8 +345,11 @@ def test_a_resting_node_evaluates_and_gets_the_final_model(way):
         ("configure_train", {"topology": "ring", "weighting": "examples"}),
         ("configure_train", {"kind": Teleportation, "num_active": 3}),
         ("configure_round", {}),
-        ("filter", {"average_every": 2, "momentum": 0.5}),
-        ("own messages", {"kind": Teleportation, "num_active": 3, "average_every": 2}),
+        ("filter", {"topology": "exponential", "average_every": 2, "momentum": 0.5}),
+        (
+            "own messages",
+            {"kind": Teleportation, "num_active": 3, "topology": "exponential", "average_every": 2},
+        ),
     ],
 )
 def test_real_peers_the_clock_and_a_resume_give_the_same_model(way, options, tmp_path):

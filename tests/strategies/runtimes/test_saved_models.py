@@ -132,7 +132,7 @@ def test_sites_with_counters_of_their_own_save_the_results(codec, evaluate_fn, t
     ("strategy", "nodes", "dtype"),
     [
         (Gossip("ring", fraction_evaluate=0.0), 5, "float16"),
-        (Teleportation(3, fraction_evaluate=0.2, peer_timeout=60.0), MANY, "float32"),
+        (Teleportation(3, "ring", fraction_evaluate=0.2, peer_timeout=60.0), MANY, "float32"),
     ],
     ids=["none evaluates", "some evaluate"],
 )
