@@ -22,7 +22,7 @@ assert not loaded, loaded
 from support.apps import deployed, initial, local_update, peers, to_vector
 from support.reference import dense
 
-for strategy in (Gossip("ring"), Teleportation(2)):
+for strategy in (Gossip("ring"), Teleportation(2, "ring")):
     with peers(3) as hosts:
         result = deployed(strategy, hosts, None, 3)
     expected = dense(result.plan, to_vector(initial("float64")), local_update, 3).mean(axis=0)
@@ -39,7 +39,8 @@ def train(z, node, round):
     return Project().train([z], node, round, {})[0]
 
 # Under a server_fn: by itself, and around the project's strategy.
-for strategy in (Gossip("ring"), Teleportation(2), Teleportation(2, strategy=FedAvg())):
+around = Teleportation(2, "ring", strategy=FedAvg())
+for strategy in (Gossip("ring"), Teleportation(2, "ring"), around):
     arrays, history = Project(over_peers=True, rounds=3).serve(strategy)
     result = strategy.gossip_result
     expected = dense(result.plan, flat(INITIAL), train, 3).mean(axis=0)

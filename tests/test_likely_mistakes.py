@@ -277,7 +277,7 @@ def test_the_strategy_forgotten(log: pytest.LogCaptureFixture) -> None:
 def test_with_both_lines_changed_nothing_is_said(
     mods: list[Any], log: pytest.LogCaptureFixture
 ) -> None:
-    result = run(quadratic_app(mods=mods))
+    result = run(quadratic_app(mods=mods), Gossip())
     assert not result.failures
     assert not [record for record in log.records if record.levelno >= logging.WARNING]
 

@@ -414,9 +414,11 @@ def test_the_vectorized_simulation_warns_once_of_a_codec_that_saves_nothing(
 
 @pytest.mark.slow
 def test_simulate_takes_the_codec_of_a_planner_of_the_users_own() -> None:
-    own: Any = SimpleNamespace(plan=Gossip().plan, codec=Codec("bf16"))
+    own: Any = SimpleNamespace(plan=Gossip("one-peer-exponential").plan, codec=Codec("bf16"))
     assert (
-        vectorized(own).seen == vectorized(Gossip(codec="bf16")).seen != vectorized(Gossip()).seen
+        vectorized(own).seen
+        == vectorized(Gossip("one-peer-exponential", codec="bf16")).seen
+        != vectorized(Gossip("one-peer-exponential")).seen
     )
 
 
@@ -460,8 +462,10 @@ def test_a_pair_of_options_is_warned_of_by_the_run(
 def test_max_staleness_loses_no_model_in_threads() -> None:
     """A node that falls behind needs old models, which a peer drops if the option is applied."""
     app = quadratic_app(before_train=lambda node, round: sleep(0.02 * (node > 3)))
-    strategy = Gossip(max_staleness=3, rounds_per_message=5, fraction_evaluate=0)
+    strategy = Gossip(
+        "one-peer-exponential", max_staleness=3, rounds_per_message=5, fraction_evaluate=0
+    )
     result = play(strategy, app, 6, 10, grid={"max_workers": 6})
     assert result.missing_models == []
-    expected = play(Gossip(fraction_evaluate=0), quadratic_app(), 6, 10)
+    expected = play(Gossip("one-peer-exponential", fraction_evaluate=0), quadratic_app(), 6, 10)
     assert result.digest == expected.digest

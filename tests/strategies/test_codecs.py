@@ -152,7 +152,7 @@ def test_the_codec_follows_the_speed_of_the_network(
 ) -> None:
     """Models from before a change are read after it, also in a run that is resumed."""
     options: dict[str, Any] = {"num_active": 3, "codec": "auto", "seed": 3, "rounds_per_message": 3}
-    options["evaluate_every"] = 3
+    options |= {"topology": "one-peer-exponential", "evaluate_every": 3}
     with peers(4) as hosts, by_flower():  # the grid changes the replies
         deployed = {"grid": over_grpc(hosts), "grid_type": SlowTransfers}
         run(Teleportation(**options, checkpoint=tmp_path / "checkpoint"), 4, rounds=6, **deployed)

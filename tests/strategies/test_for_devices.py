@@ -65,7 +65,8 @@ def test_real_peers_give_the_reference_without_sending_the_momentum():
         strategy = Teleportation.for_devices(3, peer_timeout=60.0)
         result = train(strategy, 5, 4, **over_grpc(hosts))
     assert_is_reference(result)
-    plain, ours = (train(make(3), 5, 4) for make in (Teleportation, Teleportation.for_devices))
+    plain = train(Teleportation(3, "one-peer-exponential"), 5, 4)
+    ours = train(Teleportation.for_devices(3), 5, 4)
     assert ours.traffic.bytes_between_clients == plain.traffic.bytes_between_clients
 
 

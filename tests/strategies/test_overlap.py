@@ -53,7 +53,10 @@ def app_of(train: Callable[[dict[str, Any], int, int], dict[str, Any]]) -> Clien
 )
 def test_the_numbers_are_those_of_the_reference(topology: str, beta: float) -> None:
     calls = Calls()
-    result = run(Gossip(topology, overlap=True, momentum=beta, evaluate_every=3), calls=calls)
+    result = run(
+        Gossip(topology, overlap=True, momentum=beta, evaluate_every=3, weighting="equal"),
+        calls=calls,
+    )
     z = reference.overlap(result.plan, X0, local_update, ROUNDS, beta)
     np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), **CLOSE)
     blocking = reference.momentum(result.plan, X0, local_update, ROUNDS, beta)

@@ -66,13 +66,13 @@ def warnings(caplog, text):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("base", "argument"), [(Gossip, "ring"), (Teleportation, 2)])
-def test_a_copy_of_the_plan_changes_no_bit(base, argument):
+@pytest.mark.parametrize(("base", "line"), [(Gossip, ["ring"]), (Teleportation, [2, "ring"])])
+def test_a_copy_of_the_plan_changes_no_bit(base, line):
     def copied(round, planned, nodes):
         return Round(list(planned.active), {s: dict(row) for s, row in planned.weights.items()})
 
-    result = train(deciding(copied, base)(argument))
-    assert result.digest == train(base(argument)).digest
+    result = train(deciding(copied, base)(*line))
+    assert result.digest == train(base(*line)).digest
     assert result.plan.decided == ()
 
 
@@ -107,7 +107,12 @@ def test_the_clock_takes_as_long_for_the_plan_as_for_any_order_in_each_round(
 
     network = Network.mobile(seed=3) if has_outages else Network.home(server_bytes_per_s=1e6)
     results = [
-        train(kind(4, folder=tmp_path / kind.__name__), 12, nodes=10, grid={"network": network})
+        train(
+            kind(4, "one-peer-exponential", folder=tmp_path / kind.__name__),
+            12,
+            nodes=10,
+            grid={"network": network},
+        )
         for kind in (ByRound, deciding(as_planned, Teleportation))
     ]
     assert (results[0].digest, results[0].traffic) == (results[1].digest, results[1].traffic)

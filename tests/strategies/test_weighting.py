@@ -67,8 +67,7 @@ def final(result):
 def test_the_complete_graph_is_fedavg(runtime, size, fails):
     fedavg = FedAvg(fraction_evaluate=0.0, min_available_nodes=len(SIZES))
     expected = run(fedavg, size=size, fails=fails)
-    found = run(Gossip(**WEIGHTED), size=size, runtime=runtime, fails=fails)
-    assert found.plan.topology.spec == "complete"
+    found = run(Gossip("complete", **WEIGHTED), size=size, runtime=runtime, fails=fails)
     np.testing.assert_allclose(final(found), final(expected), rtol=1e-11, atol=1e-13)
 
 

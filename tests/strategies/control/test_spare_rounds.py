@@ -127,10 +127,12 @@ def test_the_sites_train_for_nine_minutes_without_the_serverapp(tmp_path: Path) 
 
     calls, heard, all_there = Calls(), [], Barrier(NODES, cut_or_mend)
     with sites(calls, cut_off) as (grid, network):
-        result = Gossip(folder=tmp_path, checkpoint=True).start(grid, X0, ROUNDS)
+        result = Gossip("one-peer-exponential", folder=tmp_path, checkpoint=True).start(
+            grid, X0, ROUNDS
+        )
     assert heard in ([2], [3])
     assert len(calls.trained) == NODES * ROUNDS
-    assert outputs(result) == outputs(simulated(Gossip()))
+    assert outputs(result) == outputs(simulated(Gossip("one-peer-exponential")))
 
 
 def test_an_order_is_replaced_when_half_of_it_is_left(
@@ -140,9 +142,11 @@ def test_an_order_is_replaced_when_half_of_it_is_left(
         assert round != 13 or shortened.wait(PATIENCE_S)
 
     with sites(Calls(), wait) as (grid, _):
-        result = Teleportation(2, folder=tmp_path, checkpoint=True).start(grid, X0, ROUNDS)
+        result = Teleportation(2, "one-peer-exponential", folder=tmp_path, checkpoint=True).start(
+            grid, X0, ROUNDS
+        )
     assert orders[1:] in ([(3, 22), (14, ROUNDS)], [(3, 22), (15, ROUNDS)])
-    assert outputs(result) == outputs(simulated(Teleportation(2)))
+    assert outputs(result) == outputs(simulated(Teleportation(2, "one-peer-exponential")))
 
 
 def test_a_failed_training_ends_the_segment_after_a_minute(

@@ -409,8 +409,10 @@ def test_pairs_are_named_and_secrets_are_not(
     hosts, out = sites(start, 1, 2), tmp_path / "out"
     options: dict[str, Any] = {"relay": relay.address, "folder": out / "run"}
     with caplog.at_level(logging.INFO, logger="flwr"):
-        first = deployed(Gossip(checkpoint=out / "saved", **options), hosts, None, 3)
-        resuming = Gossip(resume=out / "saved", **options)
+        first = deployed(
+            Gossip("one-peer-exponential", checkpoint=out / "saved", **options), hosts, None, 3
+        )
+        resuming = Gossip("one-peer-exponential", resume=out / "saved", **options)
         result = deployed(resuming, hosts, None, ROUNDS)
     assert_is_reference(result)
     assert result.relayed == {(0, 1): result.traffic.bytes_relayed}
@@ -430,7 +432,9 @@ def test_pairs_are_named_and_secrets_are_not(
     for secret in (relay.relay.token.secret, *(ticket.mac for _, ticket in tickets)):
         for text in (*written, caplog.text.encode()):
             assert secret not in text and secret.hex().encode() not in text
-    rehearsal = deployed(Gossip(relay=relay.address, rehearsal=True), hosts, None, ROUNDS)
+    rehearsal = deployed(
+        Gossip("one-peer-exponential", relay=relay.address, rehearsal=True), hosts, None, ROUNDS
+    )
     assert named in str(rehearsal.forecast)
 
 
@@ -500,7 +504,7 @@ def test_a_relay_that_goes_down_before_round_1_is_waited_for(
             relay.start()
 
     stop_after_its_check(relay, monkeypatch)
-    strategy = Gossip(relay=relay.address)
+    strategy = Gossip("one-peer-exponential", relay=relay.address)
     with ThreadPoolExecutor(1) as pool:
         starting = pool.submit(start_in_the_outage)
         assert_is_reference(deployed(strategy, sites(start, 0, 2), None, FEW_ROUNDS), FEW_ROUNDS)
@@ -538,7 +542,7 @@ def test_an_unattended_resume_waits_for_the_relay(
         return tries[-1]
 
     hosts, saved = sites(start, 0, 2), tmp_path / "saved"
-    deployed(Gossip(relay=relay.address, checkpoint=saved), hosts, None, 1)
+    deployed(Gossip("one-peer-exponential", relay=relay.address, checkpoint=saved), hosts, None, 1)
     relay.stop()
     tries: list[dict[int, str]] = []
     try_at_sites = Relays._try_at_sites
@@ -547,7 +551,7 @@ def test_an_unattended_resume_waits_for_the_relay(
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
     if end == "time is up":
         monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
-    resuming = Gossip(relay=relay.address, resume=saved)
+    resuming = Gossip("one-peer-exponential", relay=relay.address, resume=saved)
     with working_on("one") as training:
         if end == "returns":
             assert_is_reference(deployed(resuming, hosts, None, 2), 2)
@@ -674,7 +678,7 @@ def test_the_update_of_a_late_closed_site_reaches_an_automatic_peer(
     hosts = [SimpleNamespace(local_address="auto"), *sites(start, 0, num_nodes=3)]
     app = Sites(4, LARGE, Slow(3, every_third(5)))
     try:
-        result = app.run(Gossip(wait_for=0.75, relay=relay.address), 5, hosts=hosts)
+        result = app.run(Gossip("complete", wait_for=0.75, relay=relay.address), 5, hosts=hosts)
     finally:
         shutil.rmtree(tmp_path / "gossip" / "peers", ignore_errors=True)  # this ends that peer
     app.check(result, 5, equal=True)

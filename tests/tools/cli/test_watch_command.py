@@ -73,7 +73,7 @@ def test_a_run_is_followed_until_it_ends(tmp_path: Path) -> None:
         place, _, age = process.stdout.readline().partition(", started ")
         assert place == str(folder.path) and re.fullmatch(r"\d+ d( \d+ h)? ago\n", age)
         first = process.stdout.readline()
-        assert first.startswith("round 3/12, active: 4 of 8 nodes, train loss: 1.40,")
+        assert first.startswith("round 3/12, active: 4 of 8 nodes, train loss: 1.42,")
         writer.write(rows[4:-1])
         second = process.stdout.readline()
         assert "round 12/12" in second and "accuracy: mean" in second and "worst" in second

@@ -44,7 +44,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 NODES = 6
 DEADLINE_S = 250.0
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
-AVERAGED = Mixing(topology="one-peer-exponential", average_every=2, momentum=0.6, codec="bf16")
+AVERAGED = Mixing(topology="base-graph:1", average_every=2, momentum=0.6, codec="bf16")
 PRELOADED = [  # each trial would import them again
     "numpy.random",
     "flwr_gossip.addons.serverless.server.strategy",
@@ -316,10 +316,10 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
 
 
 @pytest.mark.slow
-def test_a_converted_project_keeps_its_period_like_the_third_step(trials_of, tmp_path):
+def test_a_converted_project_keeps_its_period_like_the_candidate(trials_of, tmp_path):
     code = [
         "strategy.fraction_train = 0.5",
-        "strategy = Gossip(strategy=strategy, average_every='auto', momentum=0.6, codec='bf16')",
+        "strategy = Gossip(strategy=strategy, evaluate_every=2, momentum=0.6, codec='bf16')",
     ]
     limits = {"goal": Goal("loss", 0.15, is_loss=True), "num_rounds": 96}
     with trials_of(write_app(tmp_path / "pull", code, 12, is_converted=True), tmp_path) as run:

@@ -561,7 +561,7 @@ def test_both_sides_get_momentum_and_lower_minimums():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "period"), [(25, '"auto"'), (12, "3")])
-def test_the_third_step_is_printed_with_the_period_of_its_trial(rounds, period):
+def test_gossip_is_printed_with_the_period_of_its_trial(rounds, period):
     facts = {"num_active": 4, "num_rounds": 30}
     strategy = msgspec.structs.replace(FEDAVG, **facts)
     (step,) = (one for one in entrants(**facts) if one.mixing and one.mixing.average_every)
@@ -569,7 +569,7 @@ def test_the_third_step_is_printed_with_the_period_of_its_trial(rounds, period):
     code = " ".join("".join(code_of(step, strategy, NODES, rounds)).split())
 
     assert "strategy = Gossip(" in code
-    assert f'strategy=strategy, average_every={period}, momentum=0.6, codec="bf16")' in code
+    assert f'average_every={period}, momentum=0.6, codec="bf16", evaluate_every=3)' in code
 
 
 def project_of(strategy):
@@ -602,7 +602,7 @@ def test_the_candidates_are_those_that_the_strategies_accept(make):
     for step in (
         Mixing(codec="update:int8", keeps_evaluations=True),
         Mixing(codec="update:int4", keeps_evaluations=True),
-        Mixing(topology="one-peer-exponential", average_every=2, momentum=0.6, codec="bf16"),
+        Mixing(topology="base-graph:1", average_every=2, momentum=0.6, codec="bf16"),
     ):
         assert (Candidate(mixing=step) in found) == is_accepted(Candidate(mixing=step))
 

@@ -77,7 +77,12 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
         (Gossip, {"robust": 1, "fraction_evaluate": 0.5}, {}, 1),
         (Gossip, {"final_average": False}, {"evaluate_fn": first_of}, NODES),
         (Gossip, {"fetch_models": 2}, {"should_stop": lambda round, result: False}, 1),
-        (Teleportation, {"num_active": 3}, {"evaluate_fn": first_of}, NODES),
+        (
+            Teleportation,
+            {"num_active": 3, "topology": "exponential"},
+            {"evaluate_fn": first_of},
+            NODES,
+        ),
         (Teleportation, {"num_active": 2, "topology": "ring", "momentum": 0.9}, {}, 1),
         (Teleportation, {"num_active": 4, "topology": "torus:2x2"}, {}, NODES),
     ],

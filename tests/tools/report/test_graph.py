@@ -82,7 +82,7 @@ def fetched(monkeypatch):
         (Gossip, ["one-peer-exponential"], 8, 2),  # the third phase has carried nothing
         (Gossip, ["torus:3x3"], 9, 2),
         (Gossip, ["random-regular:2"], 6, 3),
-        (Teleportation, [4], 6, 9),
+        (Teleportation, [4, "one-peer-exponential"], 6, 9),
     ],
 )
 @pytest.mark.slow
@@ -272,7 +272,7 @@ def test_a_thousand_nodes_and_rounds_make_a_small_page(plan, tmp_path):
         (Gossip, ["ring"], {"final_average": False}, False),
         (Gossip, ["ring"], {"evaluate_every": 9}, False),  # a single point
         (Gossip, ["complete"], {}, False),
-        (Teleportation, [2], {}, True),
+        (Teleportation, [2, "ring"], {}, True),
         (TeleportationSearch, [], {"metric": "first", "maximize": False}, True),
     ],
 )
