@@ -56,6 +56,8 @@ class Resuming:
         The earlier run's accumulated changes.
     weighting : str
         That option of the earlier run.
+    has_old_metrics : bool
+        Whether the training began before version 0.15, whose metrics had other definitions.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
     """
@@ -63,6 +65,7 @@ class Resuming:
     state: RunState | None = None
     outcome: Sequence[Change] = ()
     weighting: str = ""
+    has_old_metrics: bool = False
     store: Path | None = None
 
     @property

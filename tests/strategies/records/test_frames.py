@@ -100,7 +100,8 @@ def test_a_result_and_its_folder_have_the_results_numbers(make, active, options,
     result = start(make(folder=tmp_path / "run"), **options)
     check_both(result, tmp_path / "run", active)
     frame, nodes = result.to_pandas(), result.to_pandas(by_node=True)
-    means = nodes.groupby("round")["test_loss"].mean().to_dict()
+    current = nodes[nodes["model_round"] == nodes["round"]]
+    means = current.groupby("round")["test_loss"].mean().to_dict()
     assert means == pytest.approx(column(frame, "test_loss"))
     assert (nodes["model_round"] < nodes["round"]).any() == (active < NODES)
     counted = set(column(frame, "bytes_between_clients"))

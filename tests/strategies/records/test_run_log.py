@@ -110,7 +110,7 @@ def test_log_and_report_say_whether_idle_nodes_count(
 ) -> None:
     play(Teleportation(num_active, "ring", folder=tmp_path / "run"), quadratic_app(), 4, 4)
     assert log.text.count("the table leaves out idle nodes") == (num_active < 4)
-    assert page_of(tmp_path / "run").words().count("their older models") == (num_active < 4)
+    assert page_of(tmp_path / "run").words().count("over the active nodes") == (num_active < 4)
 
 
 def test_the_last_line_begins_with_the_central_test(log: pytest.LogCaptureFixture) -> None:

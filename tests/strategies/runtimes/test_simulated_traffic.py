@@ -58,7 +58,7 @@ def fedavg(kind=FedAvg, nodes=4, fraction_train=1.0, **options):
     ("strategy", "size", "reads_mean"),
     [
         (lambda: Gossip("complete"), LARGE, True),
-        (lambda: Teleportation(2), SMALL, True),
+        (lambda: Teleportation(2, "ring"), SMALL, True),
         (lambda: Gossip(strategy=Subclass(min_available_nodes=4)), LARGE, True),
         (lambda: fedavg(Subclass, fraction_train=0.75), LARGE, False),
     ],

@@ -241,7 +241,8 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
 
     assert f"strategy = {name}(" in "".join(code)
     assert result.curve[-1].round <= arrival.round + 2
-    assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics)
+    close = 1e-3 if "bf16" in "".join(code) else 1e-6  # only the pasted run's last round is exact
+    assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics, rel=close)
     assert pasted.end.simulated_seconds == pytest.approx(arrival.seconds, rel=0.02)
 
 

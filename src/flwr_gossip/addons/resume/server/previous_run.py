@@ -72,6 +72,7 @@ class EarlierRun(Resuming):
         if self._saved:
             self.state, self.outcome = self._saved.state, self._saved.outcome
             self.weighting = self._saved.header.run["weighting"]
+            self.has_old_metrics = self._saved.header.is_lenient
 
     def close(self) -> None:
         """Stop watching the user's code."""
