@@ -86,6 +86,7 @@ class SharedMean:
     fallback: Fallback
     whole_models: WholeModels
     arrived: Arrived | None = None
+    mixes_anew: bool = False
     _skipped_bytes: int = 0
     _skipped_fetches: int = 0
 
@@ -104,7 +105,7 @@ class SharedMean:
         context, active = self.peer_client.context, self.plan.active(round)
         arrived = self.arrived
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
-        key = (context.key, context.training, round, active, withheld, self.options.mixes_anew)
+        key = (context.key, context.training, round, active, withheld, self.mixes_anew)
         mean = _latest.get(key)
         is_weighted = bool(self.options.weighted_by)
         as_deployed = size <= MOST_READERS and not is_weighted

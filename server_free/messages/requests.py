@@ -88,6 +88,8 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         from a server-directed mean.
     needs_examples : bool
         Whether a training fails without the metric that weights it. Otherwise it counts as one.
+    mixes_anew : bool
+        Whether the run has stopped early, and mixes its last round again from the exact models.
     """
 
     measures: bool = False
@@ -97,6 +99,7 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     as_sent: bool = False
     awaits_vote: bool = False
     needs_examples: bool = True
+    mixes_anew: bool = False
 
 
 class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
