@@ -112,8 +112,8 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
     closed = "nobody listens on port 9400 of 10.0.0.4"
     wrong = "wrong host name: its certificate is not for 10.0.0.3"
     pairs = [
-        Unreachable(0, 2, "10.0.0.4:9400", "refused", closed, relay=1),
-        Unreachable(2, 1, "10.0.0.3:9400", "certificate", wrong, relay=0),
+        Unreachable(0, 2, "10.0.0.4:9400", "refused", closed),
+        Unreachable(2, 1, "10.0.0.3:9400", "certificate", wrong),
     ]
     assert table.splitlines()[1:] == pairs_table(pairs, num_probed=6)
 

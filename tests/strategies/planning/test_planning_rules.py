@@ -65,7 +65,8 @@ def test_an_impossible_round_of_the_user_is_refused(topology, wrong, says):
     spec, plan = planned(Gossip(topology))
     plan = replace(plan, is_known_ahead=False).with_live(1, [0, 1, 2])
     state = SimpleNamespace(plan=plan, last=0, statuses=dict.fromkeys(range(4), "unused"))
-    steering = Steering(SimpleNamespace(spec=spec, state=state), lambda _, one, nodes: wrong(one))
+    run = SimpleNamespace(spec=spec, state=state)
+    steering = Steering(run, lambda _, one, nodes: wrong(one), weigh_equally=lambda: False)
     with pytest.raises(PlanError, match=says):
         steering.next_plan()
 
