@@ -174,7 +174,8 @@ class Recording(FedAvg):
     ],
 )
 def test_server_code_for_evaluations_runs_in_every_round(case, start, rounds):
-    result, _ = run(replace(case, rounds=3), **start)
+    strategy = case.strategy(evaluate_every=dict(case.options).get("evaluate_every"))
+    result, _ = run(replace(case, rounds=3), strategy, **start)
     assert list(result.evaluate_metrics_clientapp) == rounds
 
 
