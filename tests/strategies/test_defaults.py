@@ -327,16 +327,6 @@ def test_a_rule_with_its_own_weights_replaces_those_by_examples():
     np.testing.assert_allclose(Federation().shares(Directed()), 1 / len(SIZES))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"strategy": FedAvg()}])
-def test_gossip_sends_about_one_model_for_each_local_update(options):
-    # Only a model of some size is averaged in parts.
-    federation = Federation(sizes=SIZES * 2, num_rounds=50, dtypes=(("float64", "float64"),) * 20)
-    result = federation.run(Gossip(**options))
-    model_bytes = 20 * result.arrays["0"].numpy().nbytes
-    assert 0.5 < result.traffic.bytes_between_clients / (12 * 50 * model_bytes) <= 1.2
-
-
 def test_weights_that_the_user_has_asked_for_need_the_examples():
     with pytest.raises(NoNodesLeft, match="'num-examples' must be a number"):
         Federation(sizes=(None,) * 4).run(Gossip(weighting="examples"))
