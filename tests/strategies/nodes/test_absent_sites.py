@@ -329,7 +329,7 @@ def test_the_others_gossip_while_a_site_loads_its_app(returns, options):
         return is_back.is_set() or not all(starts)
 
     app = quadratic_app(before_train=before_train)
-    topology = None if "wait_for" in options else "one-peer-exponential"
+    topology = "complete" if "wait_for" in options else "one-peer-exponential"
     strategy = Gossip(topology, evaluate_every=1, peer_timeout=10 * TIMEOUT_S, **options)
     with peers(4) as hosts, Loading([] if returns else [1], app=app, **over_grpc(hosts)) as grid:
         result = strategy.start(
