@@ -132,6 +132,7 @@ def by_hand():
 
 def restarted(app: Path, context: Context) -> Any:
     """Return the ``FitRes`` of a node whose script starts anew, as in each SuperNode's message."""
+    apps._forget_nodes()  # those that an earlier test has left in this process
     client_app = Scripts(str(app / "app.py")).client_app()
     content = fitins_to_recorddict(FitIns(ndarrays_to_parameters([np.zeros(2)]), {}), True)
     with InProcessGrid(client_app, 1):  # for the identity that a Message needs
