@@ -46,7 +46,7 @@ _AS_PAPERS = f"{_NAMED}, so this is the published algorithm"
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """What the user has written: a call of Gossip or Teleportation, perhaps of a subclass."""
+    """The user's call of Gossip or Teleportation, or of a subclass."""
 
     settings: Settings
     options: ChosenOptions

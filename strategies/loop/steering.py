@@ -57,6 +57,7 @@ class Steering:
     run: TrainingRun
     configure: ConfigureRound
     weigh_equally: Callable[[], bool]
+    """Switches from the default weights to equal ones; returns False if the user chose them."""
     _warned: set[str] = field(default_factory=set)
 
     def next_plan(self) -> Plan:

@@ -59,7 +59,7 @@ _OF_TOTAL = (
 
 
 class _Use(Enum):
-    """What the project's code has done with a site's value."""
+    """An operation of the project's code on a site's value."""
 
     WEIGHTED = auto()  # multiplied by the site's examples
     ADDED = auto()
