@@ -120,12 +120,13 @@ def test_the_number_of_labels_is_bounded(host: PeerHost) -> None:
 
 def test_without_the_option_there_is_no_metrics_server() -> None:
     pytest.importorskip("prometheus_client")
-    threads = []
     for options in ({}, {"metrics": "0"}):
+        # Threads of earlier tests may end at any time, so count only the new ones.
+        before = set(threading.enumerate())
         with PeerHost(**options) as host:  # type: ignore[arg-type]
-            threads.append(threading.active_count())
+            started = set(threading.enumerate()) - before
             assert bool(host.metrics_address) == bool(options)
-    assert threads[1] == threads[0] + 1
+            assert sum("serve_forever" in thread.name for thread in started) == len(options)
 
 
 def test_the_metrics_server_ends_with_the_peer(host: PeerHost) -> None:
