@@ -43,6 +43,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.arrays.models import Model, num_bytes
 from flwr_gossip.server_free.compression import (
+    Base,
     Codec,
     Compressor,
     Direct,
@@ -52,6 +53,7 @@ from flwr_gossip.server_free.compression import (
     compressor_for,
     get_quantizer,
 )
+from flwr_gossip.server_free.compression.compressor import INITIAL_BASE
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
@@ -62,6 +64,7 @@ from support.apps import over_grpc, peers, play
 
 NODES, ACTIVE, DIMENSION = 25, 8, 1024
 TARGET, START = 1e-2, 10.0
+INITIAL = Base(INITIAL_BASE, {"w": np.zeros(DIMENSION, np.float32)})
 FLOOR_RATES, FLOOR_ROUNDS = (0.1, 0.01), 1200
 PLAIN = ("none", "fp16", "bf16", "block-int8:lossy")
 NEAREST = " to nearest"
@@ -111,8 +114,7 @@ def coders_of(text: str, num_slots: int) -> list[Compressor]:
     codec = Codec(text.removesuffix(NEAREST))
     if text.endswith(NEAREST):
         return [Nearest(codec.quantizer) for _ in range(num_slots)]
-    zeros = {"w": np.zeros(DIMENSION, np.float32)}
-    return [compressor_for(codec, 1, lambda: zeros) for _ in range(num_slots)]
+    return [compressor_for(codec, 1, lambda: INITIAL.arrays) for _ in range(num_slots)]
 
 
 def run(method: str, text: str, rate: float, rounds: int, noise: float, seed: int = 0) -> Course:
@@ -134,7 +136,7 @@ def run(method: str, text: str, rate: float, rounds: int, noise: float, seed: in
         h: Matrix = z - np.float32(rate) * (z - targets + grains)
         seen = np.empty_like(h)
         for slot, coder in enumerate(coders):
-            message, model, _ = coder.encode(slot, t, {"w": h[slot]}, whole=False)
+            message, model, _ = coder.encode(slot, t, {"w": h[slot]}, whole=False, base=INITIAL)
             seen[slot] = model["w"]
         z = (plan.topology.matrix(t) @ seen).astype(np.float32)
         if coders[0].feeds_back:

@@ -183,7 +183,7 @@ class LocalTrainer(Struct, frozen=True):
 
     def _needed_dtypes(self, wider: Model, full_start: Model, start: Start) -> dict[str, str]:
         """Return the dtypes that the model would need for a reply with these ``wider`` arrays."""
-        if not wider or start.layout.is_lenient:
+        if not wider or start.layout.predates_0_15:
             return {}
         if self._shared_noise:  # epsilon would not cover an answer that depends on the numbers
             return needed_dtypes(wider, full_start, is_first=False, follows_all=True)

@@ -73,7 +73,7 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
         with their initial dtype and :func:`checksum`. They are cast back while they are unchanged,
         so indices stay usable. An int64 step counter is cast back while it is a whole number.
-    is_lenient : bool
+    predates_0_15 : bool
         Whether the training began before version 0.15. Its stored models keep their dtypes, so
         wider replies and means of integers are rounded. It also needs no option ``unreturned``.
     keeps_all : bool
@@ -92,7 +92,7 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     has_restarted: bool = False
     has_stand_ins: bool = False
     integers: dict[str, tuple[str, int]] = {}
-    is_lenient: bool = False
+    predates_0_15: bool = False
     keeps_all: bool = False
     attempt: str = ""
 

@@ -98,7 +98,7 @@ class ObservedArrays:
     def _check_omitted(self, names: Names) -> None:
         """Raise ``PlanError`` if a reply omits arrays, and nothing says what becomes of them."""
         omitted = omitted_arrays(names, self.signature)
-        if omitted and self.settings.unreturned is None and not self.layout.is_lenient:
+        if omitted and self.settings.unreturned is None and not self.layout.predates_0_15:
             raise PlanError(
                 f"the training does not return these arrays: {format_list(sorted(omitted))}. If "
                 "each node has its own, such as a personal head, write unreturned='drop': they "

@@ -86,16 +86,14 @@ def check_connections(run: TrainingRun) -> None:
 
 def _probe_untested(run: TrainingRun) -> None:
     """Have the nodes of the next round probe the peers that are new or in doubt."""
-    untested = run.roster.connections.untested & _online(run)
-    if not untested or run.state.is_over:
-        return
     readers = _online(run)
+    if run.state.is_over or not (untested := run.roster.connections.take_untested(readers)):
+        return
     plan = run.state.plan
     if plan.is_known_ahead and not run.spec.orders_models:  # idle nodes may be thousands
         active = readers.intersection(holders(plan, run.state.last + 1)) - untested
         readers = active or readers
     run.probe(readers | untested, untested)
-    run.roster.connections.untested -= untested  # also those that no node has to read
     run.roster.check_alive()
 
 

@@ -56,7 +56,7 @@ class Resuming:
         The earlier run's accumulated changes.
     weighting : str
         That option of the earlier run.
-    has_old_metrics : bool
+    predates_0_15 : bool
         Whether the training began before version 0.15, whose metrics had other definitions.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
@@ -65,7 +65,7 @@ class Resuming:
     state: RunState | None = None
     outcome: Sequence[Change] = ()
     weighting: str = ""
-    has_old_metrics: bool = False
+    predates_0_15: bool = False
     store: Path | None = None
 
     @property

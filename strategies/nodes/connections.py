@@ -43,8 +43,7 @@ class Connections:
 
     mode: str = "report"
     """One of ``UNREACHABLE_MODES``: the rule for pairs that cannot connect."""
-    untested: set[int] = field(default_factory=set)
-    """The nodes whose peers are new or in doubt, until another node has probed them."""
+    _untested: set[int] = field(default_factory=set)  # new or in doubt, until a node probes them
     _reached: dict[int, set[int]] = field(default_factory=dict)  # reader -> holders
     _unreachable: dict[Pair, Unreachable] = field(default_factory=dict)
     _ever_connected: set[Pair] = field(default_factory=set)  # pairs that have connected before
@@ -53,7 +52,7 @@ class Connections:
     def add(self, node: int, probed: Probed) -> list[Unreachable]:
         """Add the probes of a node, and return the failed ones of pairs that once connected."""
         self._reached.setdefault(node, set()).update(probed.reached)
-        self.untested.difference_update(probed.reached, (f.holder for f in probed.unreachable))
+        self._untested.difference_update(probed.reached, (f.holder for f in probed.unreachable))
         for holder in probed.reached:
             self._ever_connected.add((node, holder))
             self._unreachable.pop((node, holder), None)
@@ -64,15 +63,25 @@ class Connections:
     def forget(self, node: int) -> None:
         """Forget the probes of a node that returns; test it again if it has failed them so far."""
         if any(holder == node and self.never_connected(r, node) for r, holder in self._unreachable):
-            self.untested.add(node)
+            self._untested.add(node)
         self._reached.pop(node, None)
         for holders in self._reached.values():
             holders.discard(node)
         self._unreachable = {k: v for k, v in self._unreachable.items() if node not in k}
 
+    def doubt(self, nodes: Iterable[int]) -> None:
+        """Note that the peers of these nodes may be unreachable."""
+        self._untested.update(nodes)
+
+    def take_untested(self, online: Set[int]) -> set[int]:
+        """Return the ``online`` nodes whose peers are new or in doubt, for the caller to probe."""
+        untested = self._untested.intersection(online)
+        self._untested -= untested
+        return untested
+
     def relocate(self, nodes: Set[int]) -> None:
         """Note that these nodes have new peers, about which earlier connections say nothing."""
-        self.untested |= nodes
+        self._untested |= nodes
         self._ever_connected = {pair for pair in self._ever_connected if nodes.isdisjoint(pair)}
 
     def discard(self, failures: Iterable[Unreachable]) -> None:

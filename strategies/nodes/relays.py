@@ -105,7 +105,7 @@ class Relays:
             )
             if 2 * len(failed) < len(self.roster.live):
                 log(WARNING, "%s", text)
-                self.roster.connections.untested.update(failed)  # they may have direct routes
+                self.roster.connections.doubt(failed)  # they may have direct routes
                 return
             # A stop request also ends the wait with this error, which keeps the checkpoint.
             if not may_wait() or time.monotonic() >= deadline:

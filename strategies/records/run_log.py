@@ -79,7 +79,7 @@ _REPEATED = (
 )
 _COST_OF_MEAN = (
     "The nodes compute the global model for each evaluation, also after a round of gossip. That "
-    "costs each about three more models; evaluate_every sets how often."
+    "costs each node about three more models; evaluate_every sets how often."
 )
 
 

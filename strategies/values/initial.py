@@ -82,11 +82,11 @@ class InitialModel:
         record: ArrayRecord,
         settings: Settings,
         replaces_server: bool = False,
-        is_lenient: bool = False,
+        predates_0_15: bool = False,
     ) -> InitialModel:
         """Split a model as the option ``private`` says, and find the roles of its arrays.
 
-        ``is_lenient`` is as in :class:`.ArrayLayout`.
+        ``predates_0_15`` is as in :class:`.ArrayLayout`.
 
         Raises ``PlanError`` for a pattern that matches no array, or if no other array is left, and
         ``ModelError`` for NaN, or for an empty model in a run that needs the initial shapes.
@@ -108,10 +108,10 @@ class InitialModel:
             roles = guess_roles(model) | roles
         counters = {name for name, role in roles.items() if role == Role.COUNTERS}
         floats = _as_floats(model, without=private | counters)
-        if is_lenient and not as_server:
+        if predates_0_15 and not as_server:
             floats = {}
         # A site accepts no restart of a secure run, and with overlap it trains on before it knows.
-        can_restart = not (settings.secure or settings.method.overlaps or is_lenient)
+        can_restart = not (settings.secure or settings.method.overlaps or predates_0_15)
         layout = ArrayLayout(
             drops=settings.unreturned == DROP,
             any_place=settings.unreturned == DROP and not fixed_by,
@@ -119,7 +119,7 @@ class InitialModel:
             fixed_by=fixed_by,
             follows_dtypes=can_restart,
             integers={name: (model[name].dtype.name, checksum(v)) for name, v in floats.items()},
-            is_lenient=is_lenient,
+            predates_0_15=predates_0_15,
         )
         local = {name: array for name, array in model.items() if name in private}
         empty = {name: np.empty(0, array.dtype) for name, array in local.items()}
@@ -151,7 +151,7 @@ class InitialModel:
             for s in shapes
         }
         initial = InitialModel.of(
-            to_record(model), settings, self.replaces_server, self.layout.is_lenient
+            to_record(model), settings, self.replaces_server, self.layout.predates_0_15
         )
         layout = replace(
             initial.layout,

@@ -425,8 +425,10 @@ def turns_of(strategies, initial=None):
         lambda: [Teleportation(3) for _ in range(3)],
     ],
 )
-def test_a_further_start_continues_the_draws(make):
+def test_a_further_start_continues_the_draws(make, caplog):
+    caplog.set_level("INFO", "flwr")
     assert turns_of(make()) == [Teleport(12, 3).active(round) for round in range(1, 7)]
+    assert "Random draws continue after the 4 rounds of earlier runs" in caplog.text
 
 
 @pytest.mark.slow

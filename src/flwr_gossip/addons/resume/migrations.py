@@ -89,7 +89,7 @@ def journal_7_to_8(records: list[Json]) -> list[Json]:
 def journal_9_to_10(records: list[Json]) -> list[Json]:
     """Record that the stored models keep their dtypes, and that ``unreturned`` is optional."""
     header, *entries = records
-    return [header | {"is_lenient": True}, *entries]
+    return [header | {"predates_0_15": True}, *entries]
 
 
 CHECKPOINT = Format(

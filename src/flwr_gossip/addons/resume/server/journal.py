@@ -78,7 +78,7 @@ class RunHeader(msgspec.Struct):
         As in :func:`.parts.count`.
     as_server : bool
         ``replaces_server`` of :class:`.InitialModel`. It decides the dtypes of the stored models.
-    is_lenient : bool
+    predates_0_15 : bool
         As in :class:`.ArrayLayout`.
     unreturned : str, optional
         The default of that option in the release that began the training, if it was another one.
@@ -94,7 +94,7 @@ class RunHeader(msgspec.Struct):
     whole_models: bool = False
     one_part_each: bool = False
     as_server: bool = False
-    is_lenient: bool = False
+    predates_0_15: bool = False
     unreturned: str | None = None
     rows_by_position: str | None = None
     format: int = CHECKPOINT.number

@@ -72,7 +72,7 @@ class EarlierRun(Resuming):
         if self._saved:
             self.state, self.outcome = self._saved.state, self._saved.outcome
             self.weighting = self._saved.header.run["weighting"]
-            self.has_old_metrics = self._saved.header.is_lenient
+            self.predates_0_15 = self._saved.header.predates_0_15
 
     def close(self) -> None:
         """Stop watching the user's code."""
@@ -173,7 +173,7 @@ class EarlierRun(Resuming):
                 to_record(saved.initial),
                 spec.settings,
                 saved.header.as_server,
-                saved.header.is_lenient,
+                saved.header.predates_0_15,
             ),
             training=saved.header.training,
             resumed=saved.state.last,
@@ -182,7 +182,7 @@ class EarlierRun(Resuming):
             whole_models=saved.header.whole_models,
             one_part_each=saved.header.one_part_each,
         )
-        if saved.header.is_lenient and (names := _rounded_arrays(spec.initial)):
+        if saved.header.predates_0_15 and (names := _rounded_arrays(spec.initial)):
             text = (
                 "The run to resume began before version 0.15, and goes on rounding these arrays to "
                 "their dtypes: %s. If their training needs more precision, start a new run."
