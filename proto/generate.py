@@ -26,6 +26,10 @@ GENERATE_TIMEOUT_S = 60
 # Removed from the output: with protobuf 6.30 and 6.31 this check prints a warning at every import.
 # pyproject.toml already requires a version of protobuf that works.
 VERSION_CHECK = re.compile(r"(?s)_runtime_version\.ValidateProtobuf.*?\n\)\n")
+# Removed too: a class of static methods for each service, which nothing calls.
+EXPERIMENTAL_CLASS = re.compile(
+    r"\n\n # This class is part of an EXPERIMENTAL API\.\nclass .*\n(?:\n*    .*\n)+"
+)
 
 
 def find_generator(folder: Path) -> Path:
@@ -61,7 +65,8 @@ def generate(target: Path) -> list[Path]:
         subprocess.run(command, check=True, timeout=GENERATE_TIMEOUT_S)
         made = sorted((out / SOURCE).parent.iterdir())
         for path in made:
-            path.write_text(VERSION_CHECK.sub("", path.read_text()))
+            text = VERSION_CHECK.sub("", path.read_text())
+            path.write_text(EXPERIMENTAL_CLASS.sub("", text))
         return [Path(shutil.copy(path, target / path.name)) for path in made]
 
 
