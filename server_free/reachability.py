@@ -1,4 +1,4 @@
-"""Connectivity checks between nodes: which pairs to probe, the results, and detours.
+"""Connectivity checks between nodes: which pairs to probe, and the results.
 
 A *reader* connects to the peer of each *holder* whose models it mixes, so pairs are directed. A
 *probe* tests one such connection; its answer has no model, only the peer's version and whether it
@@ -7,20 +7,15 @@ would serve a model. This module does no I/O: it computes from the plan and the 
 With up to 65 nodes, all pairs that may exchange models are probed. With more, each node probes a
 sample of 64. Through a relay, more than eight nodes probe only a few others each.
 
-There are two detours, which cannot be combined. Both are called "relay" in the code:
-
-- The option ``relay`` tunnels through a relay server, to which nodes are admitted by tickets.
-- With ``unreachable="forward"``, a third node's peer forwards the models. This needs open ports at
-  the holder and at the third node, which could also read in the name of its assigned readers.
-
-Use a detour for directed graphs: there, if models are missing in every round, some nodes count more
-than others.
+Pairs without a direct connection tunnel through a relay server, to which nodes are admitted by
+tickets. A relay matters most for directed graphs: there, if models are missing in every round, some
+nodes count more than others.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from .errors import PlanError
@@ -58,21 +53,6 @@ _ADVICE_SHARE, _ADVICE_BYTES = 0.1, 1_000_000
 _MAX_LISTED = 12
 _MAX_PHASES = 64
 """Longest period of a topology whose rows are searched for the holders of a node."""
-
-
-@dataclass(frozen=True, slots=True, order=True)
-class Relayed:
-    """Node ``reader`` gets the models of ``holder``, which it cannot reach, through ``relay``."""
-
-    reader: int
-    holder: int
-    relay: int
-
-    def __post_init__(self) -> None:
-        if min(self.reader, self.holder, self.relay) < 0:
-            raise PlanError(f"{self}: nodes count from 0.")
-        if len({self.reader, self.holder, self.relay}) < 3:
-            raise PlanError(f"{self}: reader, holder and relay must be different nodes.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +103,6 @@ class Unreachable:
         - ``"failed"``: anything else.
     reason : str
         One sentence with the details.
-    relay : int (default: -1)
-        The node whose peer forwards the models instead, or -1.
     """
 
     reader: int
@@ -132,7 +110,6 @@ class Unreachable:
     address: str
     kind: str
     reason: str
-    relay: int = -1
 
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
@@ -186,40 +163,6 @@ def targets(plan: Plan, node: int, everyone: bool = False) -> tuple[int, ...]:
         drawn = sample(0, node, len(candidates), MAX_TARGETS, purpose="probes")
         candidates = [candidates[index] for index in sorted(drawn)]
     return tuple(candidates)
-
-
-def choose_relays(
-    pairs: Iterable[tuple[int, int]],
-    reached: Mapping[int, Collection[int]],
-    live: Collection[int],
-) -> dict[tuple[int, int], int]:
-    """Choose a forwarding node for each pair that has a candidate: (reader, holder) -> relay.
-
-    A candidate is a live node that the reader reaches and that reaches the holder. The candidate
-    with the fewest pairs so far wins, and the lowest index breaks ties.
-
-    Parameters
-    ----------
-    pairs : Iterable[tuple[int, int]]
-        The pairs (reader, holder) that cannot connect.
-    reached : Mapping[int, Collection[int]]
-        Node -> the nodes whose peers it reaches.
-    live : Collection[int]
-        The live nodes.
-    """
-    relays: dict[tuple[int, int], int] = {}
-    load: Counter[int] = Counter()
-    for reader, holder in sorted(pairs):
-        candidates = [
-            relay
-            for relay in reached.get(reader, ())
-            if relay in live and relay not in (reader, holder) and holder in reached.get(relay, ())
-        ]
-        if candidates:
-            relay = min(candidates, key=lambda node: (load[node], node))
-            relays[reader, holder] = relay
-            load[relay] += 1
-    return relays
 
 
 def pair_list(pairs: Collection[tuple[int, int]]) -> str:
@@ -277,11 +220,10 @@ def pairs_table(pairs: Collection[Unreachable], num_probed: int) -> list[str]:
     """Return a table of the pairs that cannot connect, as lines; a single line if all can."""
     if not pairs:
         return [f"All {num_probed} probed pairs can connect."]
-    rows = [("caller", "target", "address", "why", "instead", "reason")]
+    rows = [("caller", "target", "address", "why", "reason")]
     for pair in sorted(pairs):
-        instead = f"through {node_name(pair.relay)}" if pair.relay >= 0 else "-"
         reader, holder = short_name(pair.reader), short_name(pair.holder)
-        rows.append((reader, holder, pair.address, pair.kind, instead, with_names(pair.reason)))
+        rows.append((reader, holder, pair.address, pair.kind, with_names(pair.reason)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = [
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()

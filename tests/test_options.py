@@ -73,7 +73,7 @@ CASES: list[tuple[str, Any]] = [
     ("codec", "choco:bf16"),
     ("codec", "update:int4"),
     ("codec", "auto"),
-    ("unreachable", "forward"),
+    ("unreachable", "report"),
     ("relay", "127.0.0.1:9500"),
     ("compare", "alone"),
     ("folder", "mine"),
@@ -122,6 +122,9 @@ test_wait_for."""
 
 NEEDS_A_PARTIAL_REPLY = ("unreturned", "drop")
 """Its effect is tested in test_reply_forms."""
+
+NEEDS_A_BROKEN_LINK = ("unreachable", "report")
+"""Tested in ``strategies/nodes/test_unreachable.py``."""
 
 NEEDS_A_NEW_NODE = ("admit_new_nodes", True)
 """Its effect is tested in test_members."""
@@ -308,6 +311,7 @@ def test_a_runtime_does_what_the_table_says(
         assert len(warned) == sum(isinstance(rule, Limited) for rule in rules)
         is_exact = runtime == "vectorized with a network"
         needs_more = (name, value) in (*NEEDS_A_SLOW_NODE, NEEDS_A_NEW_NODE, NEEDS_A_PARTIAL_REPLY)
+        needs_more = needs_more or (name, value) == NEEDS_A_BROKEN_LINK
         assert outcome != without or (needs_more and not is_exact)
 
 
@@ -349,10 +353,10 @@ def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Pat
 def test_each_start_warns_once_however_often_it_trains(
     make: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    strategy = make(unreachable="forward")
+    strategy = make(unreachable="report")
     for starts in (1, 2):
         play(strategy, quadratic_app(), NODES, 2)
-        assert caplog.text.count("unreachable is 'forward', which has no effect") == starts
+        assert caplog.text.count("unreachable is 'report', which has no effect") == starts
 
 
 def test_teleportation_that_searches_is_refused_as_a_search() -> None:

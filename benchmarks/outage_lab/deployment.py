@@ -167,7 +167,7 @@ def _nginx(services: Services, machine: Machine) -> Service:
 
 
 def _site(services: Services, machine: Machine, site: int, is_open: bool, direct: bool) -> Service:
-    name = "flwr-gossip" if is_open or direct else "flower-supernode"
+    name = "flwr-gossip" if is_open else "flower-supernode"
     variables = {
         "ADVERTISE": f"{machine.address}:{PEER_PORT}",
         "SUPERLINK": services.public,
@@ -180,10 +180,7 @@ def _site(services: Services, machine: Machine, site: int, is_open: bool, direct
     command, env = unit(name, variables)
     if direct:
         command.insert(command.index("--"), "--direct")
-    if direct and not is_open:
-        place = command.index("--listen")
-        command[place : place + 4] = ["--listen", "127.0.0.1:0"]  # without --advertise
-    if is_open or direct:  # the peers have no CA, and make their own keys
+    if is_open:  # the peers have no CA, and make their own keys
         for flag in ("--ssl-certfile", "--ssl-keyfile", "--ssl-ca-certfile"):
             place = command.index(flag)
             del command[place : place + 2]

@@ -90,9 +90,6 @@ def carry_out(deployment: Deployment, trial: Trial, logs: Path | None) -> Report
 
 def _keep_logs(deployment: Deployment, folder: Path, logs: Path) -> None:
     deployment.journal.move(folder / "journal.log")
-    for host in deployment.sites:
-        for file in host.units[0].service.home.glob("gossip/peers/*/peer.log"):
-            shutil.copy(file, folder / f"{host.machine.name}-peer.log")
     shutil.copytree(folder, logs)
     for run in sorted(deployment.superlink.service.home.glob("runs/*")):
         shutil.move(run, logs / f"run-{run.name}")

@@ -18,7 +18,7 @@ limits:
 - The final model travels whole if nodes pass it on, or if a node was away at the end. They pass it
   on only if one node would otherwise send more than two whole models.
 - The ServerApp sends and receives whole models, and the user's functions get whole models.
-- A peer that is restarted without ``--store`` loses the initial arrays. Its node may then fail
+- A peer that is restarted without its store loses the initial arrays. Its node may then fail
   once, and gets them again when it returns.
 
 Leaving arrays out changes only the rounding of an exact average.

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.connectivity.backoff import Backoff
 from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.plans.serialization import PlanContent
-from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.reachability import RelayAccess
 from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sites.membership import Membership
 
@@ -174,7 +174,6 @@ class Routes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     probe: list[int] = []
     cut: dict[int, str] = {}
     unread_by: list[int] = []
-    relayed: tuple[Relayed, ...] = ()
     relays: RelayAccess | None = None
     mean_parts: MeanParts = ()
 

@@ -122,10 +122,15 @@ MODEL_FILE = Format(
 STORE = Format(
     "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number
 )
-AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _format_1)
+AWAITED_MODEL = Format(
+    "awaited model",
+    3,
+    PeerError,
+    {1: stores.awaited_1_to_2, 2: dict},  # 2 also lists forwarded pairs, which are ignored
+    _format_1,
+)
 SUPERVISION = Format("supervised training", 1, RunError)
 OWN_STATE = Format("strategy state", 2, CheckpointError, {1: fields.own_state_1_to_2})
-SITE_CLAIM = Format("site claim", 1, PeerError)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_format_1)
 SUM_LEDGER = Format("ledger of secure sums", 2, PeerError, {1: dict})  # 1 has no conditions
 SAVED_STATE = Format("saved state", 1, PeerError)

@@ -223,7 +223,6 @@ _SPARSE = Option("topology", 'other than "complete"', lambda opts: _is_sparse(op
 _SPARSE_SLOTS = Option("Teleportation's topology", 'other than "complete"', _is_sparse)
 _ALONE = Option("topology", '"alone"', lambda opts: opts["topology"] == "alone")
 _CONTACTS = Option("topology", "of contacts", lambda opts: has_contacts(opts["topology"]))
-_FORWARD = Option("unreachable", '"forward"', lambda opts: opts["unreachable"] == "forward")
 
 # Fragments of messages, and rules that several rows share.
 _ONE_OUT = "leave one of them out."
@@ -524,10 +523,6 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(Option("compare"), f"the nodes would publish what they train alone: {_ONE_OUT}"),
         Refused(
-            _FORWARD,
-            "a third node could swap the keys of a pair: use the option relay, which cannot.",
-        ),
-        Refused(
             _SEARCH,
             "would sum over other groups from the same model: use Teleportation(num_active=N).",
         ),
@@ -601,13 +596,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "unreachable": (
         Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to test. Leave it out."),
     ),
-    "relay": (
-        Refused(
-            _FORWARD,
-            "that mode shows the models to a third node, and is not needed: leave it out.",
-        ),
-        Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to relay. Leave it out."),
-    ),
+    "relay": (Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to relay. Leave it out."),),
     "compare": (
         Refused(_CONTACTS, _OTHER_LINKS, _CROSS_SITE),
         Refused(Option("fraction_evaluate"), "all nodes have to evaluate: leave that one out."),

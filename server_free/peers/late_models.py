@@ -16,9 +16,9 @@ The ServerApp signs the final model, so no node can forge it. Peers keep it in m
 runs need the space, and across a restart only with a store. A site that cannot fetch it during the
 run saves its slot's mixed model, until polling yields the final one.
 
-The peer polls at once after a restart, otherwise within an hour, and for up to a week. A peer with
-``gossip-peer="auto"`` polls while it runs, and the site's next run starts it. The site must have
-trained in the run since its last resume. The saved model lacks private layers and metrics.
+The peer polls at once after a restart, otherwise within an hour, and for up to a week. The site
+must have trained in the run since its last resume. The saved model lacks private layers and
+metrics.
 
 Sites without an open port serve the models of up to four such runs, even after a restart.
 """

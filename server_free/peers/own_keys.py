@@ -5,10 +5,10 @@ ServerApp lists each node's certificate. A certificate thus only carries a publi
 CA or expiry date, so a wrong clock cannot invalidate it. Its only subject name is the hash of its
 key, so it cannot impersonate another member.
 
-The key is in the file ``own-key.pem``, in the peer's on-disk store. Without a store, a peer with a
-fixed port or ``--local`` uses a folder for its addresses under ``gossip/keys`` in Flower's home.
-Otherwise each start generates a new key. If the file is deleted during a run, the node fails once
-and rejoins with its new key.
+The key is in the file ``own-key.pem``, in the peer's on-disk store. A ``PeerHost`` without a
+store, but with a fixed port or ``local``, uses a folder for its addresses under ``gossip/keys`` in
+Flower's home. Otherwise each start generates a new key. If the file is deleted during a run, the
+node fails once and rejoins with its new key.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ class Header(_message.Message):
     def __init__(self, nbytes: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ..., crc32: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "via", "oldest", "members_version", "room", "first")
+    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "oldest", "members_version", "room", "first")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -72,7 +72,6 @@ class FetchRequest(_message.Message):
     NONCE_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     CHALLENGE_FIELD_NUMBER: _ClassVar[int]
-    VIA_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_VERSION_FIELD_NUMBER: _ClassVar[int]
     ROOM_FIELD_NUMBER: _ClassVar[int]
@@ -87,12 +86,11 @@ class FetchRequest(_message.Message):
     nonce: bytes
     token: bytes
     challenge: bytes
-    via: int
     oldest: int
     members_version: int
     room: int
     first: int
-    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., via: _Optional[int] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ..., room: _Optional[int] = ..., first: _Optional[int] = ...) -> None: ...
+    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ..., room: _Optional[int] = ..., first: _Optional[int] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("protocol", "training", "requester", "holder", "run", "nonce", "token", "address", "members_version")
@@ -302,14 +300,13 @@ class DescribeReply(_message.Message):
     def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ..., direct: bool = ..., has_store: bool = ..., authority: _Optional[str] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
-    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots", "tickets", "members", "adopted")
+    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "run_no", "checkpoint", "num_slots", "tickets", "members", "adopted")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     SEGMENT_FIELD_NUMBER: _ClassVar[int]
     FINAL_FIELD_NUMBER: _ClassVar[int]
     RESUMED_FIELD_NUMBER: _ClassVar[int]
-    RELAYED_FIELD_NUMBER: _ClassVar[int]
     RUN_NO_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     NUM_SLOTS_FIELD_NUMBER: _ClassVar[int]
@@ -322,14 +319,13 @@ class OpenRequest(_message.Message):
     segment: str
     final: bool
     resumed: int
-    relayed: _containers.RepeatedCompositeFieldContainer[Relayed]
     run_no: int
     checkpoint: int
     num_slots: int
     tickets: _containers.RepeatedScalarFieldContainer[bytes]
     members: Membership
     adopted: int
-    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., adopted: _Optional[int] = ...) -> None: ...
+    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., adopted: _Optional[int] = ...) -> None: ...
 
 class Membership(_message.Message):
     __slots__ = ("version", "certificates", "removed", "server")
@@ -342,16 +338,6 @@ class Membership(_message.Message):
     removed: _containers.RepeatedScalarFieldContainer[int]
     server: str
     def __init__(self, version: _Optional[int] = ..., certificates: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[int]] = ..., server: _Optional[str] = ...) -> None: ...
-
-class Relayed(_message.Message):
-    __slots__ = ("reader", "holder", "relay")
-    READER_FIELD_NUMBER: _ClassVar[int]
-    HOLDER_FIELD_NUMBER: _ClassVar[int]
-    RELAY_FIELD_NUMBER: _ClassVar[int]
-    reader: int
-    holder: int
-    relay: int
-    def __init__(self, reader: _Optional[int] = ..., holder: _Optional[int] = ..., relay: _Optional[int] = ...) -> None: ...
 
 class DiagnoseRequest(_message.Message):
     __slots__ = ("training", "node", "within_s", "tickets", "direct")

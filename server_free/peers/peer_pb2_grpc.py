@@ -119,47 +119,6 @@ def add_PeerServicer_to_server(servicer, server):
     server.add_registered_method_handlers('flwr_gossip.peers.Peer', rpc_method_handlers)
 
 
-class RelayStub(object):
-    """Missing associated documentation comment in .proto file."""
-
-    def __init__(self, channel):
-        """Constructor.
-
-        Args:
-            channel: A grpc.Channel.
-        """
-        self.Fetch = channel.unary_stream(
-                '/flwr_gossip.peers.Relay/Fetch',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.SerializeToString,
-                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchFrame.FromString,
-                _registered_method=True)
-
-
-class RelayServicer(object):
-    """Missing associated documentation comment in .proto file."""
-
-    def Fetch(self, request, context):
-        """Fetches from the peer of id.node, which the requester cannot reach, and forwards every frame.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-
-def add_RelayServicer_to_server(servicer, server):
-    rpc_method_handlers = {
-            'Fetch': grpc.unary_stream_rpc_method_handler(
-                    servicer.Fetch,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchRequest.FromString,
-                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.FetchFrame.SerializeToString,
-            ),
-    }
-    generic_handler = grpc.method_handlers_generic_handler(
-            'flwr_gossip.peers.Relay', rpc_method_handlers)
-    server.add_generic_rpc_handlers((generic_handler,))
-    server.add_registered_method_handlers('flwr_gossip.peers.Relay', rpc_method_handlers)
-
-
 class OrdersStub(object):
     """Orders and Desks carry live orders and reports; see server_free/peers/orders.
     """

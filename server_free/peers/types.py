@@ -15,13 +15,19 @@ from enum import StrEnum
 
 from flwr_gossip.server_free.arrays.serialization import ModelBuffer
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.reachability import RelayAccess
 from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 
 WIRE_VERSION = 19
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
+START_A_PEER = (
+    "Start the site with 'flwr-gossip join', or with 'flwr-gossip supernode ... -- "
+    "<flower-supernode options>', or start 'flwr-gossip peer' and give gossip-peer=\"unix:PATH\"."
+)
+NO_PEER = f"has no gossip-peer in its node-config. {START_A_PEER}"
+
 MAX_REASON = 300
 """The maximum length of a reason from another machine, since it is forwarded and logged."""
 MAX_NAMED = 256
@@ -206,9 +212,6 @@ class RunContext:
         the two nodes cannot reach the other's peer. They are never reported to others.
     unread_by : frozenset[int] (default: none)
         The nodes that do not read this client's models. The peer does not keep models for them.
-    relayed : tuple[Relayed, ...] (default: none)
-        The pairs of nodes that cannot connect directly and use a third node's peer as a relay. Only
-        entries that involve this node are listed.
     relays : RelayAccess, optional
         This node's access to the run's relay servers, for peers that cannot be reached directly.
     max_bytes : int (default: 0)
@@ -239,7 +242,6 @@ class RunContext:
     run_no: int = 0
     cut: Mapping[int, str] = field(default_factory=dict, hash=False)
     unread_by: frozenset[int] = frozenset()
-    relayed: tuple[Relayed, ...] = ()
     max_bytes: int = 0
     max_tensors: int = MAX_TENSORS
     checkpoint: int = -1
@@ -269,11 +271,6 @@ class RunContext:
     def is_own(self, id: ModelId) -> bool:
         """Return whether the local peer holds ``id``: the initial arrays or this node's model."""
         return id.node in (INITIAL.node, self.node)
-
-    def relay_to(self, holder: int) -> int | None:
-        """Return the node whose peer relays ``holder``'s models to this node, None for no relay."""
-        relays = (p.relay for p in self.relayed if (p.reader, p.holder) == (self.node, holder))
-        return next(relays, None)
 
     def address_of(self, node: int) -> str:
         """Return the advertised address of ``node``'s peer."""
@@ -365,7 +362,7 @@ class Traffic:
     waited_s : float
         How long the client has waited for models that were not ready.
     relayed : Mapping[int, int]
-        Holder -> the fetched bytes that came through a relay or a third node's peer.
+        Holder -> the fetched bytes that came through a relay.
     indirect : tuple[int, ...]
         The nodes that could not be reached directly, as in :class:`RelayAccess`.
     rates, peak_rates : Mapping[int, float]

@@ -36,10 +36,8 @@ from .auth import NONCE_BYTES, fingerprint, make_nonce, make_token
 from .peer_pb2_grpc import (
     LocalPeerServicer,
     PeerServicer,
-    RelayServicer,
     add_LocalPeerServicer_to_server,
     add_PeerServicer_to_server,
-    add_RelayServicer_to_server,
 )
 from .persistent_calls import answering_each
 from .types import (
@@ -173,7 +171,6 @@ def fetch_request(
         nonce=nonce,
         token=make_token(key, context.training, id, context.node, nonce, challenge),
         challenge=challenge,
-        via=context.relay_to(id.node),
         oldest=oldest,
         room=room,
         first=context.first,
@@ -383,7 +380,6 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
 
 M = TypeVar("M", bound=Message)
 PEER = pb.DESCRIPTOR.services_by_name["Peer"].full_name
-RELAY = pb.DESCRIPTOR.services_by_name["Relay"].full_name
 PACKED_ALIGN = 16
 SIZE = struct.Struct("<I")
 LOCAL_PEER = pb.DESCRIPTOR.services_by_name["LocalPeer"].full_name
@@ -428,9 +424,9 @@ def unpack(message_type: type[M], packed: bytes) -> tuple[M, memoryview]:
     return parse(message_type, packed[SIZE.size : end]), memoryview(packed)[start:]
 
 
-def raw_fetch(channel: Any, service: str = PEER) -> Callable[..., Any]:
-    """Return a stub for Fetch, of the ``PEER`` or ``RELAY`` service, that yields raw bytes."""
-    path, to_bytes = f"/{service}/Fetch", pb.FetchRequest.SerializeToString
+def raw_fetch(channel: Any) -> Callable[..., Any]:
+    """Return a stub for Fetch that yields raw bytes."""
+    path, to_bytes = f"/{PEER}/Fetch", pb.FetchRequest.SerializeToString
     method: Callable[..., Any] = channel.unary_stream(path, request_serializer=to_bytes)
     return method
 
@@ -484,20 +480,11 @@ def serve_peer(service: PeerServicer, server: Any) -> None:
     """
     handler = answering_each(service.Ask)
     ask = grpc.stream_stream_rpc_method_handler(handler, pb.FetchRequest.FromString)
-    overrides = {"Fetch": _fetch_handler(service), "Ask": ask}
-    add_PeerServicer_to_server(service, _OverridingServer(server, overrides))
-
-
-def serve_relay(service: RelayServicer, server: Any) -> None:
-    """Register ``service``; its Fetch writes messages and plain bytes."""
-    overrides = {"Fetch": _fetch_handler(service)}
-    add_RelayServicer_to_server(service, _OverridingServer(server, overrides))
-
-
-def _fetch_handler(service: PeerServicer | RelayServicer) -> Any:
-    return grpc.unary_stream_rpc_method_handler(
+    fetch = grpc.unary_stream_rpc_method_handler(
         service.Fetch, pb.FetchRequest.FromString, _to_bytes
     )
+    overrides = {"Fetch": fetch, "Ask": ask}
+    add_PeerServicer_to_server(service, _OverridingServer(server, overrides))
 
 
 def serve_local_peer(service: LocalPeerServicer, server: Any) -> None:

@@ -96,7 +96,7 @@ class Accounting:
             ),
             clipped=_clipped(state.plan, state.result.clipped, reports),
             mixer_metrics=_mixer_metrics(reports),
-            unreachable=self.roster.connections.unreachable(self.roster.live),
+            unreachable=self.roster.connections.unreachable(),
         )
         return [*outcome, costs, mixing]
 

@@ -32,18 +32,14 @@ _BUSY_S = 60.0
 def connect(run: TrainingRun, policy: Policy) -> None:
     """Send the nodes of a new run an empty order, if the first segment needs its results.
 
-    Usually it does not, and the nodes probe each other's peers with that segment. Forwarding needs
-    the probes earlier. Nodes that broadcast the initial model also do that here. The broadcast
-    measures their bandwidths, by which the first segment divides the work of its all-reduces.
+    Usually it does not, and the nodes probe each other's peers with that segment. But nodes that
+    broadcast the initial model do that here. The broadcast measures their bandwidths, by which the
+    first segment divides the work of its all-reduces.
     """
-    roster = run.roster
-    if run.runtime.deployed and roster.connections.mode == "forward":
-        nodes = roster.live
-    else:
-        nodes = run.planner.first_averagers(run.spec, run.state.plan, policy)
+    nodes = run.planner.first_averagers(run.spec, run.state.plan, policy)
     if nodes:
         run.request(dict.fromkeys(nodes, Task()))
-    roster.check_alive()
+    run.roster.check_alive()
 
 
 def check_connections(run: TrainingRun) -> None:
@@ -72,7 +68,7 @@ def check_connections(run: TrainingRun) -> None:
             elapsed_s = time.monotonic() - first_retest_at.setdefault(pair, time.monotonic())
             limit_s = patience_s + (_BUSY_S if failure.kind in _BUSY_KINDS else 0.0)
             if num_retests[pair] >= _NUM_RETESTS and elapsed_s >= limit_s:
-                raise connections.error(failure, roster.live)
+                raise connections.error(failure)
             num_retests[pair] += 1
         if not failures:
             continue

@@ -531,10 +531,7 @@ def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) 
         return
     advice = "Restore the folder 'peer' in the checkpoint from a copy, or start a new run."
     if run.runtime.deployed:
-        advice = (
-            "A peer that is restarted keeps its models only with --store DIR. Start a new run, or "
-            "restore the peers' stores."
-        )
+        advice = "Start the peers with the stores that they had, or start a new run."
     raise CheckpointError(
         f"no peer has a model of round {resumed} any more: {answers.missing[0].reason}. {advice}"
     )

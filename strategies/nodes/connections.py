@@ -1,15 +1,15 @@
 """The ServerApp's connectivity map: which nodes can reach which peers, according to probes.
 
 Nodes probe the peers of others and report the results. A pair is directed, from a reader to the
-holder of a model. If a pair cannot connect, the run ends with an error ("refuse"), logs it
-("report"), or routes it through a third node, here called its *relay* ("forward").
+holder of a model. If a pair cannot connect, the run ends with an error ("refuse") or logs it
+("report").
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable, Set
+from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from typing import Any
 
@@ -20,16 +20,14 @@ from flwr_gossip.server_free.reachability import (
     NO_WAY,
     USE_A_RELAY,
     Probed,
-    Relayed,
     Unreachable,
-    choose_relays,
     pairs_table,
     targets,
 )
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.names import node_name
 
-UNREACHABLE_MODES = ("report", "refuse", "forward")
+UNREACHABLE_MODES = ("report", "refuse")
 
 OR_REPORT = 'To train without the models that cannot be fetched, set unreachable="report".'
 
@@ -39,7 +37,7 @@ Pair = tuple[int, int]
 
 @dataclass(slots=True)
 class Connections:
-    """The results of the probes so far. Methods that choose relays get the ``live`` nodes."""
+    """The results of the probes so far."""
 
     mode: str = "report"
     """One of ``UNREACHABLE_MODES``: the rule for pairs that cannot connect."""
@@ -100,35 +98,26 @@ class Connections:
         """Return node -> the number of its pairs that cannot connect."""
         return Counter(node for pair in self._unreachable for node in pair)
 
-    def relays(self, live: Set[int]) -> dict[Pair, int]:
-        """Return pair -> forwarding node; empty unless the mode is "forward"."""
-        if self.mode != "forward":
-            return {}
-        return choose_relays(self._unreachable, self._reached, live)
+    def unreachable(self) -> list[Unreachable]:
+        """Return the pairs that cannot connect, sorted."""
+        return sorted(self._unreachable.values())
 
-    def unreachable(self, live: Set[int]) -> list[Unreachable]:
-        """Return the pairs that cannot connect, sorted, each with its relay."""
-        relays = self.relays(live)
-        pairs = self._unreachable.items()
-        return sorted(replace(failure, relay=relays.get(pair, -1)) for pair, failure in pairs)
-
-    def not_reached_by(self, node: int, relays: Mapping[Pair, int]) -> dict[int, str]:
-        """Return holder -> reason for the peers that ``node`` cannot reach, even by forwarding."""
+    def not_reached_by(self, node: int) -> dict[int, str]:
+        """Return holder -> reason for the peers that ``node`` cannot reach."""
         return {
             holder: f"not reached from node {node}, {failure.why}"
             for (reader, holder), failure in self._unreachable.items()
-            if reader == node and (reader, holder) not in relays
+            if reader == node
         }
 
-    def request_fields(self, node: int, relays: Mapping[Pair, int]) -> dict[str, Any]:
+    def request_fields(self, node: int) -> dict[str, Any]:
         """Return the fields of a request that say how ``node`` reaches the peers of others.
 
-        ``cut`` names the nodes that ``node`` does not read, ``unread_by`` the nodes that do not
-        read it, and ``relayed`` the forwarded pairs in which it takes part.
+        ``cut`` names the nodes that ``node`` does not read, and ``unread_by`` the nodes that do not
+        read it.
         """
-        cut = self.not_reached_by(node, relays)
-        pairs = (pair for pair in self._unreachable if pair not in relays)
-        unread_by = [reader for reader, holder in pairs if holder == node]
+        cut = self.not_reached_by(node)
+        unread_by = [reader for reader, holder in self._unreachable if holder == node]
         # A pair that connects in one direction only is dropped in both: W must stay symmetric, or
         # some nodes count more than others. A node that nobody reaches may go on reading, as long
         # as it keeps up. Nobody waits for it, so keeping models for it could fill a peer.
@@ -137,10 +126,7 @@ class Connections:
                 reader: f"node {reader} does not reach node {node}, so neither reads the other"
                 for reader in unread_by
             } | cut
-        relayed = [
-            Relayed(*pair, relay) for pair, relay in relays.items() if node in (*pair, relay)
-        ]
-        return {"cut": cut, "unread_by": sorted({*unread_by, *cut}), "relayed": tuple(relayed)}
+        return {"cut": cut, "unread_by": sorted({*unread_by, *cut})}
 
     def blocked(self, plan: Plan, live: Set[int]) -> list[Unreachable]:
         """Return the live pairs that the plan needs, but that have never had any route.
@@ -149,38 +135,38 @@ class Connections:
         """
         failures = [
             failure
-            for failure in self.unreachable(live)
-            if failure.relay < 0 and {failure.reader, failure.holder} <= live
+            for failure in self.unreachable()
+            if {failure.reader, failure.holder} <= live
             if self.never_connected(failure.reader, failure.holder)
         ]
         needed = {reader: targets(plan, reader) for reader in {f.reader for f in failures}}
         return [failure for failure in failures if failure.holder in needed[failure.reader]]
 
-    def error(self, failure: Unreachable, live: Set[int]) -> PeerUnreachable:
+    def error(self, failure: Unreachable) -> PeerUnreachable:
         """Return the error that ends a run because of this pair."""
         return PeerUnreachable(
             f"{node_name(failure.holder)} is online, but {node_name(failure.reader)} cannot reach "
             f"its peer. Check --listen, --advertise, certificates and firewalls. {OR_REPORT}\n"
-            + "\n".join(self._table(live))
+            + "\n".join(self._table())
         )
 
-    def log_changes(self, live: Set[int]) -> None:
+    def log_changes(self) -> None:
         """Log the table of unreachable pairs, unless they are unchanged since the last table."""
         if self._num_probed and self._logged != self._unreachable.keys():
             self._logged = set(self._unreachable)
             level = WARNING if self._unreachable and self.mode == "report" else INFO
-            for line in self._table(live):
+            for line in self._table():
                 log(level, line)
 
     @property
     def _num_probed(self) -> int:
         return len(self._unreachable) + sum(map(len, self._reached.values()))
 
-    def _table(self, live: Set[int]) -> list[str]:
-        unreachable = self.unreachable(live)
+    def _table(self) -> list[str]:
+        unreachable = self.unreachable()
         lines = pairs_table(unreachable, self._num_probed)
         if any(len(reached) + 1 >= MAX_TARGETS for reached in self._reached.values()):
             lines.append(f"Each node probes at most {MAX_TARGETS} others, drawn at random.")
-        if any(pair.relay < 0 and pair.kind in NO_WAY for pair in unreachable):
+        if any(pair.kind in NO_WAY for pair in unreachable):
             lines.append(USE_A_RELAY)
         return lines

@@ -14,7 +14,7 @@ from typing import Any
 
 from flwr_gossip.server_free.arrays.models import Model, num_bytes
 from flwr_gossip.server_free.errors import PlanError, RosterError
-from flwr_gossip.server_free.peers.client.auto import NO_PEER
+from flwr_gossip.server_free.peers.types import NO_PEER
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.server_free.support.platforms import (

@@ -78,7 +78,7 @@ def test_a_peer_that_lost_the_initial_arrays_is_told_what_would_have_kept_them()
     with InProcessPeer() as host:
         membership = RunContext("t", b"k" * 32, 0, "s", (host.address,))
         with connect(host.local_address, membership) as link:
-            says = r"own peer does not hold the initial arrays .*the option --store DIR"
+            says = r"own peer does not hold the initial arrays .*the store that it had"
             with pytest.raises(PeerError, match=says):
                 initial_arrays(link, hasty)
 

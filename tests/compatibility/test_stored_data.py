@@ -38,7 +38,6 @@ from support.stored_data import (
     Death,
     about_result,
     about_run,
-    claimed,
     graph,
     insisting_sites,
     recorded,
@@ -52,7 +51,7 @@ pytestmark = pytest.mark.usefixtures("patient_probes")
 VERSIONS = recorded()
 FIRST = next(iter(VERSIONS))
 WITH_SITES = list(VERSIONS)[list(VERSIONS).index("0.9.0+1f0f9b4") :]
-"""The versions whose samples have a ledger, a site claim and a supervised training."""
+"""The versions whose samples have a ledger and a supervised training."""
 ROUNDING_ALL = list(VERSIONS)[: list(VERSIONS).index("0.12.0+2fff27e") + 1]
 """The versions in which "bf16" and "fp16" rounded small arrays too."""
 
@@ -167,6 +166,15 @@ def test_a_supervised_training_goes_on(version, tmp_path, caplog):
     assert f"Resuming after round {SAVED}" in caplog.text
 
 
+@pytest.mark.slow
+def test_flwr_gossip_run_resumes_an_app_that_asks_for_forwarding(tmp_path):
+    right = unpack(WITH_SITES[0], tmp_path, "home")["results"]["default"]
+    (note,) = tmp_path.glob("home/gossip/trainings/*/training.json")
+    note.write_text(note.read_text().replace(HOME, str(tmp_path / "home")))
+    with submitted(tmp_path / "home"):
+        check_result(train("default", tmp_path, unreachable="forward"), right)
+
+
 @pytest.mark.parametrize("version", [v for v in VERSIONS if "invitation" in VERSIONS[v]["formats"]])
 def test_a_coordinator_keeps_its_sites_and_their_invitations_hold(version, tmp_path):
     unpack(version, tmp_path, "coordinator")
@@ -177,12 +185,6 @@ def test_a_coordinator_keeps_its_sites_and_their_invitations_hold(version, tmp_p
     assert (invitation.name, invitation.partition, invitation.node_id) == ("b", 1, 8)
     assert invitation.ca == (folder / certificates.CA).read_text()
     assert certificates.renew(folder, "10.0.0.1", certificates.LIFETIME)
-
-
-@pytest.mark.parametrize("version", WITH_SITES)
-def test_a_site_finds_its_folder_under_a_new_node_id(version, tmp_path):
-    unpack(version, tmp_path, "home/gossip/peers")
-    assert claimed(tmp_path / "home", node_id=8).name == "7"
 
 
 @pytest.mark.parametrize("version", WITH_SITES)

@@ -2,14 +2,18 @@
 
 import json
 import pickle
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
+from flwr_gossip.strategies import settings
 from flwr_gossip.tools.deploy.decisions import RECORD, Decision
 from support.stored_data import about_run, unpack
 from support.stored_features import ARCHIVE, SCENARIOS, about_result, train
+from support.tapped_relay import running
 
 pytestmark = pytest.mark.usefixtures("patient_probes")
 
@@ -29,6 +33,28 @@ def test_an_interrupted_run_keeps_its_weights_graph_and_averages(name, tmp_path)
     rtol = 2 * 2**-7 if "bf16" in name else 1e-12
     np.testing.assert_allclose(found.pop("model"), right.pop("model"), rtol=rtol)
     assert found == right
+
+
+@pytest.mark.slow
+def test_a_run_that_forwarded_resumes_through_the_coordinators_relay(tmp_path, monkeypatch, caplog):
+    name = "deployed-forward"
+    right = unpack(ARCHIVE, tmp_path, f"{name}/")["results"][name]
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with running(tmp_path / "relay") as relay:
+        monkeypatch.setenv(TOKEN_VARIABLE, relay.relay.token.text)
+        monkeypatch.setattr(settings, "own_coordinator", lambda: Mock(relay=relay.address))
+        result = train(name, tmp_path / name / "peers", resume=tmp_path / name / "checkpoint")
+    np.testing.assert_allclose(about_result(result)["model"], right["model"], rtol=1e-12)
+    assert result.relayed[0, 1] and not (result.unreachable or result.missing_models)
+    assert caplog.text.count('"forward" was removed') == 1
+
+
+def test_a_pickled_result_has_the_pairs_that_were_forwarded(tmp_path):
+    unpack(ARCHIVE, tmp_path, "runs/deployed-forward/")
+    result = load(tmp_path / "runs" / "deployed-forward" / "result.pickle")
+    pairs = [(pair.reader, pair.holder, pair.kind) for pair in result.unreachable]
+    assert pairs == [(0, 1, "certificate"), (1, 0, "certificate")]
+    assert "Pairs of nodes that cannot connect: 2" in repr(result)
 
 
 @pytest.mark.slow

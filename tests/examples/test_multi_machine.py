@@ -33,9 +33,10 @@ def in_guide(page: str, start: str) -> str:
 
 def commands() -> Iterator[tuple[str, str]]:
     """Yield (file, command) for each peer that the example starts, with its variables replaced."""
-    text = (HERE / "systemd" / "flwr-gossip.service").read_text()
-    variables = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
-    yield "flwr-gossip.service", shlex.join(unit("flwr-gossip", variables)[0])
+    for name in ("flwr-gossip", "flower-supernode"):
+        text = (HERE / "systemd" / f"{name}.service").read_text()
+        variables = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
+        yield f"{name}.service", shlex.join(unit(name, variables)[0])
     yield "security.md", in_guide("security.md", "flwr-gossip supernode")
 
 
@@ -77,10 +78,10 @@ def test_the_relay_may_listen_on_the_port_that_proxies_allow() -> None:
     assert "User=flower" in lines and "AmbientCapabilities=CAP_NET_BIND_SERVICE" in lines
 
 
-def test_the_unit_of_a_stock_supernode_has_the_variables_of_its_header() -> None:
+def test_the_unit_of_a_site_without_a_port_has_the_variables_of_its_header() -> None:
     text = (HERE / "systemd" / "flower-supernode.service").read_text()
     command, env = unit("flower-supernode", dict(re.findall(r"^#   (\w+)=(.*)$", text, re.M)))
-    assert command[-1] == 'partition-id=1 num-partitions=3 gossip-peer="auto"'
+    assert command[-1] == "partition-id=1 num-partitions=3"
     assert (env["FLWR_TELEMETRY_ENABLED"], env["FLWR_DISABLE_UPDATE_CHECK"]) == ("0", "1")
 
 

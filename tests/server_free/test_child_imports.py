@@ -10,12 +10,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from flwr_gossip.server_free.files import FolderLock
-from flwr_gossip.server_free.peers.client.auto import READY, ensure_peer
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
-from flwr_gossip.server_free.peers.site_folders import SiteClaim
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, RunContext
 from flwr_gossip.server_free.support.child_imports import main_command, without_shadowing
 
@@ -53,18 +50,6 @@ def test_the_child_of_a_client_ignores_the_apps_files():
 def test_the_peer_of_a_simulation_ignores_the_apps_files():
     with PeerProcess() as peer:
         assert_carries_a_model(peer)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("app")
-def test_an_automatic_peer_ignores_the_apps_files(tmp_path, monkeypatch):
-    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
-    try:
-        assert Path(ensure_peer(SiteClaim(1)).removeprefix("unix:")).is_socket()
-    finally:
-        for folder in tmp_path.glob("gossip/peers/*"):
-            (folder / READY).unlink(missing_ok=True)
-            FolderLock(folder, 60.0).release()
 
 
 def test_a_child_finds_vendored_packages_and_those_of_the_app(app, tmp_path, monkeypatch):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
@@ -15,9 +13,7 @@ from flwr_gossip.server_free.reachability import (
     KINDS,
     MAX_TARGETS,
     Probed,
-    Relayed,
     Unreachable,
-    choose_relays,
     pairs_table,
     targets,
 )
@@ -103,42 +99,14 @@ def test_a_kind_is_one_of_those_that_are_documented() -> None:
     assert all(f'``"{kind}"``' in str(Unreachable.__doc__) for kind in KINDS)
 
 
-NODES = range(6)
-PAIRS = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES)).filter(lambda p: p[0] != p[1])
-
-
-@given(lost=st.sets(PAIRS), live=st.sets(st.sampled_from(NODES)))
-def test_a_relay_is_a_live_third_node_that_both_reach(
-    lost: set[tuple[int, int]], live: set[int]
-) -> None:
-    reached = {a: {b for b in NODES if a != b and (a, b) not in lost} for a in NODES}
-    chosen = choose_relays(lost, reached, live)
-    for (reader, holder), relay in chosen.items():
-        Relayed(reader, holder, relay)
-        assert relay in live & reached[reader]
-        assert holder in reached[relay]
-    for reader, holder in lost - chosen.keys():
-        assert not any(holder in reached[relay] for relay in live & reached[reader])
-
-
-def test_relays_share_the_work_and_the_smallest_comes_first() -> None:
-    reached = {0: {2, 3}, 1: {2, 3}, 2: {4, 5}, 3: {4, 5}}
-    lost = [(1, 5), (0, 4), (0, 5), (1, 4)]
-    expected = {(0, 4): 2, (0, 5): 3, (1, 4): 2, (1, 5): 3}
-    assert choose_relays(lost, reached, range(6)) == expected
-    assert choose_relays(reversed(lost), reached, range(6)) == expected
-
-
 def test_the_table_has_the_address_and_the_reason_of_each_pair() -> None:
     pairs = [
         Unreachable(2, 0, "10.0.0.1:9400", "timed-out", "no connection within 3 s"),
-        Unreachable(0, 2, "host-c:9400", "no-such-name", "it does not resolve", relay=1),
+        Unreachable(0, 2, "host-c:9400", "no-such-name", "it does not resolve"),
     ]
     title, head, first, second = pairs_table(pairs, 6)
     assert title == "2 of 6 probed pairs cannot connect:"
-    assert head.split() == ["caller", "target", "address", "why", "instead", "reason"]
-    assert " ".join(first.split()) == (
-        "0 2 host-c:9400 no-such-name through node 1 it does not resolve"
-    )
-    assert " ".join(second.split()) == "2 0 10.0.0.1:9400 timed-out - no connection within 3 s"
+    assert head.split() == ["caller", "target", "address", "why", "reason"]
+    assert " ".join(first.split()) == ("0 2 host-c:9400 no-such-name it does not resolve")
+    assert " ".join(second.split()) == "2 0 10.0.0.1:9400 timed-out no connection within 3 s"
     assert pairs_table([], 6) == ["All 6 probed pairs can connect."]

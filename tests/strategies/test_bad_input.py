@@ -260,9 +260,17 @@ def test_a_node_without_a_peer_among_nodes_with_one() -> None:
     with PeerHost() as host:
         refused(
             [{"gossip-peer": host.local_address}, {}],
-            r"node 1 \(partition-id 1\) has no gossip-peer in its node-config; "
-            'add gossip-peer="auto" .* \'flwr-gossip supernode',
+            r"node 1 \(partition-id 1\) has no gossip-peer in its node-config\. "
+            ".*'flwr-gossip supernode",
         )
+
+
+def test_a_node_that_asks_for_an_automatic_peer_is_told_how_to_start_one() -> None:
+    refused(
+        [{"gossip-peer": "auto"}] * 2,
+        '"auto" was removed.*flwr-gossip join.*flwr-gossip supernode.*flwr-gossip peer.*'
+        "--store ~/.flwr/gossip/peers/NODE_ID/store, or the same under FLWR_HOME",
+    )
 
 
 @pytest.mark.parametrize("value", ["1", 1.0, True])

@@ -234,21 +234,13 @@ def submitted(home):
         yield submission
 
 
-def claimed(home, node_id):
-    """Return the folder that the same site gets under this Flower node id."""
-    from flwr_gossip.server_free.peers.site_folders import SiteClaim, claim_folder
-
-    return claim_folder(home / "gossip/peers", SiteClaim(node_id, "clinic", command="words"))[0]
-
-
 def write_home(home):
-    """Write an interrupted training of ``flwr-gossip run``, and the claim of a site."""
+    """Write an interrupted training of ``flwr-gossip run``."""
     with submitted(home) as submission, suppress(Death):
         submission.update(run_id="12")
         train("default", home, dies=True)
     (note,) = home.glob("gossip/trainings/*/training.json")
     note.write_text(note.read_text().replace(str(home), HOME))
-    claimed(home, node_id=7)
 
 
 def write_coordinator(folder):
@@ -370,7 +362,7 @@ def declared_fields():
     from flwr_gossip.addons.resume.supervised import notes
     from flwr_gossip.addons.secure.client import ledger
     from flwr_gossip.server_free.arrays import model_files
-    from flwr_gossip.server_free.peers import late_models, site_folders
+    from flwr_gossip.server_free.peers import late_models
     from flwr_gossip.server_free.peers.server import store
     from flwr_gossip.server_free.plans import serialization as plan_content
     from flwr_gossip.server_free.runs import reader, rows, saved_models
@@ -389,7 +381,6 @@ def declared_fields():
         "awaited model": [late_models.AwaitedModel],
         "supervised training": [notes.Note, submission.Submission],
         "strategy state": [state_files.StoredState, state_files._Edits],
-        "site claim": [site_folders.SiteClaim],
         "ledger of secure sums": [ledger._Stored],
         "saved state": [shelf.Index],
         "coordinator": [invited.CoordinatorRecord],

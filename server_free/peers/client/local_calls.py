@@ -353,7 +353,6 @@ def _open_request(context: RunContext) -> pb.OpenRequest:
         checkpoint=context.checkpoint,
         num_slots=context.num_slots,
         members=pb.Membership(**asdict(context.members)),
-        relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
         tickets=context.relays.tickets if context.relays else (),
     )
 

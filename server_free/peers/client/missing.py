@@ -78,7 +78,7 @@ class MissingNodes:
         self._context, self._notify, self._started_at = context, notify, time.monotonic()
         self._counted_from = self._started_at  # origin of the hard deadlines; see _begin_round
         self._round = (context.first - 1, self._started_at)  # newest round fetched, and since when
-        self._unreported = {p.holder for p in context.relayed if p.reader == context.node}
+        self._unreported: set[int] = set()
         self.last_at_work: dict[int, float] = {}  # node -> time of the last heartbeat that said so
         self._skipped_until: dict[int, float] = {}
         # Node -> the timers of the fetches of its models, which are shortened when it goes missing.

@@ -106,17 +106,13 @@ class NodePeers:
         """Fetch a model from the peer ``holder``, or from the local peer if that is None."""
         label = self._local_peer.address if holder is None else holder.label
         deadline = self._missing.deadline_of(requested.id, label, timeouts)
-        callee = holder
-        relay = self._context.relay_to(requested.id.node)
-        if holder is not None and relay is not None:  # another member's peer fetches it for us
-            callee = target_of(self._context, relay)
         try:
-            channel = self._local_peer.channel if callee is None else self.channel(callee)
+            channel = self._local_peer.channel if holder is None else self.channel(holder)
         except PeerError as error:
             return deadline.missing("refused", f"is not asked: {error}")
         try:
             fetch = Fetch(
-                self._fetches, self._local_peer.registration, channel, deadline, requested, callee
+                self._fetches, self._local_peer.registration, channel, deadline, requested, holder
             )
             answer = await fetch.run()
         except Exception as error:

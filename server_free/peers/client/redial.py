@@ -1,11 +1,10 @@
 """A gRPC channel to another peer that fails over to a new connection when it falls silent.
 
-Clients use it for fetches and probes, and peers for relaying models. A NAT or firewall that has
-forgotten a connection drops its packets without notifying either end. To the caller, that looks
-like a dead peer, a slow link or a busy machine. So silence alone never closes a connection here.
-Instead a second connection is dialled, which takes over only if the peer answers on it while the
-first is still silent. A dead peer answers on neither, and the caller times out no later than it
-would have otherwise.
+Clients use it for fetches and probes. A NAT or firewall that has forgotten a connection drops its
+packets without notifying either end. To the caller, that looks like a dead peer, a slow link or a
+busy machine. So silence alone never closes a connection here. Instead a second connection is
+dialled, which takes over only if the peer answers on it while the first is still silent. A dead
+peer answers on neither, and the caller times out no later than it would have otherwise.
 
 Peers ping an idle connection every 20 s to keep it alive. The second connection is dialled after 3
 s of silence, or a third of ``peer_timeout`` if that is less. During a transfer the link may merely
@@ -13,9 +12,8 @@ be slow, so the reader waits ``peer_timeout``, and 8 s more through a relay, bef
 model again. The model counts as missing after a third stall, or if its holder has evicted it: a
 holder that is more than a round ahead keeps at most 64 MiB and 64 rounds of delivered models.
 
-A peer with ``--store`` that is restarted on the same address serves its models again, and the run
-notices that only after ``peer_timeout``. With another address or key, its site joins again. A peer
-of ``gossip-peer="auto"`` is replaced at its node's next message.
+A peer with a store that is restarted on the same address serves its models again, and the run
+notices that only after ``peer_timeout``. With another address or key, its site joins again.
 
 A forgotten connection thus stalls a run for 3 to 6 s, or for 10 to 18 s during a transfer.
 """
@@ -38,7 +36,7 @@ from flwr_gossip.server_free.peers.event_loop import Tasks
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.persistent_calls import PersistentCalls
 from flwr_gossip.server_free.peers.tunnel.connection import expire
-from flwr_gossip.server_free.peers.wire import RELAY, raw_ask, raw_fetch
+from flwr_gossip.server_free.peers.wire import raw_ask, raw_fetch
 
 REDIAL_S = 3.0
 """The silence after which a second connection is opened: three heartbeats, and at most a third of
@@ -74,7 +72,6 @@ class PeerChannel:
     def __post_init__(self) -> None:
         self.fetch = raw_fetch(self.channel)
         self.ask = PersistentCalls(raw_ask(self.channel))
-        self.fetch_relayed = raw_fetch(self.channel, RELAY)
 
     def mark_alive(self) -> None:
         """Record that something has arrived."""

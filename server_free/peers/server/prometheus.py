@@ -24,7 +24,7 @@ from flwr_gossip.server_free.support.logs import RateLimitedLog, sanitize
 from .limits import Refusal
 from .mailbox import Mailbox
 
-OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left", "relayed")
+OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left")
 """The ways in which a request can end:
 
 - ``served``: the model was sent
@@ -34,7 +34,6 @@ OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left
 - ``challenged``: the receiver was asked for a new token
 - ``later``: the receiver was told to ask again, as the model is not here yet or too large for now
 - ``left``: the receiver disconnected before it had the answer
-- ``relayed``: the answer of another peer was forwarded
 """
 
 
@@ -53,7 +52,7 @@ class FetchEvent:
     waited_s : float | None
         Time until the answer was known, in seconds; None if there was no answer.
     nbytes : int
-        Size of the model that was sent, or of the frames that were forwarded.
+        Size of the model that was sent.
     """
 
     request: pb.FetchRequest

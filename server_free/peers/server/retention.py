@@ -6,8 +6,7 @@ loads trainings from the *store*, the peer's optional folder on disk.
 A run may be evicted for another run once it has finished or been idle for 15 minutes. That can hit
 a run that is only waiting for its turn. With a checkpoint and a store, its models stay on disk.
 Without a store it loses them only to another run's models, never to a saved ``Context.state``.
-Trainings that version 0.1.0 stored count as having a checkpoint. The whole folder of an automatic
-peer can be deleted a week after that peer has exited, checkpoint or not.
+Trainings that version 0.1.0 stored count as having a checkpoint.
 
 A peer usually holds the initial model and the models of two rounds. After an evaluation round it
 holds the last model, the mixed model and, at one site, the mean.
@@ -28,7 +27,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from logging import INFO, WARNING
 
 from flwr_gossip.server_free.errors import MailboxFull
@@ -94,13 +93,7 @@ class PeerMemory:
         with self._lock:
             old_states = dict(self._states)
             try:
-                restored = [t for t in self._disk.restored() if t.name not in old_states]
-                for training in restored:
-                    used_at = time.monotonic() - training.age_s
-                    self._states[training.name] = replace(
-                        training.state, used_at=used_at, is_loaded=False
-                    )
-                self._trainings.close_outdated()  # first, so that their models are not read in vain
+                restored = self._trainings.restore()
                 for training in restored:
                     if training.name in self._states:
                         self.load(training.name, make_room=False)
@@ -283,7 +276,7 @@ class PeerMemory:
         if state.checkpointed and any(id.round for id in dropped):
             template = (
                 "gossip peer: dropped the models of run %s to free memory, so its checkpoint "
-                "cannot be resumed with them. To keep such models, start the peer with --store DIR."
+                "cannot be resumed with them. To keep such models, give the PeerHost a store."
             )
             log(WARNING, template, training)
         self._disk.remove(training, dropped)

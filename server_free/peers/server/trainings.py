@@ -11,6 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from logging import INFO
 
 from flwr_gossip.server_free.peers.auth import fingerprint
@@ -26,7 +27,7 @@ from flwr_gossip.server_free.sites.membership import NO_MEMBERS, Membership
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import return_free_memory
 
-from .store import NoStore, Store
+from .store import NoStore, Restored, Store
 from .training_state import TrainingState
 
 MAX_AGE_S = 7 * 24 * 3600.0
@@ -46,6 +47,18 @@ class Trainings:
         self.lock = threading.RLock()
         self.states: dict[str, TrainingState] = {}
         self._on_close = on_close
+
+    def restore(self) -> list[Restored]:
+        """Lock the store, register its trainings without their models, and return them.
+
+        Outdated ones are deleted at once, so that their models are not read in vain.
+        """
+        restored = [t for t in self.disk.restored() if t.name not in self.states]
+        for training in restored:
+            used_at = time.monotonic() - training.age_s
+            self.states[training.name] = replace(training.state, used_at=used_at, is_loaded=False)
+        self.close_outdated()
+        return restored
 
     def state(self, training: str, run: bytes | None = None) -> TrainingState:
         """Return the state of a training; ``run`` is the fingerprint of the calling run's key.

@@ -18,8 +18,7 @@ If the reader has an open port, the holder dials that too; see :mod:`.open_port`
 A NAT that picks a random port for each connection gets through only to sites in its own LAN, to
 those without any NAT or firewall, and to those that have both ``--direct`` and an open port. If the
 site behind it has an open port itself, that serves both directions. Two sites on one machine behind
-a NAT usually need ``--advertise``, and an automatic peer (``gossip-peer="auto"``) never connects
-directly to a site without a port.
+a NAT usually need ``--advertise``.
 """
 
 from __future__ import annotations

@@ -1,12 +1,9 @@
 """Addresses that a peer must not take, or must not take for private."""
 
-import socket
-
 import pytest
 
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers.addresses import is_on_loopback, parse_host_port
-from flwr_gossip.server_free.peers.server import auto_process
 from flwr_gossip.server_free.peers.server.host import PeerHost
 
 
@@ -15,12 +12,6 @@ def test_only_addresses_of_this_machine_are_private_and_they_stay_so():
         assert is_on_loopback(address)
         assert str(parse_host_port(address, "").for_listening()) == address
     assert not any(map(is_on_loopback, ("site.invalid:1", "0.0.0.0:1", "no address")))
-
-
-def test_an_automatic_peer_takes_another_port_if_its_own_is_in_use(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as other:
-        (tmp_path / auto_process.PORT).write_text(str(other.getsockname()[1]))
-        assert auto_process._listen_address(tmp_path) == "127.0.0.1:0"
 
 
 def test_a_peer_does_not_listen_twice():

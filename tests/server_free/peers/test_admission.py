@@ -2,25 +2,23 @@
 
 import asyncio
 import math
-from contextlib import contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import grpc
 import numpy as np
 import pytest
 
 from flwr_gossip.server_free.arrays.serialization import encode
-from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import fingerprint, make_token, stop_text
 from flwr_gossip.server_free.peers.own_keys import make_key, sign
-from flwr_gossip.server_free.peers.persistent_calls import WRITE_TIMEOUT_S, StreamEnded
-from flwr_gossip.server_free.peers.server import forwarding, network_service, stops, training_state
+from flwr_gossip.server_free.peers.persistent_calls import WRITE_TIMEOUT_S
+from flwr_gossip.server_free.peers.server import network_service, stops, training_state
 from flwr_gossip.server_free.peers.server.limits import Refusal
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
-from flwr_gossip.server_free.peers.server.network_service import NetworkService, RelayPairs
+from flwr_gossip.server_free.peers.server.network_service import NetworkService
 from flwr_gossip.server_free.peers.server.prometheus import Monitor
 from flwr_gossip.server_free.peers.types import (
     MAX_HOLD_S,
@@ -32,7 +30,6 @@ from flwr_gossip.server_free.peers.types import (
     final_id,
 )
 from flwr_gossip.server_free.peers.wire import fetch_request, unpack
-from flwr_gossip.server_free.reachability import Relayed
 from flwr_gossip.server_free.sites.membership import Membership
 from support.skipped_time import never, now, skipping_time
 
@@ -75,7 +72,7 @@ def peer():
     box = Mailbox()
     box.open("t", KEY, ADDRESSES, members=MEMBERS)
     box.put("t", FIRST, MODEL, [1])
-    return NetworkService(box, Monitor(None), RelayPairs(lambda _: True))
+    return NetworkService(box, Monitor(None))
 
 
 def changed(message, **changes):
@@ -248,89 +245,6 @@ async def test_a_short_request_needs_the_key_too_and_leaves_nothing_behind(peer)
     frame, _ = unpack(pb.FetchFrame, await peer.Ask(request(peer, challenge=b"old"), Caller()))
     assert frame.challenge == peer.challenge.value
     assert not peer.mailbox._wakes
-
-
-# ----- node 2 forwards from node 0 to node 1
-
-
-@pytest.fixture
-def line(peer, monkeypatch):
-    """The line to the holder, which sends one frame."""
-    call = SimpleNamespace(read=AsyncMock(side_effect=[b"\xff", grpc.aio.EOF]), cancel=Mock())
-    line = SimpleNamespace(
-        call=call, fetch=Mock(return_value=call), mark_alive=Mock(), is_replaced=False
-    )
-
-    @contextmanager
-    def use(silence_s, on_replaced):
-        line.interrupt = on_replaced
-        yield line
-
-    monkeypatch.setattr(forwarding, "RedialingChannel", lambda _: SimpleNamespace(use=use))
-    monkeypatch.setattr(network_service, "STRANGER_WAIT_S", 2.0)
-    return line
-
-
-@pytest.fixture
-def third(peer, line):
-    peer.relay_pairs.add("t", [Relayed(1, 0, 2), Relayed(1, 7, 2)])
-    return forwarding.RelayService(peer, None)
-
-
-@skipping_time
-async def test_only_assigned_pairs_of_members_are_forwarded_for(peer, third, line):
-    for service in (peer, third):
-        assert "not registered" in await refusal(service, request(peer, node=2, via=1))
-    assert "not valid" in await refusal(third, request(peer, via=2, token=b""))
-    assert "does not name" in await refusal(third, request(peer))
-    assert "no node 7" in await refusal(third, request(peer, ModelId(1, 0, 7), via=2))
-    assert await is_served(third, request(peer, via=2))
-    assert line.fetch.call_args.kwargs["timeout"] == forwarding.MAX_RELAY_S
-    for node in (1, 2):
-        remove(peer, node)
-        assert f"node {node} was removed" in await refusal(peer, request(peer, via=2))
-
-
-@skipping_time
-async def test_forwarding_is_limited_in_number_and_time(peer, third, line, monkeypatch):
-    monkeypatch.setattr(forwarding, "MAX_RELAYED", 1)
-    line.call.read = never
-    for _ in range(2):
-        first, second = await asyncio.gather(*(refusal(third, request(peer, via=2)) for _ in "12"))
-        assert "got nothing" in first and "already forwards" in second
-    assert line.call.cancel.call_count == 2
-
-
-@skipping_time
-async def test_a_reader_is_told_at_once_that_the_line_was_replaced(peer, third, line):
-    line.call.read, line.is_replaced = never, True
-    asyncio.get_running_loop().call_later(1, lambda: line.interrupt())
-    assert "connected anew" in await refusal(third, request(peer, via=2))
-    assert now() == 1
-
-
-@skipping_time
-async def test_nothing_more_is_forwarded_after_a_removal(peer, third, line):
-    line.mark_alive = lambda: remove(peer, 1)
-    assert "removed" in await refusal(third, request(peer, via=2))
-
-
-@skipping_time
-async def test_a_reader_learns_why_the_holder_cannot_be_dialled(peer, third, monkeypatch):
-    monkeypatch.setattr(forwarding, "RedialingChannel", Mock(side_effect=PeerError("no key")))
-    assert await refusal(third, request(peer, via=2)) == "no key"
-
-
-@pytest.mark.parametrize(("is_new", "status"), [(True, "ABORTED"), (False, "UNAVAILABLE")])
-@skipping_time
-async def test_a_holder_without_the_member_list_is_not_dead(
-    peer, third, line, monkeypatch, is_new, status
-):
-    monkeypatch.setattr(forwarding, "awaits_members", AsyncMock(return_value=is_new))
-    line.call.read.side_effect = StreamEnded
-    with pytest.raises(Refusal) as refused:
-        await third.Fetch(request(peer, via=2), Caller())
-    assert refused.value.code.name == status
 
 
 # ----- orders to stop

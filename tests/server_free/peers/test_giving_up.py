@@ -285,7 +285,7 @@ async def test_a_chunk_does_not_revive_a_request_that_has_just_timed_out() -> No
 
 @skipping_time
 async def test_the_own_peer_is_never_thought_to_lack_the_member_list() -> None:
-    fetch = Mock(target=None, _is_relayed=False)
+    fetch = Mock(target=None)
     assert not await Fetch._awaits_members(fetch, status("UNAVAILABLE"))
 
 

@@ -65,7 +65,7 @@ def scraped(host: PeerHost) -> dict[str, float]:
 
 
 def test_dashboards_find_their_metrics_and_labels(host: PeerHost) -> None:
-    outcomes = ("challenged", "dropped", "gone", "later", "left", "refused", "relayed", "served")
+    outcomes = ("challenged", "dropped", "gone", "later", "left", "refused", "served")
     bounds = (0.001, 0.01, 0.1, 0.5, 1.0, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 900.0, "+Inf")
     assert scraped(host).keys() >= {
         *(f'fetches_total{{outcome="{outcome}"}}' for outcome in outcomes),

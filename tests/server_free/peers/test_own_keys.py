@@ -30,7 +30,6 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tls import channel_credentials
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS, fetch_request, raw_fetch
-from flwr_gossip.server_free.reachability import Relayed
 from flwr_gossip.server_free.sites.membership import Membership
 from support.offices import Office
 
@@ -173,17 +172,6 @@ def test_a_removed_site_is_cut_off_within_a_stream(start: Start, tmp_path: Path,
         connect(holder.local_address, run).close()  # a late client with the older list
         with pytest.raises(grpc.RpcError, match="node 1 was removed"):
             next(call(fetch_request(asking, FIRST, 30, challenge)))
-
-
-def test_a_member_relays_for_members_only(start: Start) -> None:
-    holder, reader, relay = start(), start(), start()
-    run = replace(run_of(holder, reader, relay), relayed=(Relayed(1, 0, 2),))
-    connect(relay.local_address, replace(run, node=2)).close()
-    assert read(reader, run, 1, HASTY).startswith("not-started")
-    publish(holder, run)
-    assert read(reader, run, 1) == "served"
-    connect(holder.local_address, run_of(holder, reader, relay, version=2, removed=(1,))).close()
-    assert "node 1 was removed" in read(reader, run, 1)
 
 
 def test_a_store_keeps_the_key_and_the_members(start: Start, tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
-from flwr_gossip.server_free.reachability import RelayAccess, Relayed
+from flwr_gossip.server_free.reachability import RelayAccess
 from flwr_gossip.server_free.sites.membership import Membership
 from support.patience import wait_until
 from support.proxies import Nat
@@ -31,7 +31,7 @@ from support.tunnels import running_relay
 pytestmark = pytest.mark.usefixtures("running_clock")
 
 KEY = b"k" * 32
-READER, HOLDER, MEMBER = 0, 1, 2
+READER, HOLDER = 0, 1
 SMALL = {"w": np.arange(10.0)}
 LARGE = {"w": np.arange(150_000.0)}
 PATIENT = FetchTimeouts(silence_s=60.0)
@@ -42,7 +42,7 @@ DEAF = FetchTimeouts(silence_s=1.5)
 
 
 class Sites:
-    """The clients of a reader, a holder and perhaps a member that relays, and a NAT for each."""
+    """The clients of a reader and a holder, and a NAT for each."""
 
     def __init__(self, links: list[PeerClient], nats: list[Nat]) -> None:
         self.links = links
@@ -60,15 +60,14 @@ class Sites:
         return self.links[READER].fetch([self.publish(model)], timeouts)[0]
 
 
-def with_open_ports(stack: ExitStack, is_relayed: bool, **reading: Any) -> Sites:
+def with_open_ports(stack: ExitStack, **reading: Any) -> Sites:
     """Return sites whose NATs are in front of their peers' ports."""
-    hosts = [stack.enter_context(PeerHost()) for _ in range(2 + is_relayed)]
+    hosts = [stack.enter_context(PeerHost()) for _ in range(2)]
     nats = [stack.enter_context(closing(Nat(host.address))) for host in hosts]
     addresses = tuple(nat.address for nat in nats)
-    relayed = (Relayed(READER, HOLDER, MEMBER),) * is_relayed
     links = []
     for node, host in enumerate(hosts):
-        context = RunContext("t", KEY, node, "s", addresses, relayed=relayed)
+        context = RunContext("t", KEY, node, "s", addresses)
         options = reading if node == READER else {}
         links.append(stack.enter_context(connect(host.local_address, context, **options)))
     return Sites(links, nats)
@@ -97,7 +96,7 @@ def behind_a_relay(stack: ExitStack, folder: Path) -> Sites:
 def sites(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Sites]]:
     monkeypatch.setattr(redial, "REDIAL_S", 0.2)
     with ExitStack() as stack:
-        yield lambda is_relayed=False, **reading: with_open_ports(stack, is_relayed, **reading)
+        yield lambda **reading: with_open_ports(stack, **reading)
 
 
 @pytest.fixture
@@ -111,51 +110,32 @@ def closed_sites(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Si
         yield behind_a_relay(stack, tmp_path)
 
 
-WAYS = {
-    "direct": (False, [HOLDER]),
-    "to the member": (True, [MEMBER]),
-    "from the member": (True, [HOLDER]),
-    "to and from the member": (True, [MEMBER, HOLDER]),
-}
-
-
-@pytest.mark.parametrize("way", ["direct", "to and from the member"])
 @pytest.mark.slow
-def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> None:
-    is_relayed, forgetful = WAYS[way]
-    run = sites(is_relayed)
+def test_a_connection_is_forgotten_between_two_models(sites: Any) -> None:
+    run = sites()
     for model in (SMALL, LARGE):
-        for node in forgetful:
-            run.nats[node].forget()
+        run.nats[HOLDER].forget()
         np.testing.assert_equal(run.exchange(model, PATIENT), model)
     assert run.links[READER].known_missing == {}
 
 
-@pytest.mark.parametrize("way", ["direct", "to the member", "from the member"])
 @pytest.mark.slow
-def test_a_connection_is_forgotten_while_the_holder_trains(
-    sites: Any, way: str, in_background: Any
-) -> None:
-    is_relayed, forgetful = WAYS[way]
-    run = sites(is_relayed)
+def test_a_connection_is_forgotten_while_the_holder_trains(sites: Any, in_background: Any) -> None:
+    run = sites()
     before = run.nats[HOLDER].forwarded
     fetched = in_background(lambda: run.links[READER].fetch([ModelId(2, HOLDER, HOLDER)], PATIENT))
     wait_until(lambda: run.nats[HOLDER].forwarded > before)
-    for node in forgetful:
-        run.nats[node].forget()
+    run.nats[HOLDER].forget()
     run.publish(SMALL)
     np.testing.assert_equal(fetched(), [SMALL])
 
 
-@pytest.mark.parametrize("way", ["direct", "from the member", "to and from the member"])
 @pytest.mark.slow
-def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any, way: str) -> None:
-    is_relayed, forgetful = WAYS[way]
-    run = sites(is_relayed)
-    for place, node in enumerate(forgetful):
-        run.nats[node].forget_after = 400_000 * (1 + place)
+def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any) -> None:
+    run = sites()
+    run.nats[HOLDER].forget_after = 400_000
     np.testing.assert_equal(run.exchange(LARGE, HASTY), LARGE)
-    assert all(run.nats[node].connections > 1 for node in forgetful)
+    assert run.nats[HOLDER].connections > 1
 
 
 @pytest.mark.parametrize("forgetful", [[READER], [HOLDER]], ids=str)
@@ -218,10 +198,9 @@ def test_the_child_process_of_overlap_redials(sites: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_relayed", [False, True])
 @pytest.mark.usefixtures("idle_clock")
-def test_a_death_costs_one_deadline(sites: Any, is_relayed: bool) -> None:
-    run = sites(is_relayed)
+def test_a_death_costs_one_deadline(sites: Any) -> None:
+    run = sites()
     run.nats[HOLDER].is_down = True
     run.nats[HOLDER].forget()
     began = time.monotonic()  # this clock stands still while the process does

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -47,7 +48,7 @@ class Peer:
     """``flwr-gossip peer`` on an address and a store of its own, to be killed and started."""
 
     folder: Path
-    with_store: bool = True
+    keeps_store: bool = True
     saves: bool = False
     limit_blocks: int = 0
     address: str = field(default_factory=lambda: f"127.0.0.1:{free_port()}")
@@ -64,7 +65,9 @@ class Peer:
     def start(self) -> None:
         """Start it without waiting until it is ready."""
         command = [*CLI, "--listen", self.address, "--local", self.local_address]
-        command += ["--store", str(self.store)] if self.with_store else []
+        if not self.keeps_store:
+            shutil.rmtree(self.store, ignore_errors=True)
+        command += ["--store", str(self.store)]
         command += ["--save-models", str(self.folder)] if self.saves else []
         if self.limit_blocks:
             command = ["sh", "-c", f'ulimit -f {self.limit_blocks}; exec "$@"', "sh", *command]
@@ -171,8 +174,10 @@ def test_a_restarted_peer_serves_its_models_before_any_client_connects(make_peer
 
 
 @pytest.mark.slow
-def test_without_a_store_the_client_registers_and_publishes_again(make_peer: MakePeer) -> None:
-    peer = make_peer(with_store=False)
+def test_after_the_loss_of_a_store_the_client_registers_and_publishes_again(
+    make_peer: MakePeer,
+) -> None:
+    peer = make_peer(keeps_store=False)
     addresses = ("127.0.0.1:1", peer.address)
     with connect(peer.local_address, member(1, "s", *addresses), return_s=READY_S) as link:
         peer.restart()
@@ -188,7 +193,7 @@ def test_without_a_store_the_client_registers_and_publishes_again(make_peer: Mak
 def test_a_peer_that_is_restarted_while_a_client_connects(
     make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = make_peer(with_store=False)
+    peer = make_peer(keeps_store=False)
     attach, restarts = LocalPeerClient.attach, iter([peer.restart])
 
     async def attach_late(self: LocalPeerClient, *arguments: Any) -> Any:
@@ -201,13 +206,13 @@ def test_a_peer_that_is_restarted_while_a_client_connects(
         link.publish(ModelId(1, 1, 1), {"w": np.ones(3)}, readers=[0])
 
 
-@pytest.mark.parametrize("with_store", [True, False])
+@pytest.mark.parametrize("keeps_store", [True, False])
 @pytest.mark.slow
 def test_a_peer_that_was_dead_when_the_run_ended_gets_the_final_model(
-    make_peer: MakePeer, with_store: bool
+    make_peer: MakePeer, keeps_store: bool
 ) -> None:
     server, model = Ed25519PrivateKey.generate(), {"w": np.arange(1000.0)}
-    peer = make_peer(with_store=with_store, saves=True)
+    peer = make_peer(keeps_store=keeps_store, saves=True)
     with PeerHost() as other:
         addresses = (other.address, peer.address)
         with connect(peer.local_address, member(1, "s", *addresses)) as link:

@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.files import FolderLock
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer, InProcessPeerClient
-from flwr_gossip.server_free.peers.server import auto_process, training_state, trainings
+from flwr_gossip.server_free.peers.server import training_state, trainings
 from flwr_gossip.server_free.peers.server.local_service import LocalService
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
@@ -55,7 +55,7 @@ def store(tmp_path):
 
 
 def local_service(box, tunnels=None):
-    return LocalService(box, lambda: PeerInfo("", "", 0, False), Mock(), tunnels, None, None)
+    return LocalService(box, lambda: PeerInfo("", "", 0, False), tunnels, None, None)
 
 
 def attach(service, node=0, meanwhile=None, **fields):
@@ -114,18 +114,6 @@ def test_of_an_abandoned_run_only_the_accounts_stay(store, monkeypatch):
     box.trainings.close_outdated()
     assert list(box.stored_ids("t")) == [one.id for one in store.models("t")] == [ACCOUNT]
     assert not box.trainings.certificates()
-
-
-def test_only_old_folders_without_a_running_peer_are_deleted(tmp_path):
-    for name in ("abandoned", "recent", "running", "used"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "used" / auto_process.READY).touch()
-    lock = FolderLock(tmp_path / "running")
-    for name in ("abandoned", "running", "used"):
-        os.utime(tmp_path / name, (0, 0))
-    auto_process._delete_abandoned(tmp_path)
-    lock.release()
-    assert {path.name for path in tmp_path.iterdir()} == {"recent", "running", "used"}
 
 
 def test_what_a_resume_needs_survives_a_power_failure(store, monkeypatch):

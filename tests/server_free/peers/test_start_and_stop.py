@@ -9,9 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from flwr_gossip.server_free.errors import PeerError
-from flwr_gossip.server_free.files import FolderLock
 from flwr_gossip.server_free.peers import event_loop
-from flwr_gossip.server_free.peers.client import auto
 from flwr_gossip.server_free.peers.client import grpc_client as link
 from flwr_gossip.server_free.peers.client.connect import describe
 from flwr_gossip.server_free.peers.event_loop import ForkSafeLoop, LoopThread
@@ -67,24 +65,6 @@ def test_a_process_that_neither_starts_nor_ends_is_killed(monkeypatch):
 def test_initial_arrays_need_a_registered_training():
     with pytest.raises(PeerError, match="'t' is not registered"):
         peer_process.PeerProcess().put_initial("t", {})
-
-
-def test_an_automatic_peer_that_dies_at_its_start_is_quoted(tmp_path, monkeypatch):
-    def start(command, stderr, **_):
-        stderr.write(b"Traceback\nno room\n")
-        return Mock(poll=lambda: 3, returncode=3)
-
-    monkeypatch.setattr(auto, "subprocess", Mock(Popen=start))
-    monkeypatch.setattr(auto, "START_S", -1.0)
-    with pytest.raises(OSError, match="exit code 3: no room"):
-        auto._start(tmp_path)
-
-
-def test_a_peer_runs_as_long_as_its_folder_is_locked(tmp_path):
-    lock = FolderLock(tmp_path)
-    assert auto.is_running(tmp_path)
-    lock.release()
-    assert not auto.is_running(tmp_path)
 
 
 def test_a_forked_child_gets_a_loop_of_its_own(monkeypatch):

@@ -160,7 +160,7 @@ async def test_an_incomplete_publication_is_not_stored():
     box.open("t", run.key)
     files = MagicMock(held_bytes=lambda: 0)
     files.create().__enter__().offset = 0
-    service = LocalService(box, *[None] * 5, files)
+    service = LocalService(box, *[None] * 4, files)
     header = wire.publish_header(
         run, ModelId(1, 0, 0), (TensorSpec("w", (1,), "float32"),), 4, {}, ()
     )
@@ -195,7 +195,7 @@ def test_a_call_that_takes_too_long_does_not_go_on_in_the_background():
 
 @skipping_time
 async def test_a_peer_without_shared_files_offers_none():
-    service = LocalService(Mailbox(), *[None] * 5)
+    service = LocalService(Mailbox(), *[None] * 4)
     await service.HandOver(call := Call([pb.Publications()]), call)
     assert not call.written
 

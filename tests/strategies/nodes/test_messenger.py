@@ -201,7 +201,8 @@ def test_records_of_the_size_of_a_model_are_named_also_beside_invalid_ones(nodes
 @pytest.mark.parametrize("step", [lambda run: connect(run, Mock()), readmit])
 def test_no_segment_is_prepared_without_nodes(nodes, step):
     plan, run = request_to(0).run.plan, Mock(roster=nodes.roster)
-    run.state, run.roster.connections = Mock(plan=plan, last=1), Mock(mode="forward")
+    run.state, run.roster.connections = Mock(plan=plan, last=1), Mock()
+    run.planner.first_averagers.return_value = set(range(NODES))
     run.planner.arrivals.poll.return_value = RosterChange(plan, set(range(NODES)), [], set())
     nodes.roster.remove(range(NODES))
     with pytest.raises(NoNodesLeft):

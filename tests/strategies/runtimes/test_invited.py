@@ -148,7 +148,7 @@ def test_a_resume_does_without_a_site_that_was_revoked_meanwhile(record, tmp_pat
         ({}, ("10.0.0.1:9443",)),
         ({"relay": ""}, ("10.0.0.1:9443",)),
         ({"relay": "10.0.0.9:1"}, ("10.0.0.9:1",)),
-        ({"unreachable": "forward"}, ()),
+        ({"unreachable": "forward"}, ("10.0.0.1:9443",)),
     ],
 )
 def test_the_coordinators_relay_is_the_default(record, options, expected):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import re
-import shutil
 import socket
 import threading
 import time
@@ -671,16 +670,13 @@ def test_the_forms_of_the_option() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("early_parts")
-def test_the_update_of_a_late_closed_site_reaches_an_automatic_peer(
-    relay: TappedRelay, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_the_update_of_a_late_closed_site_reaches_a_peer_with_a_store(
+    relay: TappedRelay, start: Start, tmp_path: Path
 ) -> None:
-    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
-    hosts = [SimpleNamespace(local_address="auto"), *sites(start, 0, num_nodes=3)]
     app = Sites(4, LARGE, Slow(3, every_third(5)))
-    try:
+    with PeerHost(own_key=True, store=Store(tmp_path / "store")) as first:
+        hosts = [first, *sites(start, 0, num_nodes=3)]
         result = app.run(Gossip("complete", wait_for=0.75, relay=relay.address), 5, hosts=hosts)
-    finally:
-        shutil.rmtree(tmp_path / "gossip" / "peers", ignore_errors=True)  # this ends that peer
     app.check(result, 5, equal=True)
     assert uses(result, 3)[4] == 1
     assert result.relayed[0, 3] > 0

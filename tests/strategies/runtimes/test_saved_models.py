@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
@@ -330,11 +329,9 @@ def test_with_default_options_each_site_saves_it_where_the_command_looks(
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", "")
     monkeypatch.chdir(tmp_path)
     caplog.set_level(logging.INFO, "flwr")
-    parent = tmp_path / "gossip" / "peers"
-    options = [PeerOptions("127.0.0.1:0"), PeerOptions("127.0.0.1:0", save_models="own")]
+    options = [*[PeerOptions("127.0.0.1:0")] * 2, PeerOptions("127.0.0.1:0", save_models="own")]
     with ExitStack() as stack:
-        stack.callback(shutil.rmtree, parent, ignore_errors=True)  # this ends the automatic peer
-        peers = ["auto", *(stack.enter_context(one.host()).local_address for one in options)]
+        peers = [stack.enter_context(one.host()).local_address for one in options]
         grid = {"max_workers": 3, "node_config": lambda node: {"gossip-peer": peers[node]}}
         result = play(Gossip("ring"), quadratic_app(), 3, 2, grid=grid)
     found = list_models(tmp_path / "gossip" / "models")

@@ -67,8 +67,9 @@ Start = Callable[..., "subprocess.Popen[str]"]
 
 
 @pytest.fixture
-def start() -> Iterator[Start]:
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Start a program; it is killed at the end if it still runs."""
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))  # without the stores of earlier tests
     running: list[subprocess.Popen[str]] = []
 
     def start_one(*command: str) -> subprocess.Popen[str]:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Annotated
@@ -14,6 +15,7 @@ import typer
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.own_keys import default_folder
+from flwr_gossip.server_free.peers.server.default_store import DefaultStore
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import TlsFiles
@@ -98,8 +100,8 @@ class PeerOptions:
         str | None,
         typer.Option(
             metavar="DIR",
-            help="Also store the models on disk, so that they survive a restart of the peer. Each "
-            "peer needs its own folder.",
+            help="Folder in which the models survive a restart of the peer; each peer needs its "
+            "own. By default, a folder for this command in ~/.flwr/gossip/stores.",
         ),
     ] = None
     save_models: Annotated[
@@ -138,8 +140,11 @@ class PeerOptions:
     ] = None
     direct: Direct = False
 
-    def host(self) -> PeerHost:
-        """Return the peer, not started yet; raise ``ValueError`` naming an invalid option."""
+    def host(self, flower_options: Sequence[str] = ()) -> PeerHost:
+        """Return the peer, not started yet; raise ``ValueError`` naming an invalid option.
+
+        ``flower_options`` are those of its SuperNode, if the same command starts that.
+        """
         tls = self._tls()
         return PeerHost(
             listen=self.listen,
@@ -147,13 +152,23 @@ class PeerOptions:
             local=self.local,
             tls=tls,
             max_bytes=parse_size(self.max_memory, "--max-memory"),
-            store=None if self.store is None else Store(self.store),
+            store=self._store(flower_options),
             metrics=self.metrics,
             save_models=self._models_folder(),
             own_key=tls is None and not self.insecure,
             group=self.group,
             direct=self.direct,
         )
+
+    def _store(self, flower_options: Sequence[str]) -> Store:
+        if self.store is not None:
+            return Store(self.store)
+        addresses = [self.listen, self.advertise, self.local]
+        if any(address and not address.endswith(":0") for address in addresses):
+            return DefaultStore(addresses)
+        # Without a fixed address, only the rest of the command tells a user's sites apart. Its
+        # paths may be relative.
+        return DefaultStore([*addresses, str(Path.cwd()), *flower_options])
 
     def _models_folder(self) -> str | None:
         if self.save_models is not None or self.group is not None:  # a group cannot write there

@@ -125,7 +125,7 @@ def run_supernode(
       --node-config "partition-id=0 num-partitions=4"
     ```
     """
-    host = _prepare(options)
+    host = _prepare(options, flower_options or [])
     program = find_program("flower-supernode")
     events: SimpleQueue[int | None] = SimpleQueue()  # numbers of signals; None: the child ended
     with on_stop_signal(events.put), without_repeats(), host, closing(TemporaryFolder()) as folder:
@@ -165,10 +165,10 @@ def _print_ready(host: PeerHost) -> None:
     )
 
 
-def _prepare(options: PeerOptions) -> PeerHost:
+def _prepare(options: PeerOptions, flower_options: Sequence[str] = ()) -> PeerHost:
     """Return the peer, not started yet, and set up this process for it."""
     share_one_heap()
-    host = options.host()
+    host = options.host(flower_options)
     allow_more_files()
     log_to_stderr()
     return host

@@ -37,11 +37,10 @@ from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected,
 from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded, OrderInbox
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
 from flwr_gossip.server_free.peers.own_keys import make_key, name_of, sign
-from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub, RelayStub
+from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import WIRE_VERSION, ModelId, RunContext
-from flwr_gossip.server_free.reachability import Relayed
 from support.attacks.orders import Middleman
 from support.offices import Office
 from support.proxies import Nat, free_port
@@ -421,8 +420,7 @@ def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path
     host = stack.enter_context(PeerHost(tls=office.issue("127.0.0.1", ca=office.ca)))
     # The ServerApp has the key of the run, and writes the addresses: here one with its own name.
     listed = (host.address, *[f"{name_of(identity[1].decode())}:1"] * 2)
-    pairs = (Relayed(1, 2, 0),)
-    holder = RunContext("t", bytes(32), 0, "s", listed, relayed=pairs)
+    holder = RunContext("t", bytes(32), 0, "s", listed)
     link = stack.enter_context(connect(host.local_address, holder))
     link.publish(ModelId(1, 0, 0), {"w": np.ones(3)}, [1])
     lines = stack.enter_context(OrderConnections(identity))
@@ -433,12 +431,11 @@ def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path
     reader = replace(holder, node=1)
     challenge = next(PeerStub(channel).Fetch(wire.fetch_request(reader, ModelId(1, 0, 0), 9)))
     calls = [
-        (0, PeerStub(channel).Fetch),
-        (0, lambda request, **options: PeerStub(channel).Ask(iter([request]), **options)),
-        (2, RelayStub(channel).Fetch),
+        PeerStub(channel).Fetch,
+        lambda request, **options: PeerStub(channel).Ask(iter([request]), **options),
     ]
-    for node, call in calls:
-        request = wire.fetch_request(reader, ModelId(1, 0, node), 9, challenge.challenge)
+    for call in calls:
+        request = wire.fetch_request(reader, ModelId(1, 0, 0), 9, challenge.challenge)
         with pytest.raises(grpc.RpcError, match="that of a ServerApp, which gets no model"):
             next(call(request, timeout=LONGEST_S))
 

@@ -175,9 +175,8 @@ class Adoption:
         raise CheckpointError(
             f"the run in {saved.folder} is not resumed, since most of it is missing: there is no "
             f"model of round {round} at {missing_text(weights, missing, run.roster.members)}. The "
-            "checkpoint can still be resumed. Start these sites with the peers that they had: a "
-            "peer keeps its models over a restart only in its --store DIR, and with "
-            'gossip-peer="auto" in FLWR_HOME. If the models are lost, start a new run.'
+            "checkpoint can still be resumed. Start these sites with the commands that they had, "
+            "or give their former stores with --store DIR. If the models are lost, start a new run."
         )
 
     def _warn_of_lost_states(self, saved: SavedRun, survey: Survey) -> None:
@@ -187,7 +186,7 @@ class Adoption:
         if lost := [node for node, p in survey.items() if node in trained and not p.has_saved]:
             text = (
                 "%s: the peer has lost what its client had saved, so Context.state and private "
-                "layers begin anew. A peer keeps them over a restart only with --store DIR."
+                "layers begin anew. Was it restarted with another store?"
             )
             log(WARNING, text, node_list(lost))
 
