@@ -22,6 +22,7 @@ from flwr_gossip.server_free.errors import RunError, one_line
 from flwr_gossip.server_free.files import LOCK_FILE, FolderInUse, FolderLock, write_atomic
 from flwr_gossip.server_free.support.logs import log
 
+from .ignore_files import GITIGNORE, hide_folder
 from .reader import CONFIG, METRICS, MODEL, RunConfig
 from .rows import EndRow, Row, to_line
 from .saved_models import ModelInfo, write_model
@@ -88,6 +89,7 @@ class RunFolder:
                 f"folder is {str(path)!r}, which cannot be used: {error.strerror or error}. Give "
                 'a writable folder, or folder="" to write nothing.'
             ) from None
+        hide_folder(self.path)
 
     def release(self) -> None:
         """Release the lock, and delete the folder if it is empty; a second call does nothing."""
@@ -97,8 +99,10 @@ class RunFolder:
         if self._lock:
             self._lock.release()
         with suppress(OSError):
-            if os.listdir(self.path) == [LOCK_FILE]:
-                (self.path / LOCK_FILE).unlink()
+            names = os.listdir(self.path)
+            if set(names) <= {LOCK_FILE, GITIGNORE}:
+                for name in names:
+                    (self.path / name).unlink()
                 self.path.rmdir()
 
 

@@ -26,6 +26,7 @@ from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import read_saved_text
 from flwr_gossip.server_free.migrations.formats import INVITATION
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.runs.ignore_files import hide_files
 from flwr_gossip.server_free.support.logs import sanitize
 
 _NAME = re.compile(r"[^\W_][\w.-]{0,39}")
@@ -127,6 +128,11 @@ def new_key() -> tuple[str, bytes]:
     )
     public = key.public_key().public_bytes(formats.OpenSSH, serialization.PublicFormat.OpenSSH)
     return secret.decode(), public
+
+
+def hide_invitations(folder: Path) -> None:
+    """Keep Git from taking the invitations in a folder."""
+    hide_files(folder, ["*.invite"])
 
 
 def read_invitation(path: Path) -> Invitation:

@@ -59,6 +59,7 @@ from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.plans import Plan, turns_of, with_turns
 from flwr_gossip.server_free.runs.events import Event
+from flwr_gossip.server_free.runs.ignore_files import hide_output
 from flwr_gossip.server_free.runs.writer import RunFolder
 from flwr_gossip.server_free.support.logs import log, sanitize, warn_once
 from flwr_gossip.server_free.support.names import node_name
@@ -94,6 +95,10 @@ from .journal import (
 from .saved_run import INITIAL, SavedRun, mean_file, read_run
 
 _JOURNAL = "run.jsonl"
+_FILES = (
+    *(_JOURNAL, INITIAL, mean_file("*")),
+    *("state/*.json", "state/*.arrays", "peer/.lock", "peer/*/"),
+)
 _WAIT_S = 10.0
 """Seconds to wait for the lock of the folder, since processes of a killed run may still exit."""
 
@@ -376,6 +381,7 @@ def open_checkpoint(
             ) from None
         except (ValueError, OSError) as error:
             raise CheckpointError(f"{error}.") from None
+        hide_output(folder, _FILES)
         checkpoint = Checkpoint(folder, is_unattended)
         saved = checkpoint.saved
         if settings.resume and saved is None:
