@@ -9,9 +9,11 @@ import io
 import math
 import warnings
 import zipfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
+
+from flwr_gossip.server_free.runs.ignore_files import GITIGNORE
 
 from .lookup import module_at, require, warn_missing
 
@@ -49,6 +51,22 @@ def files_in(bundle: bytes, max_bytes: float = math.inf) -> dict[str, bytes]:
 def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
     """Build a bundle, and return the names of its files; raise ``ValueError`` if Flower refuses."""
     return sorted(files_in(build_bundle(files)))
+
+
+def passing_names(names: Iterable[str], gitignore: bytes, app: Mapping[str, Any]) -> list[str]:
+    """Return the names that a bundle would have, without reading a file or building it.
+
+    ``app`` is the table [tool.flwr.app]. Unlike in a build, its patterns need not match a file.
+    pyproject.toml is never among the result. Raises ``ValueError`` or ``TypeError`` if a pattern
+    is invalid, or a path too deep.
+    """
+    files = dict.fromkeys(names, b"") | {GITIGNORE: gitignore}
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        published = require("filter_paths_for_publish", _FEATURE)(files)
+        allowed = require("get_filtered_fab_paths", _FEATURE)(published, {})
+        included = require("build_pathspec", _FEATURE)(app.get("fab-include", ["*"]))
+        excluded = require("build_pathspec", _FEATURE)(app.get("fab-exclude", []))
+    return [name for name in allowed if included.match_file(name) and not excluded.match_file(name)]
 
 
 def install(bundle: bytes) -> Path:

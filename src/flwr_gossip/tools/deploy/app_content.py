@@ -25,7 +25,7 @@ from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bu
 from flwr_gossip.server_free.runs.writer import recorded_settings
 from flwr_gossip.tools.compare.values import RESULT, TrialResult
 from flwr_gossip.tools.convert.packaging.dependency import COPY
-from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
+from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App, is_readme
 
 _OUTPUTS = (
     (
@@ -60,7 +60,7 @@ def without_outputs(app: App, folder: Path | None = None) -> App:
 
     def is_output(name: str) -> bool:
         if PurePosixPath(name).name == RESULT:
-            return _is_compare_result(app.files[name])
+            return name in app.files and _is_compare_result(app.files[name])
         return any(
             (match := files.fullmatch(name))
             and (content := _head(app, folder, f"{match[1]}{mark}")) is not None
@@ -68,7 +68,10 @@ def without_outputs(app: App, folder: Path | None = None) -> App:
             for mark, head, files in _OUTPUTS
         )
 
-    return App({name: content for name, content in app.files.items() if not is_output(name)})
+    return App(
+        {name: content for name, content in app.files.items() if not is_output(name)},
+        tuple(name for name in app.left_out if not is_output(name)),
+    )
 
 
 def _head(app: App, folder: Path | None, name: str) -> bytes | None:
@@ -93,15 +96,9 @@ def approvable(app: App, folder: Path | None = None) -> App:
         {
             name: content
             for name, content in without_outputs(app, folder).files.items()
-            if PurePosixPath(name).name.lower() != "readme.md" and name not in (COPY, WRAPPER_FILE)
+            if not is_readme(name) and name not in (COPY, WRAPPER_FILE)
         }
     )
-
-
-def data_files(app: App) -> list[str]:
-    """Return the names of the files that are neither code nor the project's usual ones."""
-    standard_files = (PROJECT, "README.md", "LICENSE")
-    return sorted(name for name in app.files if not is_code(name) and name not in standard_files)
 
 
 @dataclass(frozen=True, slots=True)

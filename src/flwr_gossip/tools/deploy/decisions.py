@@ -34,10 +34,7 @@ SCRIPT_KEYS = (
 
 _MAX_NAMED = 20
 _UPDATE = " To approve a new version, update that folder and restart join."
-_EXCLUDE = (
-    " If a file is no part of the app, name it in the app's .gitignore on all machines. If the "
-    "app has fab-exclude, move its patterns there too."
-)
+_EXCLUDE = " If a file is a result and no part of the app, narrow fab-include on all machines."
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,10 +84,17 @@ def judge(
         reason = f"its bundle cannot be read: {sanitize(one_line(error), 200)}"
         return Decision(run.id, objections=(reason,))
     config = {**offered.config, **run.overrides}
+    # A data file that only one side has may be a result, a log or a note.
     unused = {name for name in offered.files.keys() - local.files.keys() if not is_code(name)}
-    files = {name: content for name, content in offered.files.items() if name not in unused}
-    objections = [*_differences("files", local.files, files)]
-    advice = _EXCLUDE if objections else ""
+    own = {name for name in local.files.keys() - offered.files.keys() if not is_code(name)}
+    objections = [
+        *_differences("files", _without(local.files, own), _without(offered.files, unused))
+    ]
+    shared = local.files.keys() & offered.files.keys()
+    has_other_data = any(
+        local.files[name] != offered.files[name] for name in shared if not is_code(name)
+    )
+    advice = _EXCLUDE if has_other_data else ""
     objections += _differences(f"keys of {PROJECT}", local.settings, offered.settings)
     objections += _differences(
         "keys of the run config", *map(dict.fromkeys, (local.config, config))
@@ -99,6 +103,8 @@ def judge(
     if not run.is_of_server_app:
         objections.append("it is not the run of a ServerApp")
     notes = [f"It has files that this site does not use: {_named(unused)}."] if unused else []
+    if own:
+        notes.append(f"It lacks files that this site has: {_named(own)}.")
     changes = {}
     for key, approved in local.config.items():
         value = config.get(key, approved)
@@ -115,6 +121,10 @@ def judge(
     return Decision(
         run.id, offered.digest, changes, tuple(notes), tuple(objections), advice, (*sorted(unused),)
     )
+
+
+def _without(files: Mapping[str, bytes], names: Set[str]) -> dict[str, bytes]:
+    return {name: content for name, content in files.items() if name not in names}
 
 
 def _objection(key: str, approved: object, value: object, allowed: Set[str]) -> str:

@@ -66,6 +66,8 @@ class Submitted:
     app: Path
     bundle: str
     options: Sequence[str]
+    note_results: Callable[[], None]
+    """Called regularly while a run is at work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +151,7 @@ class Supervisor:
             if not self._record.content.run_id and not self._submit():
                 return RunEnd("aborted")
             ending, has_progress = self._follow()
+            self._job.note_results()
             if ending.kind == "died" and self._record.content.is_stopping:
                 ending = RunEnd("aborted")
             self._close(ending)
@@ -213,6 +216,7 @@ class Supervisor:
             may_end_plainly = True
             while True:
                 time.sleep(_POLL_S)
+                self._job.note_results()
                 self._pass_on_interrupts()
                 seen = look(self._folder, self.run_id)
                 if may_end_plainly and seen and not seen.is_alive:
