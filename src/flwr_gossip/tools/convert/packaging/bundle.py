@@ -1,17 +1,18 @@
 """Predicts the bundle (FAB) that ``flwr run`` sends to every site after ``flwr-gossip convert``.
 
-Flower's rules for a bundle are not repeated here. Each question is answered by building one, in
-memory, so a dry run gets the same answers and writes nothing.
+Flower's own code answers each question, in memory, so a dry run gets the same answers and writes
+nothing.
 
 By default, Flower packs every ``.py``, ``.json``, ``.jsonl``, ``.yaml``, ``.yml``, ``.toml`` and
-``.md`` file that ``.gitignore`` lets pass. It never sends ``lib/``, ``build/``, ``env/``,
-``parts/``, ``test_*.py`` or symbolic links. ``convert`` names each imported module that is left
-out, with the remedy, and prints the ``fab-include`` entry for Hydra's configuration. If Flower
-refuses the bundle, the exit code is 1; ``--apply`` still writes the changes.
+``.md`` file that ``.gitignore`` lets pass. So an app without ``fab-include`` gets one that sends
+only code, and ``convert`` lists the files that now stay behind.
 
-For a Flower app, ``convert`` adds run folders, checkpoints and hidden folders with unused code to
-``.gitignore``. Of a run with a ``folder=`` of its own, ``config.json`` is hidden only if it exists
-by then.
+Flower never sends ``lib/``, ``build/``, ``env/``, ``parts/``, ``test_*.py`` or symbolic links.
+``convert`` names each imported module that is left out, with the remedy, and prints the
+``fab-include`` entry for Hydra's configuration. If Flower refuses the bundle, the exit code is 1;
+``--apply`` still writes the changes.
+
+``convert`` adds virtual environments and hidden folders with unused code to ``.gitignore``.
 """
 
 from __future__ import annotations
@@ -26,25 +27,26 @@ from typing import Any
 import tomlkit
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import LOCK_FILE, read_text
-from flwr_gossip.server_free.flower_internals.bundles import bundled_names
+from flwr_gossip.server_free.files import read_text
+from flwr_gossip.server_free.flower_internals.bundles import bundled_names, passing_names
+from flwr_gossip.server_free.runs.ignore_files import escaped
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.convert.conversion import Conversion
 from flwr_gossip.tools.convert.scripts.script_project import (
     configured_modules,
-    escaped,
     has_scripts,
     hydra_patterns,
 )
 from flwr_gossip.tools.convert.source.modules import Module, find_module, read_modules
+from flwr_gossip.tools.supervisor.app_copy import code_patterns, content_of, left_out_of
 
-from .dependency import table_in
+from .dependency import table_at, table_in
 from .project_table import some_of
 
 Files = Mapping[str, Path | bytes]
 
 _PROJECT = "pyproject.toml"
 _IGNORE = ".gitignore"
-_INVITATIONS = "*.invite"
 _HIDDEN = re.compile(r"((?:[^/]+/)*?\.[^/]+)/")
 _SETTINGS = (".yaml", ".yml", ".json", ".jsonl", ".toml")
 _SMALLEST_APP = """\
@@ -53,14 +55,6 @@ project = { name = "app", version = "1.0.0" }
 publisher = "me"
 components = { serverapp = "app:server", clientapp = "app:client" }
 """
-# A file of each kind that a run writes -> the line of .gitignore that hides all of that kind.
-_RESULTS = {
-    "runs/2030-01-01-000000-gossip/metrics.jsonl": "**/runs/20??-??-??-*/",
-    "chosen/metrics.jsonl": "metrics.jsonl",  # its config.json has too common a name
-    "chosen/pending.json": "pending.json",
-    "checkpoint/run.jsonl": "run.jsonl",
-}
-_RESULT_FILES = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")
 
 _HYDRA = (
     "Only code is sent, so each site needs Hydra's configuration in its project-dir. To send it "
@@ -70,42 +64,39 @@ _NOT_SENT = (
     "Not sent: {}. The scripts find such files by relative paths in project-dir. To send one to "
     "every site, add its path to fab-include."
 )
-_NOT_CODE = (
-    "If one holds data or a password, name it in .gitignore, or list only what the sites need in "
-    "fab-include of [tool.flwr.app]."
+_NO_LONGER_SENT = (
+    "`flwr run` has so far sent these files to every site, and the new fab-include keeps them "
+    'here: {}. If the app reads one, add its path to fab-include, as in "/{}". Every site then '
+    "gets that file."
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Bundle:
-    """The names of the files in an app's bundle, and advice on it.
+    """Advice on an app's bundle.
 
-    ``is_built`` is False if Flower refuses the app. ``problems`` stop ``flwr run``; ``notes`` do
-    not. Both map advice to the files that it is about.
+    ``is_built`` is False if Flower refuses the app. ``problems`` stop ``flwr run``; ``warnings``
+    and ``notes`` do not. All three map advice to the files that it is about.
     """
 
     is_built: bool
-    names: Sequence[str] = ()
     problems: Mapping[str, list[str]] = field(default_factory=dict)
     notes: Mapping[str, list[str]] = field(default_factory=dict)
+    warnings: Mapping[str, list[str]] = field(default_factory=dict)
 
-    def summary(self) -> str:
-        """Return the list of the files that are sent and are not code; "" if there are none."""
-        others = [name for name in self.names if not name.endswith(".py") and name != _PROJECT]
-        if not others:
-            return ""
-        lines = [f"Besides code and {_PROJECT}, `flwr run` sends to the SuperLink and every site:"]
-        lines += [f"    {name}" for name in others]
-        if any(name.endswith(_SETTINGS) for name in others):
-            lines.append(_NOT_CODE)
-        return "\n".join(lines)
+
+def include_only_code(document: Any) -> None:
+    """Give the app in a parsed pyproject.toml a ``fab-include`` for its code, unless it has one."""
+    app = table_at(document, "tool", "flwr", "app")
+    if "fab-include" not in app:
+        app["fab-include"] = code_patterns(app)
 
 
 def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[str]]:
     """Return the .gitignore that the converted app needs, and notes on what it adds.
 
     Flower applies that file to the bundle. It must let the conversion's new files pass, and hide
-    the results of runs. The text is empty if nothing has to change.
+    code that is not the app's. The text is empty if nothing has to change.
     """
     files = _planned(conversion, on_disk)
     new = [conversion.name(path) for path in conversion.changes if not path.exists()]
@@ -120,8 +111,6 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
             f"{_IGNORE} hides the new {', '.join(hidden)}, so Flower could not build the app. "
             "Exceptions are added at its end."
         )
-    if results := _result_patterns(files):
-        lines += ["# Results of flwr-gossip, which `flwr run` would send to every site.", *results]
     samples = [f"{folder}bin/activate_this.py" for folder in _environments(files)]
     if sent := _passing(samples, files, _app_table(files)):
         lines.append("# Virtual environments, which `flwr run` would send too.")
@@ -136,17 +125,8 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
         old = read_text(file).replace("\r\n", "\n") if file.exists() else ""
     except PlanError as error:
         return "", [f"{error} Flower ignores it. Then run this command again."]
-    app = _app_table(files)
-    if not file.exists() and "fab-exclude" in app and "fab-include" not in app:
-        # Flower refuses an app that has these two, unless the list names that file.
-        return "", [
-            '`flwr run` would send the results of runs. Once there are some, add "runs/" to '
-            "fab-exclude."
-        ]
     if file.is_symlink() or set(lines) <= set(old.splitlines()):
         return "", [f"Flower does not read this file. It needs these lines: {', '.join(lines)}"]
-    if _INVITATIONS not in old.splitlines():  # Flower never sends them, but Git would take them
-        lines += ["# Invitations of `flwr-gossip coordinator`, which are secrets.", _INVITATIONS]
     start = f"{old.rstrip(chr(10))}\n\n" if old else ""
     return start + "\n".join(lines) + "\n", notes
 
@@ -162,21 +142,6 @@ def _hidden_folders(conversion: Conversion, files: Files) -> list[str]:
     needed = [conversion.name(module.path) for module in _modules(conversion.folder, app)]
     folders = {match[1] for match in map(_HIDDEN.match, sent) if match}
     return sorted(f for f in folders if not any(n.startswith(f"{f}/") for n in needed))
-
-
-def _result_patterns(files: Files) -> list[str]:
-    """Return the lines of .gitignore that keep the results of runs out of the bundle."""
-    app = _app_table(files)
-    locked = {name.removesuffix(LOCK_FILE) for name in files if name.endswith(f"/{LOCK_FILE}")}
-    ours = [folder + name for folder in sorted(locked) for name in _RESULT_FILES]
-    ours = [name for name in ours if name in files]
-    theirs = {PurePosixPath(name).name for name in files if name not in ours}
-    kinds = {name: line for name, line in _RESULTS.items() if line not in theirs}
-    sent = _passing([*kinds, *ours], files, app)
-    lines = [line for name, line in kinds.items() if name in sent]
-    # Results in folders that the user chose need a line each.
-    remaining = _passing(sent, {_IGNORE: "\n".join(lines).encode()})
-    return lines + [f"/{escaped(name)}" for name in remaining]
 
 
 def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
@@ -200,7 +165,18 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
             notes.append(_HYDRA.format(_quoted(patterns)))
         if left_out:
             notes.append(_NOT_SENT.format(some_of(left_out)))
-    return Bundle(True, names, problems, {note: [_PROJECT] for note in notes})
+    warnings = {}
+    if not has_scripts(app) and (kept := _no_longer_sent(on_disk)):
+        example = next((name for name in kept if name.endswith(_SETTINGS)), kept[0])
+        warnings[_NO_LONGER_SENT.format(format_list(kept, 50), escaped(example))] = [_PROJECT]
+    return Bundle(True, problems, {note: [_PROJECT] for note in notes}, warnings)
+
+
+def _no_longer_sent(on_disk: Files) -> list[str]:
+    try:
+        return left_out_of(on_disk)
+    except ValueError:  # Flower has refused the app until now
+        return []
 
 
 def _refusal(error: Exception, conversion: Conversion, files: Files) -> str:
@@ -238,7 +214,7 @@ def _ignored(names: Sequence[str], files: Files) -> list[str]:
     """Return the ``names`` that Flower leaves out only because of .gitignore."""
     if _IGNORE not in files:
         return []
-    rules = _content(files[_IGNORE])
+    rules = content_of(files[_IGNORE])
     passing = _passing(names, files)
     hidden = [name for name in _passing(names, {}) if name not in passing]
     if _PROJECT in names:
@@ -254,20 +230,9 @@ def _passing(names: Iterable[str], files: Files, app: Mapping[str, Any] | None =
 
     With ``app``, its fab-include and fab-exclude count too.
     """
-    probes = {name: b"" for name in names if name != _PROJECT}
-    if not probes:
-        return []
-    project: Any = tomlkit.parse(_SMALLEST_APP)
-    rules = {key: app[key] for key in ("fab-include", "fab-exclude") if app and key in app}
-    project["tool"]["flwr"]["app"].update(rules)
-    # Flower refuses a pattern without a match, so the project's files take part, but empty.
-    trial = dict.fromkeys(files if rules else (), b"") | probes
-    trial[_PROJECT] = tomlkit.dumps(project).encode()
-    if _IGNORE in files:
-        trial[_IGNORE] = _content(files[_IGNORE]) + f"\n!/{_PROJECT}\n".encode()
     try:
-        return [name for name in bundled_names(trial) if name in probes]
-    except ValueError:  # the real build reports it
+        return sorted(passing_names(names, content_of(files.get(_IGNORE, b"")), app or {}))
+    except (TypeError, ValueError):  # the real build reports it
         return []
 
 
@@ -313,12 +278,8 @@ def _planned(conversion: Conversion, on_disk: Files) -> Files:
 
 
 def _app_table(files: Files) -> dict[str, Any]:
-    text = _content(files.get(_PROJECT, b"")).decode("utf-8-sig")
+    text = content_of(files.get(_PROJECT, b"")).decode("utf-8-sig")
     return dict(table_in(tomllib.loads(text), "tool", "flwr", "app"))
-
-
-def _content(file: Path | bytes) -> bytes:
-    return file.read_bytes() if isinstance(file, Path) else file
 
 
 def _quoted(patterns: Iterable[str]) -> str:
