@@ -19,7 +19,7 @@ from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import last_frame, short_traceback, with_location
 
-from .withheld_errors import withheld_error
+from .withheld_errors import withheld_error, withholds_errors
 
 
 def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup) -> Fault:
@@ -28,20 +28,19 @@ def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup
     ``function`` is "train" or "evaluate", and ``content`` is the input of that function.
 
     The traceback goes to the log. In a simulation it goes to the ServerApp instead: all nodes share
-    one terminal there, and it shows the same mistake only once, however many nodes make it.
+    one terminal there, and it shows the same mistake only once, however many nodes make it. A real
+    site sends less; see :mod:`.withheld_errors`.
     """
-    if withheld := withheld_error(error):
-        log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)
-        return Fault(withheld)
-    if isinstance(error, GossipError):
+    withheld = withheld_error(error)
+    if isinstance(error, GossipError) and not withheld:
         return Fault(str(error) or type(error).__name__, is_invalid=isinstance(error, ModelError))
     frame = last_frame(error)
     advice = _advice(error, content, f"{function}_config", frame.line or "") if frame else ""
     reason = f"{with_location(error)}{advice}"
-    if run.local:
+    if run.local and not withholds_errors():  # the ServerApp sets run.local
         return Fault(reason, short_traceback(error))
-    log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)
-    return Fault(reason)
+    log(ERROR, "gossip_mod: the %s function raised %s", function, reason, exc_info=error)
+    return Fault(withheld or reason)
 
 
 def mixer_fault(error: Exception, run: RunSetup) -> Fault:

@@ -18,9 +18,11 @@ feature looks up what it needs when it runs (:mod:`.lookup`), so a removal break
 - ``flwr-gossip join`` uses a SuperNode's client to notice a revoked invitation at once. Without
   it, that takes a minute.
 - ``join --app`` wraps the function in which a SuperNode takes a run. Without it, nothing runs.
+- A real site wraps two names with which Flower's ClientApp process replies. Without them, it warns,
+  and withholds only the error texts that pass ``gossip_mod`` or the guard of ``join --app``.
 - Leases are extended only if a SuperLink starts its ServerApps as :mod:`.other_runs` expects.
 - Traffic counts and the handling of broken uploads need the records' ``deflate`` and the grid's
-  client. Only these warn instead of failing.
+  client. These too warn instead of failing.
 
 Some files also depend on how Flower behaves: ``strategies/nodes/replies.py``,
 ``strategies/nodes/client_errors.py`` and ``server_free/options/needs_server.py`` recognise its

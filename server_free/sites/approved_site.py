@@ -18,6 +18,9 @@ APPS_VARIABLE = "FLWR_GOSSIP_APPROVED_APPS"
 DECISION_MARKER_VARIABLE = "FLWR_GOSSIP_DECISION_MARKER"
 """The variable with a random token that marks a SuperNode's output on which runs it admits."""
 
+TRIAL_VARIABLE = "FLWR_GOSSIP_LOCAL_TRIAL"
+"""The variable that marks the sites of ``run --local``, which send the texts of their errors."""
+
 _BUILT_IN = "flwr_gossip.server_free.algorithms"
 
 

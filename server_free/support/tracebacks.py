@@ -5,6 +5,7 @@ It also formats short tracebacks without the frames of this package and of Flowe
 
 from __future__ import annotations
 
+import os
 import sys
 import sysconfig
 import traceback
@@ -48,6 +49,12 @@ def is_from_app_code(error: BaseException) -> bool:
     )
 
 
+def is_raised_by_us(error: BaseException) -> bool:
+    """Return True if this package has raised an exception, whichever code has called it."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return not frames or str(frames[-1].f_globals.get("__package__")).startswith("flwr_gossip.")
+
+
 def is_of_project(target: type | FunctionType | ModuleType) -> bool:
     """Return True for a class, function or module that is in a file of the user."""
     name = target.__name__ if isinstance(target, ModuleType) else target.__module__
@@ -66,6 +73,23 @@ def with_location(error: BaseException) -> str:
     frame = last_frame(error)
     location = f" ({Path(frame.filename).name}, line {frame.lineno})" if frame else ""
     return f"{one_line(error)}{location}"
+
+
+def location_in_app(error: BaseException) -> str:
+    """Return an exception's file and line in parentheses, or "" if no file of the app has it.
+
+    The path starts at the project's folder, so it shows none of the machine's other folders.
+    """
+    frames = _user_frames(error) if is_from_app_code(error) else []
+    places = [(frame.filename, frame.lineno) for frame in frames]
+    if isinstance(error, SyntaxError) and str(error.filename).endswith(".py"):
+        places.append((str(error.filename), error.lineno))
+    for name, line in reversed(places):
+        if not name.startswith("<"):  # such as "<string>"
+            file = Path(name)
+            projects = (up for up in file.parents if os.path.isfile(up / "pyproject.toml"))
+            return f" ({file.relative_to(next(projects, file.parent)).as_posix()}, line {line})"
+    return ""
 
 
 def location_of(function: object) -> str:
@@ -94,7 +118,7 @@ def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
     outside = [
         frame
         for module, frame in zip(modules, frames, strict=True)
-        if module.partition(".")[0] not in _FRAMEWORKS
+        if module.partition(".")[0] not in _FRAMEWORKS and not frame.filename.startswith("<frozen")
     ]
     user_frames = [
         frame for frame in outside if not any(part in frame.filename for part in _LIBRARIES)

@@ -8,11 +8,13 @@ Two lines of a Flower project change, one in each app::
 With ``Gossip`` all nodes train in each round, and with ``Teleportation`` a few. ``serverless``
 keeps the exact result of your strategy. ``InProcessGrid`` and ``Network`` simulate the nodes.
 
-Names are imported when they are first used, so ``import flwr_gossip`` costs next to nothing.
+Names are imported when they are first used, so ``import flwr_gossip`` costs next to nothing. In a
+SuperNode's ClientApp, it also keeps the texts of the app's errors at the site.
 """
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -60,3 +62,8 @@ def __getattr__(name: str) -> object:
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
+
+
+# Under Flower's own SuperNode, this import is our first chance, and the app's next line may fail.
+if any("flwr-clientapp" in word for word in sys.orig_argv):
+    import_module(".clients.user.withheld_errors", __name__).screen_flowers_replies()

@@ -1,8 +1,8 @@
 """Condenses a failed ClientApp's error reply into one line, with the cause and a remedy.
 
-The ServerApp uses this while nodes join and train. Flower sends the text of the client's exception.
-In a simulation, that text is surrounded by the tracebacks of two processes, and only one line names
-the cause.
+The ServerApp uses this while nodes join and train. A real site sends only the type and location of
+an exception. Flower's simulation surrounds its text with the tracebacks of two processes, and only
+one line names the cause.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def at_first_contact(node: str, error: Error, is_loaded: bool = False) -> ModErr
     advice = "See the log of its SuperNode."
     if error.code in (ErrorCode.LOAD_CLIENT_APP_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED):
         return ModError(f"{node} could not start its ClientApp: {reason}. {advice}")
-    if "No module named" in reason:
+    if "No module named" in reason or "ModuleNotFoundError" in reason:
         advice = "Install that package there; on a cluster, on every machine."
     elif "No train function registered" in reason:
         advice = "Its ClientApp needs a train function: write @app.train() above it."

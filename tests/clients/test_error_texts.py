@@ -1,4 +1,4 @@
-"""An error's text may quote a record. No other site gets it, and with --app no coordinator."""
+"""An error's text may quote a record. No other site gets it, nor a real site's coordinator."""
 
 import logging
 import sys
@@ -31,6 +31,14 @@ def raises(message):
 
 def raises_ours(message):
     raise ModError(SECRET)
+
+
+def raises_with_cause_and_note(message):
+    try:
+        raises(message)
+    except ValueError as cause:
+        cause.add_note(SECRET)
+        message.content["config"][SECRET]  # our advice for this would quote the key
 
 
 def replies(message):
@@ -71,8 +79,8 @@ def heard(monkeypatch):
 
 
 @pytest.fixture
-def approving(monkeypatch):
-    monkeypatch.setattr(withheld_errors, "is_approving", lambda: True)
+def real_site(monkeypatch):
+    monkeypatch.setattr(withheld_errors, "_IS_REAL_SITE", True)
 
 
 def deploy(strategy, app):
@@ -82,7 +90,7 @@ def deploy(strategy, app):
 
 @pytest.mark.parametrize("fail", [raises, raises_ours, replies])
 @pytest.mark.parametrize("make", [Gossip, lambda: serverless(FedAvg())], ids=["gossip", "ordered"])
-def test_only_the_coordinator_gets_the_text(fail, make, heard):
+def test_in_a_simulation_only_the_coordinator_gets_the_text(fail, make, heard):
     result = deploy(make(), app_with(fail))
     assert heard and SECRET not in repr(heard)
     assert all(SECRET in reason for reason in result.failures[1])
@@ -102,16 +110,22 @@ def test_an_error_that_ends_a_segment_stays_away_from_the_others_too(heard, monk
 
 
 @pytest.mark.parametrize(
-    ("fail", "kind"), [(raises, "ValueError"), (raises_ours, "ModError"), (replies, "error reply")]
+    ("fail", "kind"),
+    [
+        (raises, "ValueError (tests/clients/test_error_texts.py, line "),
+        (raises_ours, "ModError"),
+        (raises_with_cause_and_note, "KeyError"),
+        (replies, "error reply"),
+    ],
 )
-def test_an_approving_site_sends_only_the_type(fail, kind, approving, caplog):
+def test_a_real_site_sends_only_the_type(fail, kind, real_site, caplog):
     result = deploy(Gossip(), app_with(fail))
     assert SECRET not in repr([result.failures, result.missing_models])
     assert all(kind in reason for reason in result.failures[1])
     assert SECRET in caplog.text
 
 
-def test_the_status_of_an_older_client_is_withheld(approving):
+def test_the_status_of_an_older_client_is_withheld(real_site):
     class Failing(Client):
         def fit(self, ins):
             return FitRes(Status(Code.FIT_NOT_IMPLEMENTED, SECRET), ins.parameters, 0, {})
@@ -126,7 +140,7 @@ class OnlyFits(NumPyClient):
         return parameters, 1, {}
 
 
-def test_a_missing_evaluate_function_is_still_recognized(approving, caplog):
+def test_a_missing_evaluate_function_is_still_recognized(real_site, caplog):
     app = ClientApp(client_fn=lambda context: OnlyFits().to_client(), mods=[gossip_mod])
     with caplog.at_level(logging.WARNING):
         assert not deploy(Gossip(), app).failures
@@ -138,7 +152,7 @@ class Broken(Mixer):
         raise ValueError(SECRET)
 
 
-def test_a_failed_mixer_is_still_recognized(approving, heard):
+def test_a_failed_mixer_is_still_recognized(real_site, heard):
     with pytest.raises(NoNodesLeft, match="the mixer has failed: ValueError") as raised:
         deploy(Gossip(mixer=Broken()), app_with(lambda message: 1 / 0))
     assert SECRET not in str(raised.value) + repr(heard)
@@ -163,23 +177,34 @@ def library_mixer(request, tmp_path, monkeypatch):
     sys.modules.pop("failing_library", None)
 
 
-def test_a_librarys_text_in_our_error_is_withheld(approving, library_mixer):
+def test_a_librarys_text_in_our_error_is_withheld(real_site, library_mixer):
     with pytest.raises(PlanError, match=SECRET) as raised:
         library_mixer.make()
     reason = withheld_errors.withheld_error(raised.value)
-    assert reason == "TypeError (its text is only in the site's log)"
+    assert reason.startswith("cannot ") and "TypeError (failing_library.py, line " in reason
+    assert SECRET not in reason
 
 
 def test_the_reply_to_the_initial_model_has_only_the_type(
-    approving, library_mixer, monkeypatch, caplog
+    real_site, library_mixer, monkeypatch, caplog
 ):
     monkeypatch.setattr(mod, "read", lambda *given: library_mixer.make())
     report = mod._take_initial({}, RecordDict(), Context(1, 1, {}, RecordDict(), {}))
-    assert report.failure == "TypeError (its text is only in the site's log)"
+    assert "TypeError" in report.failure and SECRET not in report.failure
     assert SECRET in caplog.text
 
 
-def test_our_own_reason_arrives_if_a_dependency_has_caused_it(approving):
+def test_a_site_withholds_the_text_whatever_the_server_app_claims(real_site):
+    result = play(Gossip(), app_with(raises), 3, 3)  # its orders say that this is a simulation
+    assert result.failures[1] and SECRET not in repr(result.failures)
+
+
+def test_our_own_error_keeps_its_text_if_it_passes_the_users_code(real_site):
+    result = deploy(Gossip(), app_with(lambda message: Gossip(topology="no-such-graph")))
+    assert all("no-such-graph" in reason for reason in result.failures[1])
+
+
+def test_our_own_reason_arrives_if_a_dependency_has_caused_it(real_site):
     with pytest.raises(PlanError) as raised:
         try:
             np.stack([])

@@ -14,6 +14,7 @@ from importlib import import_module
 import httpcore  # noqa: F401  (httpx imports it for its first connection)
 from flwr.supernode.cli import flwr_clientapp
 
+sys.orig_argv = [sys.executable, "flwr-clientapp"]  # by which a client knows that it is at a site
 if os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") != "0":  # or an app may bring one
     for name in ("clients.mod", "clients.lease.serving", "server_free.peers.client.grpc_client"):
         import_module(f"flwr_gossip.{name}")

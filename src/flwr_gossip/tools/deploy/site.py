@@ -27,11 +27,16 @@ from typing import TYPE_CHECKING
 
 import tomlkit
 
+from flwr_gossip.clients.startup import startup_variables
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import flower_home, private_folder, write_atomic
 from flwr_gossip.server_free.peers.addresses import HostPort, check_can_listen
 from flwr_gossip.server_free.runs.saved_models import sites_folder
-from flwr_gossip.server_free.sites.approved_site import APPS_VARIABLE, DECISION_MARKER_VARIABLE
+from flwr_gossip.server_free.sites.approved_site import (
+    APPS_VARIABLE,
+    DECISION_MARKER_VARIABLE,
+    TRIAL_VARIABLE,
+)
 from flwr_gossip.tools.cli.peer import FIELD, find_program
 
 from . import preflight, probes
@@ -131,6 +136,7 @@ class Site:
 
     ``echo`` gets this command's messages, and ``show`` the lines of the SuperNode and the app.
     ``direct`` is the peer's flag ``--direct``. With an ``approval``, the site runs only that app.
+    A site of ``run --local`` has ``is_trial``, and sends the texts of the app's errors.
     """
 
     invitation: Invitation
@@ -141,6 +147,7 @@ class Site:
     show: Callable[[str], None]
     direct: bool = False
     approval: Approval | None = None
+    is_trial: bool = False
 
     def __post_init__(self) -> None:
         for key in ("peer-name", FIELD):
@@ -222,6 +229,8 @@ class Site:
             "FLWR_HOME": str(folder),
             APPS_VARIABLE: apps,
             DECISION_MARKER_VARIABLE: marker,
+            TRIAL_VARIABLE: "1" if self.is_trial else "",
+            **startup_variables(),
         }
         remind_at = time.monotonic() + _REMINDER_S
 

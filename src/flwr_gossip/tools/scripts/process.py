@@ -23,6 +23,7 @@ from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from flwr_gossip.clients.user.withheld_errors import withholds_errors
 from flwr_gossip.server_free.errors import GossipError, PlanError, causes
 from flwr_gossip.server_free.flower_internals.scripts import start_functions
 from flwr_gossip.server_free.support.shells import split_command
@@ -80,6 +81,8 @@ class Process:
             self._environment[variable[1]] = variable[2]
             del argv[0]
         self.script = root / (argv or [""])[0].replace("\\", "/")
+        if withholds_errors():  # our errors quote it, and its arguments may be the site's secrets
+            self.command = command = (argv or [""])[0]
         if not self.script.is_file():
             raise PlanError(
                 f"the command {command!r} names no script in {root}. Check it in "
@@ -212,7 +215,8 @@ def _main_module(file: Path, package: str) -> ModuleType:
 
 def _answer(command: str, answers: list[str], prompt: object = "") -> str:
     if not answers:
-        raise PlanError(f"{command!r} has no answer left for input({prompt!r}); add one.")
+        shown = "..." if withholds_errors() else repr(prompt)
+        raise PlanError(f"{command!r} has no answer left for input({shown}); add one.")
     return answers.pop(0)
 
 
