@@ -109,7 +109,7 @@ class Trial:
     def join(self, name: str) -> Program:
         """Start a site's command."""
         site = self.sites[name]
-        command = site.start("join", site.receive(name, self.hub), *self.options[name])
+        command = site.start("join", site.receive(name, self.hub), "--any-app", *self.options[name])
         self.joins[name] = self.stack.enter_context(command)
         return command
 
@@ -147,7 +147,9 @@ class Trial:
         refusal = "".join(re.findall(r"Failed to activate.*", said))
         self.check("a host without an invitation cannot join", code and refusal, refusal or said)
 
-        code, said = self.spare.call("join", self.spare.receive("oslo", self.hub), on_line=str)
+        code, said = self.spare.call(
+            "join", self.spare.receive("oslo", self.hub), "--any-app", on_line=str
+        )
         self.check("an invitation works once at a time", code == 2 and "is active" in said, said)
 
         site = self.sites["paris"]
@@ -218,7 +220,7 @@ class Trial:
         ended = self.joins["berlin"].process.wait(120)
         last = read(self.joins["berlin"].log).splitlines()[-1]
         self.check("its command ends", ended == 2 and "revoked" in last, last)
-        code, said = self.sites["berlin"].call("join", "berlin.invite", on_line=str)
+        code, said = self.sites["berlin"].call("join", "berlin.invite", "--any-app", on_line=str)
         self.check("it cannot return", code == 2 and "revoked" in said, said)
         code, log = self.hub.call("run", "my-app", on_line=str)
         holds = code == 0 and "3 nodes, runtime: deployment" in log

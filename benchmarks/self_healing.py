@@ -123,7 +123,7 @@ def trial(case: str, folder: Path, stack: ExitStack) -> str:
     joins = []
     for name in SITES:
         site = machines[name]
-        joins.append(stack.enter_context(site.start("join", site.receive(name, hub))))
+        joins.append(stack.enter_context(site.start("join", site.receive(name, hub), "--any-app")))
     for join in joins:
         wait_for(join, ONLINE)
     run = stack.enter_context(hub.start("run", "app"))

@@ -123,7 +123,8 @@ class Deployment:
             if len(self._joins) >= at_once:
                 wait_for(self._joins[-at_once], ONLINE)
             times = f"--node-config=times='{site.folder / _TIMES}'"
-            command = site.start("join", site.receive(name, self.hub), times, *options[name])
+            invitation = site.receive(name, self.hub)
+            command = site.start("join", invitation, "--any-app", times, *options[name])
             self._joins.append(self._stack.enter_context(command))
         self._stack.callback(self._stop_sites)
         for command in self._joins:

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from flwr.app import UserConfig
 
 from flwr_gossip.server_free.errors import FlowerVersionError
-from flwr_gossip.server_free.support.versions import TESTED_FLOWER, flower_version, untested_flower
+from flwr_gossip.server_free.support.versions import flower_version
 
 from .lookup import module_at
 
@@ -70,20 +70,13 @@ def sign(content: bytes, app_id: str, version: str) -> SignedBundle:
     return SignedBundle(content, app_id, version, verifications, json.dumps({_SIGNER: public}))
 
 
-def check_flower(allows_untested: bool = False) -> None:
-    """Raise ``FlowerVersionError`` unless Flower has the function to patch, and was tested."""
+def check_flower() -> None:
+    """Raise ``FlowerVersionError`` unless Flower has the function to patch."""
     pull = getattr(supernode_module(), FUNCTION, None)
     if not pull or _PARAMETERS - signature(pull).parameters.keys():
         raise FlowerVersionError(
             f"--app needs {FUNCTION}, which Flower {flower_version()} has removed or changed. "
             "Upgrade flwr-gossip on all machines."
-        )
-    if untested_flower() and not allows_untested:
-        raise FlowerVersionError(
-            f"--app was tested with flwr{TESTED_FLOWER}, and Flower {flower_version()} may have "
-            "further ways to start code. To accept that risk, add --allow-untested-flower. If the "
-            "coordinator has a tested release, install that one here instead. Do not downgrade the "
-            "coordinator: an older Flower cannot open its superlink.db."
         )
 
 

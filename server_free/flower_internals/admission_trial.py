@@ -46,8 +46,8 @@ def check_guard(approved: admission.SignedBundle, foreign: bytes, decide: admiss
         setattr(module, admission.FUNCTION, pull)
         logger.disabled = was_disabled
     raise FlowerVersionError(
-        f"the guard of --app has failed its self-test with Flower {flower_version()}: {fault}. No "
-        "flag overrides this. Upgrade flwr-gossip on all machines."
+        f"the guard of --app has failed its self-test with Flower {flower_version()}: {fault}. "
+        "Upgrade flwr-gossip on all machines."
     )
 
 

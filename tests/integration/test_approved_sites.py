@@ -21,7 +21,11 @@ pytestmark = [
     pytest.mark.xdist_group("sites"),
 ]
 
-OPTIONS = {"paris": ["--app=own"], "oslo": ["--app=own", "--allow-config=note"], "lima": []}
+OPTIONS = {
+    "paris": ["--app=own"],
+    "oslo": ["--app=own", "--allow-config=note"],
+    "lima": ["--any-app"],
+}
 HOLD = """
 def hold(message, context, call_next):
     import pathlib, time
@@ -100,16 +104,17 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
-from flwr_gossip import Gossip, gossip_mod
-
-client = ClientApp(mods=[gossip_mod])
-server = ServerApp()
 
 def fail_at(place):
     if os.path.exists(place):
         raise ValueError(os.environ["RECORD"])
 
 fail_at("at-import")
+
+from flwr_gossip import Gossip, gossip_mod
+
+client = ClientApp(mods=[gossip_mod])
+server = ServerApp()
 
 @client.train()
 @client.evaluate()
@@ -136,9 +141,14 @@ config = { plain = false, least = 2, note = "a" }
 """
 
 
-def test_the_text_of_an_error_reaches_no_other_site():
+def test_the_text_of_an_error_reaches_no_other_machine():
     require_nginx()
-    options = {"lima": [], "oslo": ["--app=own"], "paris": ["--app=own"], "rome": ["--app=own"]}
+    options = {
+        "lima": ["--any-app"],
+        "oslo": ["--app=own"],
+        "paris": ["--app=own"],
+        "rome": ["--app=own"],
+    }
     with ExitStack() as stack:
         folder = stack.enter_context(private_folder())
         (folder / "hub").mkdir()  # its commands run in the app's folder, as in the README
@@ -147,6 +157,8 @@ def test_the_text_of_an_error_reaches_no_other_site():
         (app.folder / "marked.py").write_text(MARKED)
         (app.folder / "pyproject.toml").write_text(PROJECT)
         sites = {name: Operator(folder / name, None, {"RECORD": f"row-{name}"}) for name in options}
+        # The tests' fork server would import this package before the app does.
+        sites["lima"].variables["START_CLIENTS_ANEW"] = "1"
         for site in sites.values():
             shutil.copytree(app.folder, site.folder / "own")
         words = ["coordinator", f"127.0.0.1:{free_port()}", f"--relay=127.0.0.1:{free_port()}"]
@@ -163,17 +175,16 @@ def test_the_text_of_an_error_reaches_no_other_site():
             for name in ("lima", "oslo"):
                 (folder / name / place).touch()
             code, log = app.call("run", "--run-config", config or "least=2")
-            assert code == 0 and "row-lima" in log and "only in the site's log" in log
+            assert code == 0 and "ValueError (marked.py, line 11); its text is only in" in log
             logs.append(log)
-        assert "All sites get these data files: results.json." in logs[1]
         files = [one for one in folder.rglob("*") if one.is_file()]
         holders = {name: set() for name in ("lima", "oslo")}
         for file, name in product(files, holders):
             with suppress(FileNotFoundError):  # a store is cleaning up
                 if f"row-{name}".encode() in file.read_bytes():
                     holders[name].add(file.relative_to(folder).parts[0])
-        assert holders == {"lima": {"lima", "hub"}, "oslo": {"oslo"}}
-        assert "row-oslo" not in "".join(logs)
+        assert holders == {"lima": {"lima"}, "oslo": {"oslo"}}
+        assert "row-" not in "".join(logs)
 
         first = json.loads(min(app.folder.glob("runs/*/config.json")).read_text())["app"]
         assert first["run_config"] == {"plain": False, "least": 4, "note": "a"}

@@ -51,7 +51,7 @@ def test_a_coordinator_outlives_a_crash_and_keeps_its_sites_and_revocations():
         words = ["coordinator", address, f"--relay=127.0.0.1:{free_port()}", "--sites=paris,berlin"]
         wait_for(stack.enter_context(hub.start(*words)), READY)
         site = replace(hub, folder=folder / "site")
-        join = stack.enter_context(site.start("join", site.receive("berlin", hub)))
+        join = stack.enter_context(site.start("join", site.receive("berlin", hub), "--any-app"))
         wait_for(join, ONLINE)
 
         own = hub.folder / "gossip/coordinator"
@@ -65,7 +65,7 @@ def test_a_coordinator_outlives_a_crash_and_keeps_its_sites_and_revocations():
         assert config["default"] == "local" and "local" in config
 
         assert "running already" in hub.call(*words)[1]
-        assert "running already" in site.call("join", "berlin.invite")[1]
+        assert "running already" in site.call("join", "berlin.invite", "--any-app")[1]
         assert hub.call("remove", "paris", "--revoke")[0] == 0
         assert "(partition-id 2)" in hub.call("sites", "--add", "oslo")[1]
 
@@ -76,7 +76,7 @@ def test_a_coordinator_outlives_a_crash_and_keeps_its_sites_and_revocations():
         rows = [line.split()[:3] for line in hub.call("sites")[1].splitlines()[1:]]
         assert rows[0] == ["paris", "0", "revoked"] and rows[2] == ["oslo", "2", "invited"]
         assert rows[1][:2] == ["berlin", "1"]
-        code, said = site.call("join", site.receive("paris", hub))
+        code, said = site.call("join", site.receive("paris", hub), "--any-app")
         assert code == 2 and "the invitation of paris was revoked" in said
 
         assert hub.call("remove", "berlin", "--revoke")[0] == 0

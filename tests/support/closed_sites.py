@@ -167,7 +167,7 @@ class Deployment:
         kind, router, name = self.kinds[number], self.routers[number], NAMES[number]
         machine, variables, options = place_site(kind, router, self.folder, self.stack)
         site = Operator(self.folder / name, machine, variables)
-        command = site.start("join", site.receive(name, self.coordinator), *options)
+        command = site.start("join", site.receive(name, self.coordinator), "--any-app", *options)
         self.sites.append(site)
         self.joins.append(self.stack.enter_context(command))
         return command

@@ -16,11 +16,13 @@ import zipfile
 from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module, invalidate_caches
+from importlib.machinery import PathFinder
 from importlib.util import cache_from_source
 from pathlib import Path
 from py_compile import PycInvalidationMode
 from py_compile import compile as compile_file
 from site import addsitedir
+from types import SimpleNamespace
 
 import pytest
 import yaml
@@ -516,6 +518,80 @@ def test_an_app_may_choose_the_cache_for_generated_modules(node, monkeypatch, be
     assert (node.marker.exists(), node.reply.has_error()) == (is_open, not is_open)
 
 
+def moved_to(root, files=None):
+    """Return the changes that make the app a package below ``root``."""
+    moved = with_project("reviewed_app:client", "reviewed_part.app:client")
+    package = {"reviewed_part/app.py": CODE, "reviewed_part/limits.json": "{}", **(files or {})}
+    return moved | {f"{root}/{name}": text for name, text in package.items()}
+
+
+OLDER = {"reviewed_part/__init__.py": "", "reviewed_part/app.py": CODE + MARK}
+
+
+@pytest.mark.parametrize("root", ["src", "code/python"])
+@pytest.mark.parametrize("older", [OLDER, {}])
+def test_a_src_layout_runs_its_approved_copy(node, root, older):
+    addsitedir(str(write(Path("site-packages"), older)))
+    files = moved_to(root, {"reviewed_part/__init__.py": ""})
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert not node.marker.exists() and not node.reply.has_error()
+
+
+def test_an_installed_version_never_replaces_an_approved_namespace_package(node, caplog):
+    addsitedir(str(write(Path("site-packages"), OLDER)))
+    node.approve(moved_to("src"))
+    node.offer(sent_by_run(moved_to("src")))
+    assert not node.marker.exists() and "is not part of the app" in caplog.text
+
+
+@pytest.mark.parametrize("is_editable", [False, True])
+def test_the_helpers_in_src_are_the_approved_ones_too(node, is_editable):
+    installed = {
+        "reviewed_steps.py": MARK,
+        "reviewed-1.0.dist-info/METADATA": "Name: reviewed\n",
+        "reviewed-1.0.dist-info/RECORD": "reviewed_steps.py,,\n",
+    }
+    if is_editable:
+        installed = {"reviewed.pth": str(Path("own/src").absolute())}
+    files = {"reviewed_app.py": f"import reviewed_steps\n{CODE}", "src/reviewed_steps.py": ""}
+    write(Path("own"), files)
+    addsitedir(str(write(Path("site-packages"), installed)))
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert not node.marker.exists() and not node.reply.has_error()
+
+
+def test_a_package_named_src_hides_no_library(node):
+    files = {"reviewed_app.py": f"import other_module\n{CODE}", "src/other_module.py": "1 / 0"}
+    node.approve(files)
+    node.offer(sent_by_run(files))
+    assert node.marker.exists() and not node.reply.has_error()
+
+
+@pytest.mark.parametrize("module", ["other_lab.steps", "other_lab.inner.steps"])
+@pytest.mark.parametrize("is_editable", [True, False])
+def test_a_namespace_package_is_a_library_only_if_it_is_installed(
+    node, monkeypatch, module, is_editable
+):
+    monkeypatch.setattr("tempfile.tempdir", str(write(Path("tmp"), {"empty": ""})))
+    library = write(Path("library"), {f"{module.replace('.', '/')}.py": MARK})
+
+    def find_spec(name, path=None, target=None):  # as the finder of setuptools does
+        return PathFinder.find_spec(name, [str(library)]) if name == "other_lab" else None
+
+    code = f"import {module}\n{CODE}"
+    if is_editable:
+        monkeypatch.setattr(
+            sys, "meta_path", [*sys.meta_path, SimpleNamespace(find_spec=find_spec)]
+        )
+    else:
+        code = f"import sys\nsys.path.append({str(library)!r})\n{code}"
+    node.approve({"reviewed_app.py": code})
+    node.offer(sent_by_run({"reviewed_app.py": code}))
+    assert (node.marker.exists(), node.reply.has_error()) == (is_editable, not is_editable)
+
+
 def test_an_intact_copy_is_not_written_again(node, monkeypatch):
     def write_to_full_disk(path, parts):
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -534,6 +610,7 @@ def test_the_name_of_the_clientapps_module_may_have_a_hyphen(node):
     assert not node.reply.has_error()
 
 
+NOTE = "its text is only in the site's log"
 SECRET = "raise KeyError('Erika')"
 REPLY = "return Message(Error(0, 'Erika'), reply_to=message)"
 
@@ -565,7 +642,7 @@ def test_a_copy_that_is_deleted_during_a_run_gets_its_guard_back(node, is_reinst
         install_from_fab(own.bundle.content, skip_prompt=True)
     node.reply = None
     node.offer(sent_by_run(files), is_same_run=True)
-    assert node.reply.error.reason == "KeyError (its text is only in the site's log)"
+    assert node.reply.error.reason == f"KeyError (reviewed_app.py, line 1); {NOTE}"
 
 
 LIBRARY = """
@@ -589,8 +666,29 @@ def test_a_scripts_client_from_a_library_keeps_its_errors_at_the_site(node, capl
     node.run_id = 1000  # a process keeps the script of each run
     node.approve(files, node_config=node.config)
     node.offer(sent_by_run(files))
-    assert node.reply.error.reason == "ValueError (its text is only in the site's log)"
+    assert node.reply.error.reason.startswith(f"ValueError (other_library.py, line 6); {NOTE}")
     assert "Erika" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("script", "parts"),
+    [
+        ("raise SystemExit('Erika')", ["SystemExit (train.py, line 1)", "project-dir"]),
+        ("open('Erika.csv')", ["FileNotFoundError (train.py, line 1)", "The bundle has no data"]),
+        ("import sys; sys.exit(2)", ["'train.py' exited with 2. Correct its arguments"]),
+        ("print('Erika')", ["'train.py' has ended without starting a client"]),
+        ("Erika Mustermann", ["SyntaxError (train.py, line 1)"]),
+        ("import flwr; flwr.server.start_server()", ["'train.py' starts a server"]),
+    ],
+)
+def test_our_errors_about_a_script_quote_neither_it_nor_the_node_config(node, script, parts):
+    files = {"reviewed_app.py": SCRIPTS, "train.py": script}
+    files |= with_project('"train.py"', '"train.py --key {key}"')
+    node.config = {"key": "Erika"}
+    node.approve(files, node_config=node.config)
+    node.offer(sent_by_run(files))
+    reason = node.reply.error.reason
+    assert "Erika" not in reason and all(part in reason for part in parts), reason
 
 
 def test_each_decision_is_one_line_of_the_sites_record(node):
@@ -824,7 +922,8 @@ def test_a_unit_keeps_the_flags(invitation):
     ("words", "error"),
     [
         (["--allow-config=lr"], "--allow-config needs --app"),
-        (["--allow-untested-flower"], "--allow-untested-flower needs --app"),
+        (["--allow-untested-flower"], "--allow-untested-flower was removed, so leave it out"),
+        (["--app=own", "--any-app"], "exclude each other"),
         (["--app=nowhere"], "nowhere has no pyproject.toml"),
         (["--app="], "has no pyproject.toml"),
         (["--app=own", "--allow-config=rate"], "'rate', but only takes the keys of"),
@@ -840,14 +939,25 @@ def test_bad_flags_are_refused(invitation, words, error):
 
 
 @pytest.mark.parametrize("version", ["1.99.0", "1.42.0.dev20261001", "1.42.0+other"])
-def test_an_untested_flower_needs_a_flag_that_the_unit_keeps(invitation, monkeypatch, version):
+def test_an_untested_flower_is_named_once(invitation, monkeypatch, version):
     monkeypatch.setattr(versions, "flower_version", lambda: version)
+    for flag in ("--app=own", "--any-app"):
+        code, said = join(flag)
+        assert code == 0 and "ExecStart" in said and said.count("is untested") == 1
+
+
+@pytest.mark.parametrize("value", ["", "0"])
+def test_a_site_must_choose_what_it_runs(invitation, monkeypatch, value):
+    monkeypatch.setenv("FLWR_GOSSIP_ANY_APP", value)
+    code, said = join()
+    assert code == 2 and "--app DIR" in said and "--any-app" in said and "ExecStart" not in said
+
+
+def test_the_variable_stands_for_any_app_unless_there_is_an_app(invitation, monkeypatch):
+    monkeypatch.setenv("FLWR_GOSSIP_ANY_APP", "1")
+    assert "--any-app" in join()[1]
     code, said = join("--app=own")
-    assert code == 2 and "add --allow-untested-flower" in said and "superlink.db" in said
-    assert "pip install" not in said
-    code, said = join("--app=own", "--allow-untested-flower")
-    assert code == 0 and "ExecStart" in said and "--allow-untested-flower" in said
-    assert join()[0] == 0
+    assert code == 0 and "runs only the app" in said and "--any-app" not in said
 
 
 @pytest.mark.parametrize(
@@ -884,6 +994,6 @@ def test_no_flag_starts_a_site_whose_guard_fails(
     invitation, monkeypatch, owner, name, value, error
 ):
     monkeypatch.setattr(owner, name, value)
-    code, said = join("--app=own", "--allow-untested-flower")
+    code, said = join("--app=own")
     assert code == 2 and error in said
-    assert join()[0] == 0
+    assert join("--any-app")[0] == 0

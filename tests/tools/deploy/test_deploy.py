@@ -128,7 +128,7 @@ def with_fields(invitation, **changes):
 )
 def test_a_bad_invitation_gets_one_line_and_creates_nothing(invitation, home, spoil, error):
     Path("file").write_text(spoil(invitation))
-    (line,) = refusal("join", "file").splitlines()
+    (line,) = refusal("join", "file", "--any-app").splitlines()
     assert error in line
     assert not home.exists()
 
@@ -150,10 +150,10 @@ def test_a_bad_invitation_gets_one_line_and_creates_nothing(invitation, home, sp
         (["coordinator", "127.0.0.1", "--sites=दिल्ली,\u00e9,e\u0301"], "name e\u0301 is taken"),
         (["coordinator", "127.0.0.1", "--sites=\u0301e"], "a site's name must have"),
         (["coordinator", "127.0.0.1", "--sites=b"], "b.invite exists"),
-        (["join", "b.invite", "--advertise=0.0.0.0:1"], "--advertise is"),
-        (["join", "b.invite", "--node-config=peer-name='c'"], "has peer-name"),
-        (["join", "b.invite", "--node-config=data"], "--node-config"),
-        (["join", "c.invite"], "No such file"),
+        (["join", "b.invite", "--any-app", "--advertise=0.0.0.0:1"], "--advertise is"),
+        (["join", "b.invite", "--any-app", "--node-config=peer-name='c'"], "has peer-name"),
+        (["join", "b.invite", "--any-app", "--node-config=data"], "--node-config"),
+        (["join", "c.invite", "--any-app"], "No such file"),
         (["sites"], "no coordinator is running"),
         (["remove", "b", "--revoke"], "no coordinator is running"),
         (["run", ".", "--node-config=a=1"], "needs --local"),
@@ -495,14 +495,28 @@ def test_a_sites_unit_keeps_texts_as_they_are_and_the_proxys_password_out(invita
     file = Path('100% "b"\nUser=root $HOME.invite').absolute()
     file.write_text(invitation.text())
     file.chmod(0o644)
-    config = '--node-config=data="/a %h"'
-    unit = CliRunner().invoke(app, ["join", str(file), config, "--systemd"]).stdout
-    assert exec_start(unit)[1:] == ["join", str(file), "--max-memory=4GiB", config]
+    Path("a %h.toml").write_text('key = "sesame"')
+    flags = ["--node-config=a %h.toml", "--any-app"]
+    unit = CliRunner().invoke(app, ["join", str(file), *flags, "--systemd"]).stdout
+    assert exec_start(unit)[1:] == ["join", str(file), "--max-memory=4GiB", *flags]
     assert len(re.findall("^User=", unit, re.MULTILINE)) == 1
     assert "sesame" not in unit and "CAP_NET_BIND_SERVICE" not in unit
     variables = Path(re.search(r"^EnvironmentFile=(.*)$", unit, re.MULTILINE)[1])
     assert variables.read_text() == 'https_proxy="http://site:sesame@10.0.0.2:3128"\n'
     assert variables.stat().st_mode & 0o077 == file.stat().st_mode & 0o077 == 0
+
+
+def test_a_unit_reads_the_node_config_from_a_private_file(invitation, monkeypatch):
+    sites = []
+    monkeypatch.setattr(site.Site, "serve", lambda own, *_: sites.append(own))
+    Path("a.invite").write_text(invitation.text())
+    flags = ["--node-config", "db.key='sesame \"%h' n=3", "--node-config=fast=true", "--any-app"]
+    unit = CliRunner().invoke(app, ["join", "a.invite", *flags, "--systemd"]).stdout
+    assert "sesame" not in unit
+    assert (site.site_folder(invitation) / "node-config.toml").stat().st_mode & 0o077 == 0
+    CliRunner().invoke(app, exec_start(unit)[1:])
+    assert sites[0].node_config == {"db.key": 'sesame "%h', "n": 3, "fast": True}
+    assert not sites[0].is_trial
 
 
 @pytest.mark.parametrize(
@@ -521,8 +535,10 @@ def test_only_the_flag_makes_a_site_direct(invitation, monkeypatch, flags, proxy
         site.Site, "serve", lambda own, *_: commands.append(own._peer_command(Path()))
     )
     Path("a.invite").write_text(invitation.text())
-    assert re.search(notice, CliRunner().invoke(app, ["join", "a.invite", *flags]).output)
-    unit = CliRunner().invoke(app, ["join", "a.invite", *flags, "--systemd"]).stdout
+    assert re.search(
+        notice, CliRunner().invoke(app, ["join", "a.invite", "--any-app", *flags]).output
+    )
+    unit = CliRunner().invoke(app, ["join", "a.invite", "--any-app", *flags, "--systemd"]).stdout
     assert ("--direct" in exec_start(unit)) == ("--direct" in commands[0]) == bool(flags)
 
 

@@ -7,9 +7,11 @@ restores the installed copy. That copy starts the ClientApp through :mod:`.guard
 from __future__ import annotations
 
 import os
+import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
+from importlib.metadata import distributions
 from pathlib import Path
 
 import msgspec
@@ -42,7 +44,7 @@ _WRAPPER = '''"""Added by flwr-gossip join --app."""
 
 from flwr_gossip.tools.deploy.guarded_app import GuardedApp
 
-app = GuardedApp({reference!r}, __file__, {closed!r})
+app = GuardedApp({reference!r}, __file__, {closed!r}, {roots!r})
 '''
 
 
@@ -59,17 +61,11 @@ class Approval(msgspec.Struct, frozen=True):
     allowed: frozenset[str]
     has_project_dir: bool
     uncovered: tuple[str, ...] = ()
-    allows_untested: bool = False
 
     @staticmethod
-    def of(
-        folder: Path,
-        allowed: Collection[str],
-        node_config: Collection[str],
-        allows_untested: bool = False,
-    ) -> Approval:
+    def of(folder: Path, allowed: Collection[str], node_config: Collection[str]) -> Approval:
         """Approve the app in a folder; raises ``PlanError`` and ``FlowerVersionError``."""
-        check_flower(allows_untested)
+        check_flower()
         # fab-include may name a deleted copy.
         app = approvable(App.read(folder, {COPY: b""}), folder)
         project = app.project()
@@ -94,7 +90,6 @@ class Approval(msgspec.Struct, frozen=True):
             allowed=frozenset(allowed),
             has_project_dir=PROJECT_DIR in node_config,
             uncovered=tuple(sorted(set(_importable(folder)) - app.files.keys() - {COPY})),
-            allows_untested=allows_untested,
         )
 
     @staticmethod
@@ -137,7 +132,7 @@ class Approval(msgspec.Struct, frozen=True):
 
     def enforce(self, home: Path, echo: Callable[[str], None]) -> None:
         """Have the SuperNode of this process admit only this app's runs, and explain why."""
-        check_flower(self.allows_untested)  # it may have been upgraded since join began
+        check_flower()  # it may have been upgraded since join began
         self.test_guard()
         approved = AppContent.of(self.bundle.content)
         logged: deque[str] = deque(maxlen=16)  # Flower asks again for each message of a refused run
@@ -180,10 +175,39 @@ class Approval(msgspec.Struct, frozen=True):
         components = project["tool"]["flwr"]["app"]["components"]
         linked = (os.path.realpath(Path(self.folder, name)) for name in self.uncovered)
         closed = sorted({self.folder, *filter(os.path.isdir, linked)})
-        wrapper = _WRAPPER.format(reference=components["clientapp"], closed=closed)
+        reference = components["clientapp"]
+        roots = _source_roots(app.files, Path(self.folder), project["project"]["name"], reference)
+        wrapper = _WRAPPER.format(reference=reference, closed=closed, roots=roots)
         components["clientapp"] = f"{Path(WRAPPER_FILE).stem}:app"
         added = {PROJECT: tomlkit.dumps(project), WRAPPER_FILE: wrapper}
         return app.files | {name: text.encode() for name, text in added.items()}
+
+
+def _source_roots(files: Collection[str], folder: Path, project: str, reference: str) -> list[str]:
+    """Return the app's subfolders, such as ``src``, from which its modules are imported.
+
+    Flower puts only the top of an app on the path, and would take these modules from whichever
+    version the site has installed. Not every ``src`` counts: it may be a package, whose modules
+    would then hide libraries of the same names.
+    """
+    bundled = _module_paths(files)
+    installed = (str(file) for own in distributions(name=project) for file in own.files or ())
+    wanted = {reference.partition(":")[0].replace(".", "/"), *_module_paths(installed)}
+    roots = set()
+    for module in wanted - bundled:
+        if matches := [path for path in sorted(bundled) if path.endswith(f"/{module}")]:
+            roots.add(min(matches, key=len).removesuffix(f"/{module}"))
+    # An editable install or PYTHONPATH may lead into the site's folder, which is closed.
+    on_path = {os.path.realpath(entry) for entry in sys.path}
+    parents = {str(parent) for name in files for parent in Path(name).parents[:-1]}
+    roots.update(parent for parent in parents if os.path.realpath(folder / parent) in on_path)
+    return sorted(roots)
+
+
+def _module_paths(files: Iterable[str]) -> set[str]:
+    """Return the modules among these files, as "a/b" for both a/b.py and a/b/__init__.py."""
+    sources = (name for name in files if name.endswith(".py"))
+    return {name.removesuffix(".py").removesuffix("/__init__") for name in sources}
 
 
 def _importable(folder: Path) -> Iterator[str]:

@@ -11,9 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
+import tomlkit
 import typer
 
-from flwr_gossip.server_free.files import private_folder
+from flwr_gossip.server_free.files import private_folder, write_atomic
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.peers.tunnel.proxies import find_proxy
 from flwr_gossip.server_free.support.logs import printable
@@ -33,6 +34,13 @@ _EXPOSES = (
     "With --direct, the other sites of a run that also have it learn this machine's IP address, "
     "and can connect to its peer through your router and firewall."
 )
+
+_ANY_APP_VARIABLE = "FLWR_GOSSIP_ANY_APP"
+_CHOICE = f"""\
+choose which code this site runs, with one of these flags:
+  --app DIR  Run only the project in DIR, your own reviewed copy, and refuse all other code.
+  --any-app  Run whatever the coordinator sends. Its operator can then read all that this user can.
+             {_ANY_APP_VARIABLE}=1 does the same."""
 
 _Systemd = Annotated[
     bool, typer.Option("--systemd", help="Print a unit for this command instead of running it.")
@@ -118,41 +126,53 @@ def join_coordinator(
             "Numbers and booleans need no such permission.",
         ),
     ] = None,
-    allow_untested_flower: Annotated[
+    any_app: Annotated[
         bool,
         typer.Option(
-            "--allow-untested-flower",
-            help="With --app: accept the risk that a later Flower has further ways to start code.",
+            "--any-app",
+            help="Instead of --app: run whatever code the coordinator sends. "
+            f"{_ANY_APP_VARIABLE}=1 does the same.",
         ),
     ] = False,
+    removed_flag: Annotated[bool, typer.Option("--allow-untested-flower", hidden=True)] = False,
 ) -> None:
     """Take part in a deployment as the site of an invitation.
 
-    INVITATION is the file from the coordinator. The command checks the versions, the clock, the
-    certificate, any proxy and the coordinator's two ports. Then it runs a SuperNode and its peer,
-    until Ctrl-C or SIGTERM. The same command continues with the same models.
+    INVITATION is the file from the coordinator. Choose the code that may run here with --app or
+    --any-app.
+
+    The command checks the versions, the clock, the certificate, any proxy and the coordinator's two
+    ports. Then it runs a SuperNode and its peer, until Ctrl-C or SIGTERM. The same command
+    continues with the same models.
     """
     from .site import Site, site_folder
 
+    if removed_flag:
+        raise ValueError(
+            "--allow-untested-flower was removed, so leave it out. --app now starts with any "
+            "release of Flower that passes its test of a foreign bundle."
+        )
+    if app is not None and any_app:
+        raise ValueError("--app and --any-app exclude each other. Give one of them.")
     if allow_config and app is None:
         raise ValueError("--allow-config needs --app. Without that, a run may change anything.")
-    if allow_untested_flower and app is None:
-        raise ValueError("--allow-untested-flower needs --app. Without that, any Flower will do.")
-    if (app is None or allow_untested_flower) and (note := untested_flower()):
+    if app is None and not any_app and os.environ.get(_ANY_APP_VARIABLE) != "1":
+        raise ValueError(_CHOICE)
+    if note := untested_flower():
         print(note, file=sys.stderr)
     file = file.expanduser().absolute()
     invitation = read_invitation(file)
     _make_private(file)
     address = None if advertise is None else public_address(advertise, "--advertise")
     parse_size(max_memory, "--max-memory")
-    values, _ = read_entries("--node-config", node_config or ())
+    values, config_file = read_entries("--node-config", node_config or ())
     approval = None
     if app is not None:
         from .approval import Approval
         from .decisions import RECORD
 
         folder = app.expanduser().absolute()
-        approval = Approval.of(folder, allow_config or (), values, allow_untested_flower)
+        approval = Approval.of(folder, allow_config or (), values)
         approval.test_guard()
         record = f"Each approval and refusal is added to {site_folder(invitation) / RECORD}."
         for line in filter(None, [approval.describe(), approval.describe_uncovered(), record]):
@@ -169,10 +189,14 @@ def join_coordinator(
         words = ["join", str(file), f"--max-memory={max_memory}"]
         words += [f"--advertise={address}"] if address else []
         words += ["--direct"] if direct else []
-        words += [f"--node-config={text}" for text in node_config or ()]
-        words += [f"--app={approval.folder}"] if approval else []
+        if values and config_file is None:  # every user can read a unit
+            private = site_folder(invitation) / "node-config.toml"
+            write_atomic(private, [tomlkit.dumps(values).encode()])
+            words.append(f"--node-config={private}")
+        elif config_file is not None:
+            words += [f"--node-config={name}" for name in node_config or ()]
+        words.append(f"--app={approval.folder}" if approval else "--any-app")
         words += [f"--allow-config={key}" for key in allow_config or ()]
-        words += ["--allow-untested-flower"] if allow_untested_flower else []
         has_low_port = address is not None and address.port < _FIRST_FREE_PORT
         print(unit(words, site_folder(invitation), has_low_port))
         return

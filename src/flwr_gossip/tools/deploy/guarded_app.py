@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Iterable, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
+from itertools import accumulate
 from logging import WARNING
 from operator import attrgetter
 from pathlib import Path
@@ -34,23 +35,31 @@ _OURS = __name__.partition(".")[0]
 class GuardedApp(ClientApp):
     """Runs the ClientApp at ``reference``, from the installed copy that has the file ``wrapper``.
 
-    No module is imported from the ``closed`` folders, nor from the node's ``project-dir``.
+    ``roots`` are the copy's subfolders that belong on the path. No module is imported from the
+    ``closed`` folders, nor from the node's ``project-dir``.
     """
 
-    def __init__(self, reference: str, wrapper: str, closed: Sequence[str]) -> None:
+    def __init__(
+        self, reference: str, wrapper: str, closed: Sequence[str], roots: Sequence[str]
+    ) -> None:
         super().__init__()
         self._reference = reference
         self._installed = Path(wrapper).parent
         self._closed = closed
+        self._roots = [self._installed / root for root in roots]
 
     def __call__(self, message: Message, context: Context) -> Message:
         """Return the app's reply, or an error reply without the text of the error."""
         project = str((context.run_config | context.node_config).get("project-dir", ""))
-        guard = _ImportGuard(self._installed, self._closed, project)
+        # pkgutil.resolve_name would refuse a hyphen in the module's name, which Flower accepts.
+        module, _, attribute = self._reference.partition(":")
+        # The top of the copy stays first, as under Flower.
+        folders = [str(folder) for folder in (self._installed, *self._roots)]
+        sys.path[:] = [*folders, *(entry for entry in sys.path if entry not in folders)]
+        is_bundled = any(Path(top, f"{module.replace('.', '/')}.py").is_file() for top in folders)
+        guard = _ImportGuard(self._installed, self._closed, project, module if is_bundled else "")
         sys.meta_path.insert(0, guard)
         try:
-            # pkgutil.resolve_name would refuse a hyphen in the module's name, which Flower accepts.
-            module, _, attribute = self._reference.partition(":")
             app = attrgetter(attribute)(import_module(module))
             return screened(app(message, context))
         except Exception as error:
@@ -60,9 +69,14 @@ class GuardedApp(ClientApp):
 
 
 class _ImportGuard:
-    """A finder that refuses the modules that are neither approved nor installed at the site."""
+    """A finder that refuses the modules that are neither approved nor installed at the site.
 
-    def __init__(self, installed: Path, closed: Iterable[str], project: str) -> None:
+    The module ``entry`` must be the approved one. If its package has no ``__init__.py``, Python
+    prefers an installed version that has one.
+    """
+
+    def __init__(self, installed: Path, closed: Iterable[str], project: str, entry: str) -> None:
+        self._entry = entry
         self._on_path = _real(sys.path)
         packages = (folder for folder in self._on_path if folder.name in _PACKAGES)
         self._packages = _real([sysconfig.get_path("stdlib"), *packages])
@@ -84,7 +98,10 @@ class _ImportGuard:
             return spec
         file = _source_file(spec.loader, spec.origin)
         # An editable install has a finder of its own, and a library decides on its modules' place.
-        is_vouched_for = finder is not PathFinder or self._is_library(name.partition(".")[0])
+        packages = accumulate(name.split(".")[:-1], "{}.{}".format)
+        is_vouched_for = finder is not PathFinder or any(
+            self._is_library(package, file) for package in packages
+        )
         if self._allows(name, file, is_vouched_for):
             return spec
         text = (
@@ -94,11 +111,21 @@ class _ImportGuard:
         log(WARNING, "%s", text)  # the app may catch the error
         raise ImportError(text, name=name)
 
-    def _is_library(self, package: str) -> bool:
+    def _is_library(self, package: str, file: Path) -> bool:
+        """Return whether an imported package, in which Python has found ``file``, is a library."""
         module = sys.modules.get(package)
-        if not (path := getattr(module, "__file__", None)):
-            return False
-        return not self._is_installed(_source_file(getattr(module, "__loader__", None), path))
+        if path := getattr(module, "__file__", None):
+            return not self._is_installed(_source_file(getattr(module, "__loader__", None), path))
+        # A namespace package has no file that this guard could have checked, and any folder on
+        # sys.path can make one. A folder in another place comes from an editable install.
+        on_path = _real(sys.path)
+        levels = [os.pardir] * len(package.split("."))
+        return any(
+            file.is_relative_to(folder)
+            and not self._is_installed(Path(folder))
+            and _real([os.path.abspath(Path(folder, *levels))])[0] not in on_path
+            for folder in getattr(module, "__path__", ())
+        )
 
     def _is_installed(self, file: Path) -> bool:
         return Path(os.path.realpath(file)).is_relative_to(self._installed)
@@ -106,6 +133,8 @@ class _ImportGuard:
     def _allows(self, name: str, file: Path, is_vouched_for: bool) -> bool:
         if self._is_installed(file):
             return file.is_file()  # False inside a zip file, which no bundle has
+        if name == self._entry:
+            return False
         # With links, a file lies in the folders on its way, and in those of its target.
         parents = Path(os.path.abspath(file)).parents
         folders = {*_real(parents), *Path(os.path.realpath(file)).parents}

@@ -159,8 +159,10 @@ def describe(written: dict[Path, Invitation]) -> str:
     ]
     return (
         f"Wrote these invitations:\n{''.join(lines)}Each is a secret. Send it to its site over a "
-        "private channel, and then delete it here. The site runs: flwr-gossip join FILE --direct\n"
-        "The flag is recommended if the site's rules allow it. Without it or an open port, the "
+        "private channel, and then delete it here. The site runs:\n"
+        "    flwr-gossip join FILE --app DIR --direct\n"
+        "DIR is its own copy of the project; with --any-app instead, it runs any code from here. "
+        "--direct is recommended if the site's rules allow it. Without it or an open port, the "
         "site's models pass this machine."
     )
 
