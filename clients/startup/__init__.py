@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 
+__all__ = ["startup_variables"]
+
 
 def startup_variables() -> dict[str, str]:
     """Return the environment variables with which a SuperNode's ClientApps load that module."""
