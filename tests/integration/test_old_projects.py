@@ -114,7 +114,8 @@ def saved_at_sites(link):
 )
 def test_it_saves_the_means_of_the_reference(deployment, files, strategy, tmp_path):
     project = write(tmp_path / "old", files)
-    run_command(["convert", str(project), "--apply", "--strategy", strategy])
+    flags = ["--client", "client.py --partition-id {partition-id}"] if files is SCRIPTS else []
+    run_command(["convert", str(project), "--apply", "--strategy", strategy, *flags])
     earlier = saved_at_sites(deployment)
     text = run_app(project, deployment).text
     saved = [json.loads(line[5:]) for line in text.splitlines() if line.startswith("mean:")]

@@ -43,6 +43,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 """
 NODES = 6
 DEADLINE_S = 250.0
+CLINIC = "client.py --partition-id {partition-id} --num-partitions {num-partitions}"
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
 AVERAGED = Mixing(topology="base-graph:1", average_every=2, momentum=0.6, codec="bf16")
 PRELOADED = [  # each trial would import them again
@@ -133,7 +134,7 @@ def trials_of(tmp_path_factory):
 def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     """Yield a function that runs one trial of a project."""
     (scratch / "copy").mkdir()
-    flags = AppFlags(NODES, [], [], server, [])
+    flags = AppFlags(NODES, [], [], server, [CLINIC] if project.name == "clinics" else [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
     with closing(make_runner(copy.folder, copy.libraries)) as runner:
         trials = Trials(scratch, copy.digest, runner, ProgressLine(1, None))
@@ -466,7 +467,7 @@ def test_the_baseline_of_scripts_is_the_line_that_their_author_wrote(tmp_path, i
         code = (project / "server.py").read_text().replace("=strategy,", "=serverless(strategy),")
         (project / "server.py").write_text(f"from flwr_gossip import serverless\n{code}")
     (tmp_path / "copy").mkdir()
-    flags = AppFlags(NODES, [], [], None, [])
+    flags = AppFlags(NODES, [], [], None, [CLINIC])
     copy = copy_project(project, tmp_path / "copy", flags, SLOW_SERVER, tmp_path)
     assert copy.has_added_wrapper != is_wrapped
 

@@ -125,7 +125,7 @@ def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
     done = convert(tmp_path, "--apply")
     assert done.exit_code == 0
     assert "flwr-gossip compare" in done.output
-    assert f"simulate {tmp_path} --nodes 8" in done.output
+    assert f"simulate {tmp_path} --nodes N" in done.output
     output = run_app_in_process(tmp_path, 4, "num-server-rounds=5")
     assert "final model [5. 5.]" in output
 
@@ -288,7 +288,7 @@ def test_a_converted_server_fn_trains_without_a_server(
 def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> None:
     done = convert(make_app(tmp_path, FLOWER + code))
     assert done.exit_code == 0
-    assert "choice of strategy is not supported. Krum" in done.output
+    assert "choice of strategy is not supported, and stops a run. Krum" in done.output
 
 
 @pytest.mark.slow
@@ -610,7 +610,7 @@ def test_a_project_from_before_apps(tmp_path: Path) -> None:
     done = convert(tmp_path)
     assert done.exit_code == 1
     assert "In the way: main.py\n" in done.output
-    assert '--client "SCRIPT ARGUMENTS"' in done.output
+    assert "--client 'python main.py ARGUMENTS'" in done.output
 
 
 def test_apps_without_a_pyproject_are_changed_in_place(tmp_path: Path) -> None:

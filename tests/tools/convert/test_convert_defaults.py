@@ -1,4 +1,4 @@
-"""``convert`` reads a project's number of nodes and default strategy, and notes outdated code."""
+"""``convert`` reads a project's number of nodes and its strategies, and notes outdated code."""
 
 import sys
 
@@ -50,19 +50,6 @@ def train(message, context):
     content = {"arrays": ArrayRecord([np.array([2.0 * node])]), "metrics": metrics}
     return Message(RecordDict(content), reply_to=message)
 """
-FEDERATIONS = """\
-[tool.flwr.federations]
-default = "small"
-
-[tool.flwr.federations.large]
-options.num-supernodes = 50
-
-[tool.flwr.federations.small]
-options.num-supernodes = 5
-"""
-MIGRATED = "#####\n# A notice.\n\n" + "".join(
-    f"# {line}" if line.strip() else line for line in FEDERATIONS.splitlines(keepends=True)
-)
 FLOWER = "import hydra, flwr as fl\nfrom flwr.server.strategy import FedAvg, Krum\n"
 HYDRA = """\
 @hydra.main(config_path="conf", config_name="base")
@@ -70,13 +57,6 @@ def main(cfg):
     strategy = hydra.utils.instantiate(cfg.strategy)
     fl.simulation.start_simulation(num_clients=cfg.fl.size, strategy=strategy)
 """
-CONFIG = {
-    "conf/base.yaml": "defaults: [{strategy: krum}]\nsites: 6\nfl: {size: '${sites}'}",
-    "conf/strategy/krum.yaml": "_target_: flwr.server.strategy.Krum",
-    "conf/strategy/mean.yaml": "_target_: flwr.server.strategy.FedAvg",
-    "conf/strategy/own.yaml": "_target_: own.Own",
-    "own.py": "import flwr\nclass Own(flwr.server.strategy.FedMedian): ...",
-}
 
 
 def make_app(folder, body="strategy = FedAvg()", config="", name="sums"):
@@ -89,19 +69,17 @@ def make_app(folder, body="strategy = FedAvg()", config="", name="sums"):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "config", "nodes", "says"),
+    ("body", "nodes", "says"),
     [
-        ("", "", 8, "does not seem to state"),
-        ("", FEDERATIONS, 5, "num-supernodes in pyproject.toml"),
-        ("", MIGRATED.replace("\n", "\r\n"), 5, "num-supernodes in pyproject.toml"),
-        ("min_available_nodes=2", "num-clients = 7", 7, "num-clients in pyproject.toml"),
-        ("min_train_nodes=12", FEDERATIONS.replace("50", "4"), 12, "at least 12 nodes"),
-        ("min_available_nodes=int(config['wait']) + 1", "wait = 10", 11, "sums_server.py:9"),
-        ("min_available_nodes=config.get('wait', 3)", "", 3, "at least 3 nodes"),
+        ("strategy = FedAvg()", None, "How many nodes"),
+        ("strategy = FedAvg(min_available_nodes=config['num-clients'])", None, "How many nodes"),
+        ("strategy = FedAvg(min_train_nodes=12)", 12, "at least 12 nodes"),
+        ("NUM_CLIENTS = 7\nstrategy = FedAvg(min_train_nodes=2)", 7, "in sums_server.py:9"),
+        ("NUM_CLIENTS = 7\nnum_sites = 3\nstrategy = FedAvg()", None, "How many nodes"),
     ],
 )
-def test_the_number_of_nodes_of_an_app(tmp_path, arguments, config, nodes, says):
-    conversion = plan_conversion(make_app(tmp_path, f"strategy = FedAvg({arguments})", config))
+def test_the_number_of_nodes_of_an_app(tmp_path, body, nodes, says):
+    conversion = plan_conversion(make_app(tmp_path, body, "num-clients = 5"))
     assert conversion.num_nodes == nodes
     assert says in conversion.count_source
 
@@ -111,21 +89,16 @@ def test_the_number_of_nodes_of_an_app(tmp_path, arguments, config, nodes, says)
     ("code", "argument", "flag", "nodes"),
     [
         ("", "clients_ids=['3', '5', '7']", None, 3),
-        ("ids = [str(i) for i in range(4)]", "clients_ids=ids", None, 4),
-        ("from values import SITES", "num_clients=len(SITES)", None, 2),
-        ("import values", "num_clients=values.Plan.size", None, 9),
-        ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", None, 6),
-        ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", "main.py -n 4", 4),
-        ("c = load('fl.yaml')", "num_clients=c['run']['size']", None, 11),
-        pytest.param("N = 3\n" + "N = N + 1\n" * 400, "num_clients=N", None, 8, id="too deep"),
-        ("def size(n=2): return n\nN = 3\nN = 5", "num_clients=N", None, 5),
+        ("import values", "num_clients=values.SIZE", None, 9),
+        ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", "main.py -n 4", None),
+        ("N = 3\nN += 1", "num_clients=N", None, None),
+        ("N = 3\nN = 5", "num_clients=N", None, 5),
     ],
 )
 def test_the_number_of_nodes_of_a_simulation(tmp_path, code, argument, flag, nodes):
     files = {
         "main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation({argument})",
-        "values.py": "SITES = ['a', 'b']\nclass Plan:\n    size = 9",
-        "fl.yaml": "run: {size: 11}",
+        "values.py": "SIZE = 9",
     }
     assert plan_conversion(write(tmp_path, files), flag).num_nodes == nodes
 
@@ -142,34 +115,17 @@ def test_the_number_of_nodes_of_a_simulation(tmp_path, code, argument, flag, nod
         "    case _:\n        strategy = Krum()",
     ],
 )
-def test_the_default_strategy_decides(tmp_path, body):
-    (advice,) = plan_conversion(make_app(tmp_path, body, "kind = 'krum'")).obstacles
-    assert "by default. Krum" in advice
-    assert 'set kind to "mean" in pyproject.toml' in advice
-    conversion = plan_conversion(make_app(tmp_path, body, "kind = 'mean'"))
+def test_a_choice_that_needs_a_server_gets_a_warning(tmp_path, body):
+    conversion = plan_conversion(make_app(tmp_path, body, "kind = 'krum'"))
     assert not conversion.obstacles
-    assert "choice of strategy is not supported" in str(conversion.warnings)
+    assert "choice of strategy is not supported, and stops a run. Krum" in str(conversion.warnings)
 
 
-@pytest.mark.parametrize(
-    "value", ["3", "field(default=3)", "field(default_factory=lambda: env_int('SITES', 3))"]
-)
-def test_a_field_of_a_dataclass_may_state_the_number_of_nodes(tmp_path, value):
-    body = f"""\
-import os
-from dataclasses import field
-def env_int(name, default): return int(os.environ.get(name, default))
-class Config:
-    min_train_nodes: int = {value}
-def build(given): return FedAvg(min_train_nodes=given.min_train_nodes)
-strategy = build(Config())"""
-    assert plan_conversion(make_app(tmp_path, body)).num_nodes == 3
-
-
-def test_a_switch_in_the_run_config_decides(tmp_path):
+def test_a_run_that_makes_such_a_choice_stops_with_the_cause(tmp_path):
     body = "strategy = Krum() if config['careful'] else FedAvg()"
-    (advice,) = plan_conversion(make_app(tmp_path, body, "careful = true")).obstacles
-    assert "set careful to false in pyproject.toml" in advice
+    plan_conversion(make_app(tmp_path, body, "careful = true")).apply()
+    with pytest.raises(AssertionError, match="Krum compares the models of all nodes"):
+        run_app_in_process(tmp_path, 3, "")
 
 
 MOD = "from flwr.client.mod import adaptiveclipping_mod\n"
@@ -179,16 +135,13 @@ WORKFLOW = "from flwr.server.workflow import DefaultWorkflow\n"
 @pytest.mark.parametrize(
     ("body", "config", "is_refused", "says"),
     [
-        (f"{MOD}if config['on']: m = adaptiveclipping_mod", "on = false", False, "the run stops"),
-        (f"{MOD}if config['on']: m = adaptiveclipping_mod", "on = true", True, "privacy"),
-        (f"{MOD}m = [adaptiveclipping_mod] if ask() else []", "", False, "the run stops"),
-        (f"{WORKFLOW}if config['on']: DefaultWorkflow()", "on = false", False, "go to the server"),
-        (f"{WORKFLOW}if config['on']: DefaultWorkflow()", "on = true", True, "server_fn"),
+        (f"{MOD}if config['on']: m = adaptiveclipping_mod", "on = true", False, "the run stops"),
+        (f"{MOD}m = adaptiveclipping_mod", "", True, "privacy"),
         # Nothing would notice this one at run time.
-        (f"{WORKFLOW}if ask(): DefaultWorkflow()", "", True, "server_fn"),
+        (f"{WORKFLOW}if config['on']: DefaultWorkflow()", "on = false", True, "server_fn"),
     ],
 )
-def test_a_mod_or_a_workflow_may_be_switched_off(tmp_path, body, config, is_refused, says):
+def test_only_what_a_run_would_notice_may_be_optional(tmp_path, body, config, is_refused, says):
     conversion = plan_conversion(make_app(tmp_path, f"{body}\nstrategy = FedAvg()", config))
     assert bool(conversion.obstacles) == is_refused
     assert says in str(conversion.obstacles or conversion.warnings)
@@ -228,35 +181,20 @@ def test_scripts_beside_the_apps_are_offered(tmp_path):
     assert (conversion.folder, conversion.obstacles, conversion.num_nodes) == (tmp_path, {}, 3)
 
 
-def test_a_default_of_the_command_line_names_its_flag(tmp_path):
-    code = "p.add_argument('--how', default='krum')\ns = FedAvg() if args.how == 'avg' else Krum()"
-    write(tmp_path, {"main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation(strategy=s)"})
-    assert '--server "main.py --how avg"' in str(plan_conversion(tmp_path).obstacles)
-    assert not plan_conversion(tmp_path, "main.py --how avg").obstacles
+def test_a_strategy_that_only_hydra_names_gets_a_warning(tmp_path):
+    warnings = str(plan_conversion(write(tmp_path, {"main.py": FLOWER + HYDRA})).warnings)
+    assert "does not show which strategy" in warnings
+    assert "Hydra's _target_, add it to fab-include" in warnings
 
 
-def test_hydra_gives_the_strategy_and_the_number_of_nodes(tmp_path):
-    write(tmp_path, {"main.py": FLOWER + HYDRA} | CONFIG)
-    assert "by default. Krum" in str(plan_conversion(tmp_path).obstacles)
-    assert "Own extends FedMedian" in str(
-        plan_conversion(tmp_path, "main.py strategy=own").obstacles
-    )
-    conversion = plan_conversion(tmp_path, "main.py strategy=mean")
-    assert (conversion.num_nodes, conversion.obstacles) == (6, {})
-    assert plan_conversion(tmp_path, "main.py strategy=mean sites=3").num_nodes == 3
-
-
-def test_a_strategy_that_only_hydra_names_gets_the_note_on_single_models(tmp_path):
-    own = """\
-import flwr
-class Own(flwr.server.strategy.FedAvg):
-    def aggregate_fit(self, number, results, failures):
-        return results[0][1].parameters, {}
-"""
-    write(tmp_path, {"main.py": FLOWER + HYDRA} | CONFIG | {"own.py": own})
-    conversion = plan_conversion(tmp_path, "main.py strategy=own")
-    assert not conversion.obstacles
-    assert ["own.py:4"] in conversion.warnings.values()
+def test_a_strategy_that_the_source_does_not_show_stops_the_run(tmp_path):
+    start = "fl.simulation.start_simulation(client_fn=id, num_clients=3, strategy=kind())"
+    script = f"{FLOWER.replace('hydra', 'sys')}kind = getattr(fl.server.strategy, sys.argv[1])\n"
+    conversion = plan_conversion(write(tmp_path, {"main.py": script + start}), "main.py FedMedian")
+    assert "does not show which strategy" in str(conversion.warnings)
+    conversion.apply()
+    with pytest.raises(AssertionError, match="FedMedian compares the models of all nodes"):
+        run_app_in_process(tmp_path, 3, "")
 
 
 @pytest.mark.slow
@@ -372,20 +310,6 @@ def test_flower_is_recognized_inside_a_package(tmp_path):
     }
     conversion = plan_conversion(write(tmp_path, files))
     assert list(conversion.obstacles.values()) == [["own/server.py:3"]]
-
-
-@pytest.mark.parametrize("default", ["yes", "no"])
-def test_a_default_decides_through_a_function_of_the_project(tmp_path, default):
-    script = f"""
-import flwr as fl
-def is_on(value):
-    return value.lower() in ("true", "yes")
-p.add_argument("--robust", default="{default}")
-kind = fl.server.strategy.FedMedian if is_on(args.robust) else fl.server.strategy.FedAvg
-fl.simulation.start_simulation(strategy=kind())
-"""
-    conversion = plan_conversion(write(tmp_path, {"main.py": script}))
-    assert ("chooses this strategy by default" in str(conversion.obstacles)) == (default == "yes")
 
 
 def test_an_app_inside_a_function_needs_no_components(tmp_path):
@@ -506,7 +430,7 @@ def test_an_error_in_the_server_code_keeps_its_place(tmp_path, monkeypatch):
 def test_a_strategy_of_another_library_is_not_taken_for_the_one_inside(tmp_path, strategy):
     script = "import watching, flwr as fl\nfrom flwr.server.strategy import FedAvg\n"
     script += f"fl.simulation.start_simulation(num_clients=2, strategy={strategy})"
-    notes = str(plan_conversion(write(tmp_path, {"main.py": script})).notes)
+    notes = str(plan_conversion(write(tmp_path, {"main.py": script})).warnings)
     assert ("does not show which strategy" in notes) == (strategy != "FedAvg()")
 
 

@@ -1,7 +1,6 @@
 """What ``convert`` tells the user to do next works, and it says "Done" only if that is true."""
 
 import re
-import shlex
 import tomllib
 
 import pytest
@@ -33,37 +32,9 @@ def convert(*words):
     return CliRunner().invoke(app, ["convert", *map(str, words)])
 
 
-def next_words(done):
-    return shlex.split(done.output.rpartition(": flwr-gossip convert ")[2])
-
-
 def commands_in(folder):
     config = tomllib.loads((folder / "pyproject.toml").read_text())["tool"]["flwr"]["app"]["config"]
     return config["server-command"], config["client-command"]
-
-
-@pytest.mark.slow
-def test_the_offered_flags_and_commands_lead_to_the_chosen_scripts(tmp_path):
-    client = f"{CLIENT}p.add_argument('--data', choices=['a', 'b'])\n"
-    for folder in ("with jax", "with torch"):
-        write(tmp_path, {f"{folder}/server.py": SERVER, f"{folder}/client.py": client})
-    done = convert(tmp_path)
-    for flag in ("--server", "--client"):
-        assert done.exit_code == 1, done.output
-        offered = re.search(rf"(?m)^  ({flag} .*torch.*)", done.output)[1]
-        done = convert(*next_words(done), *shlex.split(offered, comments=True))
-    assert done.exit_code == 0, done.output
-    assert convert(*next_words(done)).exit_code == 0
-    assert commands_in(tmp_path) == (
-        "'with torch/server.py'",
-        "'with torch/client.py' --data a ; 'with torch/client.py' --data b",
-    )
-
-
-def test_a_flag_that_has_to_be_corrected_is_not_repeated(tmp_path):
-    write(tmp_path, {"server.py": SERVER, "client.py": f"{CLIENT}p.add_argument('table')\n"})
-    done = convert(tmp_path, "--server", "server.py", "--client", "client.py")
-    assert (done.exit_code, next_words(done)) == (1, [str(tmp_path), "--server", "server.py"])
 
 
 def test_scripts_that_also_define_unused_apps_are_converted_as_scripts(tmp_path):
@@ -78,7 +49,7 @@ def test_a_script_that_keeps_its_server_beside_a_converted_app_is_named(tmp_path
         "import flwr, server, client\nflwr.simulation.run_simulation(server.app, client.app)"
     )
     write(tmp_path, {"server.py": BOTH_SERVER, "client.py": BOTH_CLIENT, "sim.py": simulation})
-    done = convert(tmp_path, "--apply")
+    done = convert(tmp_path, "--server", "sim.py", "--apply")
     assert "serverless(strategy)" in (tmp_path / "server.py").read_text()
     assert re.search(r"Warning: server.py\n.* still sends all models to a server", done.output)
 

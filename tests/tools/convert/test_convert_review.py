@@ -1,4 +1,4 @@
-"""``convert`` takes nothing from prose, and keeps its copy of the package out of the way."""
+"""``convert`` keeps its copy of the package out of the way."""
 
 import json
 import subprocess
@@ -7,42 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from flwr_gossip.tools.convert.conversion import Conversion
-from flwr_gossip.tools.convert.node_count import documented_counts
 from flwr_gossip.tools.convert.packaging import clone
 from flwr_gossip.tools.convert.packaging.clone import remote_url
-from flwr_gossip.tools.convert.scripts.launches import snippets
-
-COMMAND = "python client.py --site 1"
-
-
-@pytest.mark.parametrize(
-    ("text", "is_command"),
-    [
-        (COMMAND, True),
-        (f"    $ {COMMAND}", True),
-        (f"- `{COMMAND}`", True),
-        (f"**Terminal 2:** `{COMMAND}`", True),
-        (f"Terminal 2: {COMMAND}", True),
-        (f"| client | `{COMMAND}` |", True),
-        (f"Then run {COMMAND} at every site", False),
-        (f"A site starts with `{COMMAND}`.", False),
-        (f"`{COMMAND}` starts a site", False),
-        (f"{COMMAND} starts a site.", False),
-        (f"{COMMAND} connects (see above).", False),
-        (f"Note: {COMMAND} starts one site, so open two terminals", False),
-        (f"for a study run {COMMAND}", False),
-    ],
-)
-def test_a_sentence_is_no_command(text, is_command):
-    assert [code for _, code in snippets(text)] == [COMMAND] * is_command
-
-
-def test_a_sentence_gives_no_number_of_nodes(tmp_path):
-    readme = tmp_path / "README.md"
-    readme.write_text("The paper has num-supernodes = 100.\n")
-    assert documented_counts(tmp_path) == []
-    readme.write_text("```sh\nflwr run . --federation-config num-supernodes=5\n```\n")
-    assert [count.number for count in documented_counts(tmp_path)] == [5]
 
 
 @pytest.mark.parametrize(

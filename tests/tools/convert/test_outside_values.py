@@ -51,15 +51,14 @@ def make(folder, read, files, name="sites"):
     return write(folder, own | files)
 
 
-@pytest.mark.parametrize(("readme", "mean"), [("", 3.5), (SITES, 5.5)])
-def test_the_printed_command_gives_the_nodes_their_config(tmp_path, monkeypatch, readme, mean):
+def test_the_printed_command_gives_the_nodes_their_config(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))  # so that the path is restored
-    make(tmp_path, 'context.node_config["client_id"]', {"README.md": readme}, f"sites{len(readme)}")
+    make(tmp_path, 'context.node_config["client_id"]', {"README.md": SITES}, "numbered")
     output = CliRunner().invoke(app, ["convert", str(tmp_path), "--apply"]).output
     assert "reads client_id from the node config" in output
     assert "flwr run " + str(tmp_path) not in output
     command = output.partition("To run the app: flwr-gossip ")[2].splitlines()[0]
-    assert f"mean {mean}" in CliRunner().invoke(app, shlex.split(command)).output
+    assert "mean 1.5" in CliRunner().invoke(app, shlex.split(command.replace(" N ", " 4 "))).output
 
 
 @pytest.mark.slow

@@ -122,7 +122,7 @@ def run(folder, kind=InProcessGrid, nodes=3, **options):
     [(IN_ORDER, {}), (BY_NAME, {"max_workers": 3}), (BY_NAME, {"kind": Elsewhere})],
 )
 def test_the_apps_train_as_in_flowers_simulation(tmp_path, call, options):
-    assert converted(tmp_path, call).num_nodes == 3
+    assert converted(tmp_path, call).has_own_apps
     assert run(tmp_path, **options) == [pytest.approx(RESULT)]
 
 
@@ -172,6 +172,7 @@ def test_apps_are_found_if_the_script_changes_the_path(tmp_path):
     write(tmp_path, {"lab/study.py": STUDY, "main.py": main})
     plan_conversion(tmp_path, "main.py --step 3").apply()
     assert run(tmp_path) == [pytest.approx(RESULT)]
+    assert '"/lab/study.py"' in (tmp_path / "pyproject.toml").read_text()
 
 
 @pytest.mark.parametrize(

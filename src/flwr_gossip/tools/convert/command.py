@@ -24,18 +24,20 @@ from flwr_gossip.server_free.support.shells import for_shell, shell_line
 from flwr_gossip.tools.cli.flower_warnings import flower_warnings
 from flwr_gossip.tools.cli.strategy_flag import choice_line
 
-from .conversion import Conversion
+from .conversion import Answer, Conversion
 from .packaging import clone, resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore
 from .packaging.dependency import COPY, conflicts
 from .packaging.project_table import some_of
 from .planning import plan_conversion
+from .scripts.script_inputs import BLANK
 from .scripts.script_project import has_scripts
 
 _PROJECT = "pyproject.toml"
 _BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
 _HAS_COPY = "Commit vendored-flwr-gossip/: our package as one generated, encoded file ({})"
 _NO_COPY = "A conversion needs no copy after: pip install --force-reinstall --no-deps {}"
+_BLANKS = "Replace VALUE with a value, and ARGUMENTS with the script's arguments or with nothing."
 _NOTE_LINES = 4  # the other lines that count are eleven at most
 _SECURE = (
     "Secure aggregation needs three or more nodes in each round, and on real machines peers with "
@@ -63,16 +65,13 @@ def convert_app(
         flush=True,
     )
     conversion = plan_conversion(folder, server, clients, strategy)
-    flags = {
-        "--server": [server],
-        "--client": clients,
-        "--strategy": [strategy and strategy.lower()],
-    }
-    retry_command = _retry_command(conversion, flags)
+    given = Answer(server, clients)
     if conversion.obstacles:
         _print_advice("In the way", conversion.obstacles)
-        print(f"Nothing was changed. Once this is solved: {retry_command}")
+        modes = ["--check"] * check + ["--apply"] * apply
+        _print_next_attempt(conversion, given, strategy, modes)
         return 1
+    retry_command = _command_line(conversion.folder, given, strategy)
     bundle = None if conversion.is_loose else _plan_bundle(conversion)
     unresolved = "" if conversion.is_loose else _check_requirements(conversion)
     # A pin that is too old may be among the requirements that uv has left out.
@@ -127,13 +126,34 @@ def convert_app(
     return code
 
 
-def _retry_command(conversion: Conversion, flags: Mapping[str, Sequence[str | None]]) -> str:
-    """Return the command for the next attempt, without the flags that an obstacle asks for."""
-    words = ["flwr-gossip", "convert", str(conversion.folder)]
-    for flag, values in flags.items():
-        if not any(flag in advice for advice in conversion.obstacles):
-            words += [word for value in values if value for word in (flag, value)]
-    return shell_line(words)
+def _command_line(folder: Path, commands: Answer, strategy: str | None, *modes: str) -> str:
+    words = ["flwr-gossip", "convert", str(folder)]
+    if commands.server:
+        words += ["--server", commands.server]
+    for client in commands.clients:
+        words += ["--client", client]
+    if strategy:
+        words += ["--strategy", strategy.lower()]
+    return printable(shell_line([*words, *modes]))
+
+
+def _print_next_attempt(
+    conversion: Conversion, given: Answer, strategy: str | None, modes: Sequence[str]
+) -> None:
+    """Print the lines that answer the questions, or else the line to repeat."""
+    if not conversion.answers:
+        if any("--strategy" in advice for advice in conversion.obstacles):
+            strategy = None  # it is the cause
+        line = _command_line(conversion.folder, given, strategy, *modes)
+        print(f"Nothing was changed. Once this is solved: {line}")
+        return
+    lines = [_command_line(conversion.folder, a, strategy, *modes) for a in conversion.answers]
+    which = "one of these lines" if len(lines) > 1 else "this line"
+    print(f"Nothing was changed. Check {which} against how you start the scripts, and run it.")
+    if any(map(BLANK.search, lines)):
+        print(_BLANKS)
+    for line in lines:
+        print(f"    {line}")
 
 
 def _plan_bundle(conversion: Conversion) -> Bundle | None:
@@ -183,7 +203,7 @@ def _check_requirements(conversion: Conversion) -> str:
 
 def _print_commands(conversion: Conversion) -> None:
     name = for_shell(str(conversion.folder))
-    nodes = conversion.num_nodes or 8
+    nodes = conversion.num_nodes or "N"
     flags = "".join(f" --node-config {for_shell(c)}" for c in conversion.node_configs)
     arguments = printable(f"{name} --nodes {nodes}{flags}")
     print(printable(conversion.count_source))

@@ -22,7 +22,6 @@ from .packaging.dependency import (
     with_dependency,
 )
 from .packaging.project_table import with_project_table
-from .source.configured_code import ConfiguredCode
 from .source.modules import Node, name_in
 from .source.project_code import Code
 
@@ -32,6 +31,14 @@ _RENAMED = (
     "This argument of Flower 0.x is updated. Check the strategy's defaults too: fraction_fit and "
     "fraction_eval were 0.1, and are now 1."
 )
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The values of --server and --client in a line that may answer a question of ``convert``."""
+
+    server: str | None
+    clients: Sequence[str]
 
 
 @dataclass(slots=True)
@@ -48,6 +55,7 @@ class Conversion:
     changes: dict[Path, tuple[str, str]] = field(default_factory=dict)
     obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    answers: list[Answer] = field(default_factory=list)  # if obstacles ask for commands
     num_nodes: int | None = None  # if the project expects a certain number
     count_source: str = ""  # a sentence on where that number comes from
     node_configs: list[str] = field(default_factory=list)  # for `simulate --node-config`
@@ -56,7 +64,7 @@ class Conversion:
     is_secure: bool = False  # True if the project uses secure aggregation
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
     outdated: list[str] = field(default_factory=list)  # code that fails with the installed Flower
-    code: ConfiguredCode | None = None  # before the changes, with the project's default settings
+    code: Code | None = None  # before the changes
     strategies: list[str] = field(default_factory=list)  # "serverless" etc., after the changes
     differences: list[str] = field(default_factory=list)  # from the original, in a line each
     warnings: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))

@@ -2,10 +2,10 @@
 
 An obstacle is a finding that blocks the conversion.
 
-Unused code, which is not in ``code.live``, does not count. Among several strategies, the default in
-the run config, the server's arguments or Hydra's config decides. A warning names the other
-strategies that need a server. Flower's median, trimmed mean, Krum and Bulyan are also refused as a
-base class or inside a wrapper.
+Unused code, which is not in ``code.live``, does not count. If the code chooses among several
+strategies, a warning names those that need a server, and a run that chooses one stops with the same
+advice. Flower's median, trimmed mean, Krum and Bulyan are also refused as a base class or
+inside a wrapper.
 
 If adaptive clipping is optional in a project, ``convert`` only warns, and a run that turns it on
 stops.
@@ -14,11 +14,8 @@ stops.
 from __future__ import annotations
 
 import ast
-import json
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from itertools import islice
 
 from flwr_gossip.server_free.options.needs_server import (
     FIXED_CLIPPING,
@@ -28,12 +25,10 @@ from flwr_gossip.server_free.options.needs_server import (
 
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
-from .secagg import Doubt, StrategyCalls, find_secagg
+from .secagg import Doubt, find_secagg
 from .single_models import ADVICE, single_model_uses
-from .source.configured_code import ConfiguredCode
 from .source.modules import Module, argument_of, arguments_of, is_flower
 from .source.project_code import Code, Value, is_none
-from .source.project_settings import Settings
 from .workflows import judge_workflows, workflow_contexts
 
 STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
@@ -48,7 +43,6 @@ _OWN_FLOWER = (
     "The project imports this copy of Flower, but the converted app would run with the installed "
     "one, without any changes that the copy has. If it has none that matter, move the copy away."
 )
-_MAX_TRIALS = 40
 _UNKNOWN = (
     "The source does not show which strategy this is. It runs, and is stopped if it needs a server."
 )
@@ -70,18 +64,15 @@ Advice = Callable[[str, bool], str]
 def judge(
     modules: Sequence[Module],
     conversion: Conversion,
-    settings: Settings,
     is_imported: bool = False,
     is_app: bool = False,
 ) -> Code:
     """Add obstacles and warnings for the code in these modules that needs a server.
 
-    ``settings`` is the project's default configuration, which decides among its strategies.
     ``is_app`` is False for scripts without apps of their own, whose calls of Flower are not edited.
     With ``is_imported``, no module runs as ``__main__``.
     """
-    code = Code(modules, conversion.folder, is_imported)
-    configured = conversion.code = ConfiguredCode(code, settings)
+    code = conversion.code = Code(modules, conversion.folder, is_imported)
 
     for directory in dict.fromkeys([conversion.folder, modules[0].path.parent]):
         if is_flower(directory / "flwr"):
@@ -96,28 +87,28 @@ def judge(
             continue
         advice = why_unsupported(_MOD)
         # gossip_mod sees the mods that the app really has, so a doubt can be left to the run.
-        if _is_optional(configured, node):
+        if _is_optional(code, node):
             conversion.warnings[f"{_OPTIONAL_MOD} {advice}"].append(code.location(node))
         else:
             conversion.obstacles[advice].append(code.location(node))
-    judge_workflows(code, configured, conversion)
+    judge_workflows(code, conversion)
     secagg = find_secagg(code, find_strategy_calls(code), is_app)
-    conversion.is_secure = secagg is not None or _has_secure_strategy(configured)
+    conversion.is_secure = secagg is not None or _has_secure_strategy(code)
     if isinstance(secagg, Doubt):
         for node, advice in secagg.advice():
             conversion.obstacles[advice].append(code.location(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation(Search)?)"):
         return code  # it was converted by hand, or by an earlier version
-    for node in single_model_uses(code, _server_classes(configured, find_strategy_calls(code))):
+    for node in single_model_uses(code, _server_classes(code)):
         conversion.warnings[ADVICE].append(code.location(node))
-    _judge_strategies(code, configured, conversion, base_advice)
+    _judge_strategies(code, conversion, base_advice)
     return code
 
 
-def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
+def judge_plan(code: Code, conversion: Conversion, name: str) -> None:
     """Add advice on what Gossip or Teleportation cannot keep, unlike serverless."""
     has_step = any(
-        getattr(code.constant_value(node.value), "value", None) != _WITHOUT_STEP[node.arg]
+        code.literal(node.value) != _WITHOUT_STEP[node.arg]
         for node in code.live
         if isinstance(node, ast.keyword) and node.arg in _WITHOUT_STEP
     )
@@ -130,35 +121,37 @@ def judge_plan(code: ConfiguredCode, conversion: Conversion, name: str) -> None:
             return _NOT_KEPT.format(kind, "central noise", name)
         return base_advice(base, is_extended)
 
-    _judge_strategies(code.plain, code, conversion, why_not)
-    for cls in _server_classes(code, find_strategy_calls(code)):
+    _judge_strategies(code, conversion, why_not)
+    for cls in _server_classes(code):
         if _methods(cls, "(aggregate|configure)_(fit|train)"):
             location = code.location(cls)
             conversion.warnings[_OWN_METHODS.format(name)].append(location)
 
 
-def _judge_strategies(
-    code: Code, configured: ConfiguredCode, conversion: Conversion, why_not: Advice
-) -> None:
-    """Add obstacles if the project's default strategy is refused, and warnings if others are."""
-
-    strategy_calls = find_strategy_calls(code)
-    possible = _verdict(code, strategy_calls, why_not)
-    default = _verdict(configured, strategy_calls, why_not)
-    for call in default.unknown:
-        conversion.notes[_UNKNOWN].append(code.location(call))
-    if possible.is_refused:
-        for node, advice in possible.refused:
-            conversion.obstacles[advice].append(code.location(node))
-    elif default.is_refused:
-        way_out = _other_default(configured, strategy_calls, why_not)
-        for node, advice in default.refused:
-            text = f"The project chooses this strategy by default. {advice} {way_out}"
-            conversion.obstacles[text].append(code.location(node))
-    else:
-        for node, advice in possible.refused:
-            text = f"This choice of strategy is not supported. {advice}"
+def _judge_strategies(code: Code, conversion: Conversion, why_not: Advice) -> None:
+    """Add obstacles if all of the project's strategies are refused, and warnings if some are."""
+    refused: list[tuple[ast.AST, str]] = []
+    has_choice = False  # True if a strategy that it may use is unknown or needs no server
+    mentioned = _named_strategies(code)
+    for call, strategy in find_strategy_calls(code):
+        argument = strategy or next((kw.value for kw in call.keywords if kw.arg is None), None)
+        choices = _choices(code, argument, mentioned) if argument else {}
+        if argument and (not choices or _is_from_another_library(code, argument)):
+            conversion.warnings[_UNKNOWN].append(code.location(call))
+        verdicts = [
+            _objections(lineage, node, why_not)
+            for kind, node in _unwrapped(code, choices, mentioned, why_not).items()
+            for lineage in code.lineages(kind)
+            if _bases(lineage)
+        ]
+        has_choice |= not choices or not all(verdicts)
+        refused += [objection for verdict in verdicts for objection in verdict]
+    for node, advice in dict.fromkeys(refused):
+        if has_choice:
+            text = f"This choice of strategy is not supported, and stops a run. {advice}"
             conversion.warnings[text].append(code.location(node))
+        else:
+            conversion.obstacles[advice].append(code.location(node))
 
 
 def _has_secure_strategy(code: Code) -> bool:
@@ -169,66 +162,10 @@ def _has_secure_strategy(code: Code) -> bool:
     return any(ast.unparse(kw) == "secure=True" for call in calls for kw in call.keywords)
 
 
-def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
-    """Return True if the settings rule a node out, or leave an enclosing condition undecided."""
+def _is_optional(code: Code, node: ast.AST) -> bool:
+    """Return True if a node runs only under a condition."""
     tests = [n.test for n in code.around(node) if isinstance(n, ast.If | ast.IfExp)]
-    is_open = any(
-        not code.constant_value(test) and "__name__" not in ast.unparse(test) for test in tests
-    )
-    return is_open or code.is_skipped(node)
-
-
-@dataclass(frozen=True)
-class _Verdict:
-    """Why the strategies of some code are refused, and the calls whose strategy is unknown."""
-
-    refused: list[tuple[ast.AST, str]]
-    unknown: list[ast.Call]
-    has_choice: bool  # True if a strategy that it may use is unknown or needs no server
-
-    @property
-    def is_refused(self) -> bool:
-        return bool(self.refused) and not self.has_choice
-
-
-def _verdict(code: Code, strategy_calls: StrategyCalls, why_not: Advice) -> _Verdict:
-    refused: list[tuple[ast.AST, str]] = []
-    unknown = []
-    has_choice = False
-    mentioned = _named_strategies(code)
-    for call, strategy in strategy_calls:
-        if code.is_skipped(call):
-            continue
-        argument = strategy or next((kw.value for kw in call.keywords if kw.arg is None), None)
-        choices = _choices(code, argument, mentioned) if argument else {}
-        if argument and (not choices or _is_from_another_library(code, argument)):
-            unknown.append(call)
-        verdicts = [
-            _objections(lineage, node, why_not)
-            for kind, node in _unwrapped(code, choices, mentioned, why_not).items()
-            for lineage in code.lineages(kind)
-            if _bases(lineage)
-        ]
-        has_choice |= not choices or not all(verdicts)
-        refused += [objection for verdict in verdicts for objection in verdict]
-    return _Verdict(list(dict.fromkeys(refused)), unknown, has_choice)
-
-
-def _other_default(code: ConfiguredCode, strategy_calls: StrategyCalls, why_not: Advice) -> str:
-    """Return advice on the setting that chooses a strategy which needs no server."""
-    for key, value in islice(dict.fromkeys(code.alternatives()), _MAX_TRIALS):
-        setting = replace(code.settings[key], value=value)
-        verdict = _verdict(
-            ConfiguredCode(code, code.settings | {key: setting}), strategy_calls, why_not
-        )
-        if verdict.has_choice and not verdict.refused and not verdict.unknown:
-            if setting.name.startswith("-") and not isinstance(value, bool):
-                script = setting.location if setting.location.endswith(".py") else "SCRIPT"
-                flag = f'--server "{script} {setting.name} {value}"'
-                return f"Another choice needs no server: {flag}."
-            change = f"set {setting.name} to {json.dumps(value, default=str)} in {setting.location}"
-            return f"Another choice needs no server: {change}."
-    return "To convert the project, choose another strategy in its code or its configuration."
+    return any("__name__" not in ast.unparse(test) for test in tests)
 
 
 def uses(code: Code, pattern: str) -> list[ast.AST]:
@@ -326,7 +263,7 @@ def _unwrapped(
 
     A wrapper is a strategy that is always made from another one, and is not refused itself.
     """
-    calls = [n for n in code.live if isinstance(n, ast.Call) and not code.is_skipped(n)]
+    calls = [n for n in code.live if isinstance(n, ast.Call)]
     called = {call: code.values(call.func) for call in calls}
     unwrapped = {}
     waiting = list(choices.items())
@@ -349,7 +286,7 @@ def _passed_strategies(code: Code, call: ast.Call) -> list[Value]:
 def _is_from_another_library(code: Code, argument: ast.expr) -> bool:
     """Return True if a library other than Flower may make this strategy, as a wrapper does."""
     names = [v for v in code.values(argument) if isinstance(v, str)]
-    return any(name.partition(".")[0] not in ("flwr", "flwr_gossip", "hydra") for name in names)
+    return any(name.partition(".")[0] not in ("flwr", "flwr_gossip") for name in names)
 
 
 def _is_strategy(code: Code, value: Value) -> bool:
@@ -372,12 +309,9 @@ def _objections(lineage: list[Value], node: ast.AST, why_not: Advice) -> list[tu
     return []
 
 
-def _server_classes(code: ConfiguredCode, strategy_calls: StrategyCalls) -> list[ast.ClassDef]:
+def _server_classes(code: Code) -> list[ast.ClassDef]:
     """Return the used classes that get replies: strategies, mixins, wrappers and servers."""
-    # Hydra's config may name a class that no code mentions.
-    strategies = [value for _, arg in strategy_calls if arg for value in code.values(arg)]
-    used = [*code.live, *(kind for value in strategies for kind in code.ancestry(value))]
-    classes = [node for node in dict.fromkeys(used) if isinstance(node, ast.ClassDef)]
+    classes = [node for node in code.live if isinstance(node, ast.ClassDef)]
     return [
         kind
         for kind in classes

@@ -3,11 +3,10 @@
 A simulated run may lack these values, so ``flwr-gossip convert`` warns of them.
 
 If the clients read keys of the node config that no simulation sets, the ``simulate`` command that
-it prints has ``--node-config``, with the values in the project's documents or as in
-``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A warning names the
-environment variables that the code requires, or that only the project's shell scripts and Docker
-files set. It leaves out settings of the machine. If the code may load a ``.env`` file, no variable
-counts as required.
+it prints has ``--node-config``, as in ``'client_id={partition-id}'``. Flower's own simulation
+cannot run such an app. A warning names the environment variables that the code requires, or that
+only the project's shell scripts and Docker files set. It leaves out settings of the machine. If the
+code may load a ``.env`` file, no variable counts as required.
 """
 
 from __future__ import annotations
@@ -15,23 +14,14 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from dataclasses import dataclass
-from pathlib import Path
-
-from flwr_gossip.server_free.support.shells import split_command
 
 from .conversion import Conversion
-from .scripts.commands import FOR_THE_MACHINE
-from .scripts.script_arguments import Input, Purpose
-from .source.modules import project_files
+from .hints import STARTERS, texts_of
+from .scripts.script_inputs import FOR_THE_MACHINE, value_for
 from .source.project_code import Code
 
 _SIMULATED = ("partition-id", "num-partitions")
-_PLACEHOLDERS = {Purpose.INDEX: "{partition-id}", Purpose.COUNT: "{num-partitions}"}
-_NODE_CONFIG = re.compile(r"""--node-config[ =]+("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\S+)""")
-_STARTERS = re.compile(r".*\.(sh|bash|slurm|sbatch|bat)|(docker-)?compose.*\.ya?ml|dockerfile.*")
-_MAX_BYTES = 500_000
 
 
 @dataclass(frozen=True)
@@ -44,10 +34,7 @@ class _Lookup:
 
 
 def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
-    """Return the values of --node-config that a simulation of the app needs, and add warnings.
-
-    The list is empty, or has one value for all nodes, or one for each.
-    """
+    """Return the value of --node-config that a simulation needs, if any, and add warnings."""
     lookups = [read for read in _lookups(code, r"(.*\.)?node_config") if read.key not in _SIMULATED]
     if not lookups:
         return []
@@ -61,20 +48,12 @@ def settle_node_config(code: Code, conversion: Conversion) -> list[str]:
             f'--node-config "{keys[0]}=...", once or once for each node.'
         ] += locations
         return []
-    values, source = _documented_configs(conversion.folder, required)
-    if values:
-        advice = f"The command below has a node for each --node-config in {source}."
-    else:
-        values = [" ".join(f"{key}={_placeholder(key)}" for key in required)]
-        advice = (
-            "Check --node-config in the command below, and fill in any VALUE. {partition-id} is "
-            "a node's number from 0, and {partition-id+1} from 1. The flag may also be given once "
-            "for each node."
-        )
-    conversion.warnings[f"{text} {advice} Flower's own simulation cannot run this app."] += (
-        locations
-    )
-    return values
+    conversion.warnings[
+        f"{text} Check --node-config in the command below, and fill in any VALUE. "
+        "{partition-id} is a node's number from 0, and {partition-id+1} from 1. The flag may also "
+        "be given once for each node. Flower's own simulation cannot run this app."
+    ] += locations
+    return [" ".join(f"{key}={value_for(key)}" for key in required).replace("=VALUE", '="VALUE"')]
 
 
 def warn_of_environment(code: Code, conversion: Conversion, provided: Collection[str] = ()) -> None:
@@ -87,7 +66,7 @@ def warn_of_environment(code: Code, conversion: Conversion, provided: Collection
     ]
     if not lookups:
         return
-    starters = _texts(conversion.folder, _STARTERS)
+    starters = texts_of(conversion.folder, STARTERS)
     has_dotenv = any("dotenv" in module.text for module in set(code.module.values()))
     for lookup in lookups:
         assignment = re.compile(rf"(?m)^[^#\n]*?(?<![\w${{]){re.escape(lookup.key)}(=|: )")
@@ -107,7 +86,7 @@ def _lookups(code: Code, table: str, function: str = "") -> Iterator[_Lookup]:
     for node in code.live:
         match node:
             case ast.Subscript(owner, ast.Constant(str(key)), ast.Load()):
-                if re.fullmatch(table, ast.unparse(owner)) and not code.is_skipped(node):
+                if re.fullmatch(table, ast.unparse(owner)):
                     yield _Lookup(key, node, not _is_guarded(code, node, owner))
             case ast.Call(called, [ast.Constant(str(key)), *_]):
                 if re.fullmatch(rf"({table})\.get|{function}", ast.unparse(called)):
@@ -124,31 +103,3 @@ def _is_guarded(code: Code, node: ast.AST, table: ast.expr) -> bool:
     name = re.escape(ast.unparse(table))
     is_tested = any(re.search(rf"in {name}|{name}\.get", ast.unparse(test)) for test in tests)
     return is_tested or any(isinstance(n, ast.Try) for n in around)
-
-
-def _documented_configs(folder: Path, keys: Collection[str]) -> tuple[list[str], str]:
-    """Return the different node configs with these keys in the first file that has several."""
-    for name, text in _texts(folder, re.compile(rf"{_STARTERS.pattern}|.*\.md")).items():
-        values = []
-        for quoted in _NODE_CONFIG.findall(text):
-            with suppress(ValueError):  # an open quote
-                values += split_command(quoted)
-        literal = [v for v in dict.fromkeys(values) if not re.search(r"[$<{]", v)]
-        complete = [v for v in literal if all(f"{key}=" in v for key in keys)]
-        if len(complete) > 1:
-            return complete, name
-    return [], ""
-
-
-def _placeholder(key: str) -> str:
-    return _PLACEHOLDERS.get(Input(key, "").purpose, '"VALUE"')
-
-
-def _texts(folder: Path, names: re.Pattern[str]) -> dict[str, str]:
-    """Return the texts of the project's files whose names match in lower case, by their paths."""
-    files = [path for path in project_files(folder, "*") if names.fullmatch(path.name.lower())]
-    return {
-        path.relative_to(folder).as_posix(): path.read_text("utf-8", "replace")
-        for path in files
-        if path.is_file() and path.stat().st_size <= _MAX_BYTES
-    }

@@ -33,16 +33,14 @@ from .app_edits import app_modules, change_apps
 from .choice import choose, next_step
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
-from .node_count import documented_counts, federation_counts, settle_count
+from .node_count import settle_count
 from .obstacles import judge
 from .outside_values import settle_node_config, warn_of_environment
 from .packaging.dependency import table_at, table_in
 from .scripts.script_apps import plan_scripts, plan_stored
-from .scripts.script_project import APP, plan_again
+from .scripts.script_project import APP
 from .scripts.script_roles import find_scripts
-from .source.configured_code import ConfiguredCode
 from .source.modules import importers, project_files, read_modules, sources
-from .source.project_settings import file_settings, flattened, hydra_settings
 
 _IN_SRC = (
     "`flwr run` does not look in src/, and does not install the app itself. Install the app on "
@@ -134,10 +132,7 @@ def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conv
     if components.get("serverapp") == f"{APP}:server_app":
         if server or clients:
             return plan_scripts(file.parent, server, clients)
-        stored = plan_stored(file.parent, _run_config(file))
-        if stored.has_own_apps:  # they are checked and edited again, like those of any project
-            return plan_again(stored)
-        return plan_again(Conversion(file.parent, num_nodes=stored.num_nodes, code=stored.code))
+        return plan_stored(file.parent, _run_config(file))
     if not is_stale(file.parent, components.get("serverapp")):
         return _plan_app_or_scripts(file, components, server, clients)
     stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"
@@ -199,16 +194,10 @@ def _plan_app(file: Path, declared: dict[str, Any]) -> Conversion:
         if files[0].is_relative_to(folder / "src") and not reference.startswith("src."):
             conversion.warnings[_IN_SRC].append(reference)
     modules = read_modules(paths, (folder, folder / "src"))
-    settings = file_settings(modules, folder) | flattened(_run_config(file), file.name)
-    code = judge(modules, conversion, settings, is_imported=True, is_app=True)
-    counts = [*federation_counts(folder), *documented_counts(folder)]
-    configured = ConfiguredCode(code, settings)
-    warn_of_environment(configured, conversion)
-    conversion.node_configs = settle_node_config(configured, conversion)
-    if len(conversion.node_configs) > 1:
-        conversion.num_nodes = len(conversion.node_configs)
-    else:
-        conversion.num_nodes, conversion.count_source = settle_count(configured, counts, 8)
+    code = judge(modules, conversion, is_imported=True, is_app=True)
+    warn_of_environment(code, conversion)
+    conversion.node_configs = settle_node_config(code, conversion)
+    conversion.num_nodes, conversion.count_source = settle_count(code)
     change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
     return conversion
@@ -252,8 +241,7 @@ def _plan_loose_apps(folder: Path, excluded: Path | None = None) -> Conversion |
         with suppress(PlanError):  # a script that cannot run chooses nothing
             modules = {module.path: module for module in read_modules([path], roots)} | modules
     conversion = Conversion(folder, is_loose=True)
-    parsed = list(modules.values())
-    settings = file_settings(parsed, folder) | hydra_settings(parsed, folder)
-    change_apps(judge(parsed, conversion, settings, is_app=True), conversion, ".", ".")
+    code = judge(list(modules.values()), conversion, is_app=True)
+    change_apps(code, conversion, ".", ".")
     conversion.notes[_NOT_STARTED] += map(conversion.name, paths)
     return conversion

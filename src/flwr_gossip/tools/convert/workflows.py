@@ -9,7 +9,6 @@ import ast
 import re
 
 from .conversion import Conversion
-from .source.configured_code import ConfiguredCode
 from .source.modules import argument_of, arguments_of
 from .source.project_code import Code, is_none
 
@@ -21,25 +20,17 @@ _OWN_STEPS = (
     "A workflow with steps of its own needs a server. If it only trains and evaluates, write "
     "DefaultWorkflow() without arguments and with a LegacyContext, or ServerApp(server_fn=...)."
 )
-_UNUSED = (
-    "This workflow does not run with the project's defaults, and is not converted. If it is "
-    "switched on, all models go to the server."
-)
 
 
-def judge_workflows(code: Code, configured: ConfiguredCode, conversion: Conversion) -> None:
-    """Add an obstacle for each workflow that ``serverless`` cannot run, or warn if it is off."""
+def judge_workflows(code: Code, conversion: Conversion) -> None:
+    """Add an obstacle for each workflow that ``serverless`` cannot run."""
     has_context = bool(code.calls(CONTEXT))
     if code.calls(r"flwr\.(\w+\.)+ServerAppComponents") and not has_context:
         return  # a workflow needs a LegacyContext: Flower never runs one that a server_fn makes
     for call in constructions(code, WORKFLOW):
-        if has_context and _has_known_steps(code, call):
-            continue
-        location = code.location(call)
-        if configured.is_skipped(call):
-            conversion.warnings[_UNUSED].append(location)
-        else:
-            conversion.obstacles[_OWN_STEPS].append(location)
+        # Even under a condition: a run would not notice that all models go to the server.
+        if not (has_context and _has_known_steps(code, call)):
+            conversion.obstacles[_OWN_STEPS].append(code.location(call))
 
 
 def workflow_contexts(code: Code) -> list[ast.Call]:

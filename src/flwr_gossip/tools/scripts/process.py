@@ -57,7 +57,8 @@ class Process:
     """A script with its own modules, arguments, environment, directory, output and generators.
 
     The ``command`` has the form ``NAME=value script.py arguments <<< answers to input()``, with the
-    script's path relative to the app. ``directory`` returns the script's working directory.
+    script's path relative to the app. ``{env:NAME}`` in it stands for an environment variable of
+    this machine. ``directory`` returns the script's working directory.
     ``replacements`` has further attributes, by owner and name, that only this script sees.
     """
 
@@ -74,7 +75,8 @@ class Process:
         self.generators = GlobalGenerators()
         self.command = command
         words, _, answers = command.partition("<<<")
-        argv = split_command(words)
+        # Only the words get a secret, since errors quote the command.
+        argv = [_with_environment(word) for word in split_command(words)]
         self._environment: dict[str, str] = {}
         while argv and (variable := re.fullmatch(r"(\w+)=(.*)", argv[0])):
             self._environment[variable[1]] = variable[2]
@@ -109,7 +111,9 @@ class Process:
             **replacements,
         }
         if answers:
-            self._attributes[builtins, "input"] = partial(_answer, command, split_command(answers))
+            self._attributes[builtins, "input"] = partial(
+                _answer, command, [*map(_with_environment, split_command(answers))]
+            )
 
     def run(self) -> None:
         """Run the script as ``__main__``; the process must be :meth:`active`."""
@@ -201,6 +205,20 @@ class Process:
         os.chdir(self._directory)
         self._directory = directory
         self.generators.swap()
+
+
+def _with_environment(word: str) -> str:
+    """Replace ``{env:NAME}``, which keeps a secret out of the run config that all sites get."""
+
+    def value(match: re.Match[str]) -> str:
+        if match[1] not in os.environ:
+            raise PlanError(
+                f"the script's command has {match[0]}, but {match[1]} is not set on this machine. "
+                "Export it before you start the simulation, the SuperLink or the SuperNode."
+            )
+        return os.environ[match[1]]
+
+    return re.sub(r"(?<!\$)\{env:(\w+)\}", value, word)
 
 
 def _main_module(file: Path, package: str) -> ModuleType:

@@ -13,11 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from flwr_gossip.tools.convert.conversion import Conversion
-from flwr_gossip.tools.convert.node_count import Count
-from flwr_gossip.tools.convert.source.configured_code import ConfiguredCode
+from flwr_gossip.tools.convert.node_count import length
 from flwr_gossip.tools.convert.source.modules import Module, argument_of
+from flwr_gossip.tools.convert.source.project_code import Code
 
-from .script_arguments import Script
 from .script_roles import roles_of
 
 _CHILD = re.compile(r"(.*\.)?(Process|Thread)")
@@ -85,34 +84,33 @@ class Parent:
             "nodes know the random numbers that the script draws before that."
         ] += locations
 
-    def count(self, code: ConfiguredCode) -> Count | None:
+    def count(self, code: Code) -> int | None:
         """Return the number of clients, if the source shows it. ``code`` has the same modules."""
         number = 0
         for child in self.clients:
             times = 1
             for loop in child.loops:
-                items = _items(loop)
-                constant = code.constant_value(items)
-                if constant is None or not isinstance(constant.value, list | range):
+                passes = length(code, _items(loop))
+                if passes is None:
                     return None
-                times *= len(constant.value)
+                times *= passes
             number += times
-        return Count(number, f"the clients in {self.clients[0].location}")
+        return number
 
 
-def as_parent(script: Script, folder: Path) -> Parent | None:
+def as_parent(modules: Sequence[Module], folder: Path) -> Parent | None:
     """Return the script's children if it starts several clients, and none directly."""
-    children = list(_children(script, folder))
+    children = list(_children(modules, folder))
     clients = tuple(child for child in children if "client" in child.roles)
     targets = {node for child in clients for node in ast.walk(child.target)}
-    if not _are_several(clients) or "client" in roles_of(script.modules, ignored=targets):
+    if not _are_several(clients) or "client" in roles_of(modules, ignored=targets):
         return None
     return Parent(clients, tuple(child for child in children if child.roles == {"server"}))
 
 
-def warn_of_optional_children(script: Script, conversion: Conversion) -> None:
+def warn_of_optional_children(modules: Sequence[Module], conversion: Conversion) -> None:
     """Add a warning if a script that is taken for one client can also start several."""
-    clients = [c for c in _children(script, conversion.folder) if "client" in c.roles]
+    clients = [c for c in _children(modules, conversion.folder) if "client" in c.roles]
     if _are_several(clients):
         conversion.warnings[
             "The script can also start several clients by itself, but a node runs only one. Check "
@@ -120,9 +118,9 @@ def warn_of_optional_children(script: Script, conversion: Conversion) -> None:
         ] += [child.location for child in clients]
 
 
-def warn_of_server_children(script: Script, conversion: Conversion) -> None:
+def warn_of_server_children(modules: Sequence[Module], conversion: Conversion) -> None:
     """Add a warning if a script may start its server in another process."""
-    for child in _children(script, conversion.folder):
+    for child in _children(modules, conversion.folder):
         if "server" in child.roles and not ast.unparse(child.call.func).endswith("Thread"):
             conversion.warnings[
                 "The script hands its server to a pool or a process, but the app can run it only "
@@ -136,8 +134,8 @@ def _are_several(children: Sequence[Child]) -> bool:
     )
 
 
-def _children(script: Script, folder: Path) -> Iterator[Child]:
-    for module in script.modules:
+def _children(modules: Sequence[Module], folder: Path) -> Iterator[Child]:
+    for module in modules:
         for call in module.calls:
             function = ast.unparse(call.func)
             target = None
@@ -146,7 +144,7 @@ def _children(script: Script, folder: Path) -> Iterator[Child]:
             elif _POOL.fullmatch(function):
                 target = argument_of(call, "fn", 0)
             if target:
-                roles = roles_of(script.modules, (module, target))
+                roles = roles_of(modules, (module, target))
                 yield Child(module, call, target, roles, module.location(call, folder))
 
 
@@ -154,6 +152,5 @@ def _items(loop: ast.AST) -> ast.expr | None:
     """Return the expression that has an item for each pass of a loop."""
     match loop:
         case ast.For(iter=items) | ast.ListComp(_, [ast.comprehension(iter=items, ifs=[])]):
-            is_numbered = isinstance(items, ast.Call) and ast.unparse(items.func) == "enumerate"
-            return vars(items)["args"][0] if is_numbered else items
+            return items
     return None

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 from .modules import CHOICES, Module, argument_of, canonical_name
 
@@ -63,9 +64,13 @@ class Code:
         """Return the full name of an imported object, "" for everything else."""
         return self.module[node].full_name(node)
 
-    def is_skipped(self, node: ast.AST) -> bool:
-        """Return True if a node is known not to run. Without a configuration, none is."""
-        return False
+    def literal(self, node: ast.AST | None) -> Any:
+        """Return the value of a constant, or of a variable that has only that one; else None."""
+        is_plain = isinstance(node, ast.Constant | ast.Name | ast.Attribute)
+        match self.values(node) if node and is_plain else []:
+            case [ast.Constant(value)]:
+                return value
+        return None
 
     def calls(self, pattern: str) -> list[ast.Call]:
         """Return the live calls of a library's functions or classes, and of their subclasses."""
@@ -215,7 +220,7 @@ class Code:
         for binding in reversed(bound):
             statement = self._statement(binding)
             is_declaration = isinstance(statement, ast.AnnAssign) and not statement.value
-            if is_declaration or self.is_skipped(statement):
+            if is_declaration:
                 continue
             reaching.append(binding)
             if self._has_run(statement, around):
