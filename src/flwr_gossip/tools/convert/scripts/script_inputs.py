@@ -57,7 +57,9 @@ def inputs_of(modules: Sequence[Module]) -> list[Input]:
 
 def draft(name: str, inputs: Sequence[Input]) -> str:
     """Return a command for the script ``name``, with blanks for what the code does not show."""
-    variables, arguments, answers = [], [], []
+    variables: list[str] = []
+    arguments: list[str] = []
+    answers: list[str] = []
     for read in inputs:
         value = value_for(read.name)
         if read.prefix == "<<< ":
