@@ -34,17 +34,17 @@ services:
     volumes: ["coordinator:/data", "../quickstart:/app:ro"]
   hospital-a:
     <<: *hospital
-    command: flwr-gossip join /run/secrets/hospital-a --advertise hospital-a:9400
+    command: flwr-gossip join /run/secrets/hospital-a --any-app --advertise hospital-a:9400
     secrets: [hospital-a]
     volumes: ["hospital-a:/data"]
   hospital-b:
     <<: *hospital
-    command: flwr-gossip join /run/secrets/hospital-b --advertise hospital-b:9400
+    command: flwr-gossip join /run/secrets/hospital-b --any-app --advertise hospital-b:9400
     secrets: [hospital-b]
     volumes: ["hospital-b:/data"]
   hospital-c:
     <<: *hospital
-    command: flwr-gossip join /run/secrets/hospital-c --advertise hospital-c:9400
+    command: flwr-gossip join /run/secrets/hospital-c --any-app --advertise hospital-c:9400
     secrets: [hospital-c]
     volumes: ["hospital-c:/data"]
 

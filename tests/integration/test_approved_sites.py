@@ -177,6 +177,7 @@ def test_the_text_of_an_error_reaches_no_other_machine():
             code, log = app.call("run", "--run-config", config or "least=2")
             assert code == 0 and "ValueError (marked.py, line 11); its text is only in" in log
             logs.append(log)
+        assert "These files stay on this machine: results.json." in logs[1]
         files = [one for one in folder.rglob("*") if one.is_file()]
         holders = {name: set() for name in ("lima", "oslo")}
         for file, name in product(files, holders):

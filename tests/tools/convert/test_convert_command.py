@@ -377,7 +377,7 @@ def test_an_app_of_an_earlier_version_is_done(tmp_path: Path) -> None:
     project = PROJECT.replace('["flwr', '["flwr-gossip", "flwr')
     source = '[tool.uv.sources]\nflwr-gossip = { path = "/home/me/flwr-gossip" }\n'
     (tmp_path / "pyproject.toml").write_text(project + source)
-    (tmp_path / ".gitignore").write_text("*.json*\n")
+    assert '+fab-include = ["**/*.py"]' in convert(tmp_path, "--apply").output
     assert "Nothing is left to do" in convert(tmp_path, "--apply").output
 
 

@@ -66,6 +66,7 @@ version = "1.0"
 
 [tool.flwr.app]
 publisher = "us"
+fab-include = ["*"]
 
 [tool.flwr.app.components]
 serverapp = "reviewed_app:server"
@@ -448,13 +449,13 @@ def test_a_data_file_that_only_the_coordinator_has_is_named_and_not_installed(no
 def test_a_file_with_the_name_of_an_output_belongs_to_the_app(node, name):
     node.approve({name: "{}"})
     assert node.offer(sent_by_run({name: "[]"})) is None
-    assert f"changes these files: {name}" in node.log[0] and ".gitignore" in node.log[0]
+    assert f"changes these files: {name}" in node.log[0] and "fab-include" in node.log[0]
 
 
 @pytest.mark.parametrize("patterns", ["", 'fab-include = ["**/*.py", "**/*.json"]'])
 @pytest.mark.parametrize("own_results", [None, "{}"])
 def test_a_file_in_gitignore_causes_no_refusal(node, patterns, own_results):
-    files = with_project('"us"', f'"us"\n{patterns}') | {".gitignore": "results.json\n"}
+    files = with_project('fab-include = ["*"]', patterns) | {".gitignore": "results.json\n"}
     node.approve(files | {"results.json": own_results})
     assert node.offer(sent_by_run(files | {"results.json": "[]"}))
     assert node.log == ["Run 1 has the approved app."]
@@ -462,8 +463,22 @@ def test_a_file_in_gitignore_causes_no_refusal(node, patterns, own_results):
 
 def test_the_users_files_beside_a_checkpoint_belong_to_the_app(node):
     node.approve({"conf/run.jsonl": CHECKPOINT, "conf/model.yaml": "a: 1"})
-    assert node.offer(sent_by_run()) is None
-    assert "it lacks these files: conf/model.yaml\n" in node.log[0]
+    assert node.offer(sent_by_run({"conf/model.yaml": "a: 2"})) is None
+    assert "it changes these files: conf/model.yaml\n" in node.log[0]
+
+
+def test_a_data_file_that_only_the_site_has_causes_no_refusal(node):
+    node.approve({"results.json": "[]"})
+    assert node.offer(sent_by_run())
+    assert node.log[0].endswith("It lacks files that this site has: results.json.")
+
+
+@pytest.mark.parametrize("send", [sent_by_flower, sent_by_run])
+def test_without_fab_include_a_site_approves_only_code(node, send):
+    files = with_project('fab-include = ["*"]', "")
+    node.approve(files | {"results.json": "[1]"})
+    assert node.offer(send(files | {"results.json": "[2]"}))
+    assert not list(node.home.rglob("results.json"))
 
 
 @pytest.mark.parametrize("project", ["own", "elsewhere"])
@@ -727,7 +742,7 @@ def test_a_field_that_flower_logs_cannot_begin_a_line():
 
 def test_a_site_may_delete_the_vendored_copy_that_the_patterns_name(node):
     copy = "vendored-flwr-gossip/setup.py"
-    files = with_project('"us"', f'"us"\nfab-include = ["*.py", "*.json", "{copy}"]')
+    files = with_project('["*"]', f'["*.py", "*.json", "{copy}"]')
     node.approve(files)
     assert node.offer(sent_by_flower(files | {copy: MARK}))
 
@@ -761,7 +776,7 @@ def test_numbers_and_booleans_reach_the_client_and_its_log(node):
     [
         ({"train.py": "1"}, {}, "it changes these files: train.py"),
         ({"a.py": "", "b/c.py": ""}, {}, "it adds these files: a.py and b/c.py"),
-        ({"limits.json": None}, {}, "it lacks these files: limits.json"),
+        ({"train.py": None}, {}, "it lacks these files: train.py"),
         ({"a/run.jsonl": CHECKPOINT, "a/b.py": ""}, {}, "it adds these files: a/b.py"),
         ({}, {"lr": float("nan")}, "which is not a finite number"),
         ({}, {"lr": -float("inf")}, "which is not a finite number"),

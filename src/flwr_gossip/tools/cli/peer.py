@@ -27,6 +27,7 @@ from typing import Annotated, Any
 
 import typer
 
+from flwr_gossip.clients.startup import startup_variables
 from flwr_gossip.server_free.files import TemporaryFolder
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.limits import allow_more_files
@@ -137,7 +138,7 @@ def run_supernode(
             # In a process group of its own, it gets a Ctrl-C once, from us, and not from the
             # terminal too. A second signal would interrupt Flower's shutdown.
             process_group=0,
-            env={**os.environ, "PATH": own_path()},
+            env={**os.environ, "PATH": own_path(), **startup_variables()},
         )
         try:
             return _supervise(child, host, events)

@@ -3,7 +3,7 @@
 It plans the changes, checks the app's bundle and requirements, prints a diff with advice, and
 writes the files if ``--apply`` is given.
 
-Apart from the diff, the bundled files, the warnings and the command for an installation from Git,
+Apart from the diff, the warnings and the command for an installation from Git,
 the output has at most fifteen lines.
 """
 
@@ -85,8 +85,7 @@ def convert_app(
     warnings = flower_warnings("" if conversion.is_loose else conversion.text(_PROJECT))
     _print_advice("Warning", conversion.warnings | {text: ["Flower"] for text in warnings})
     if bundle:
-        if summary := bundle.summary():
-            print(printable(summary, "\n"), end="\n\n")
+        _print_advice("Warning", bundle.warnings)
         _print_advice("Stops `flwr run`", bundle.problems)
         is_ready &= not bundle.problems
     if unresolved:
@@ -163,7 +162,7 @@ def _plan_bundle(conversion: Conversion) -> Bundle | None:
         text, notes = plan_gitignore(conversion, files)
         if text:
             conversion.write(conversion.folder / ".gitignore", text)
-        # If the file cannot be completed, the results of runs may reach the sites.
+        # If the file cannot be completed, code that is not the app's may reach the sites.
         kind = conversion.notes if text else conversion.warnings
         for note in notes:
             kind[note].append(".gitignore")

@@ -36,6 +36,7 @@ from .conversion import Conversion
 from .node_count import settle_count
 from .obstacles import judge
 from .outside_values import settle_node_config, warn_of_environment
+from .packaging.bundle import include_only_code
 from .packaging.dependency import table_at, table_in
 from .scripts.script_apps import plan_scripts, plan_stored
 from .scripts.script_project import APP
@@ -199,6 +200,7 @@ def _plan_app(file: Path, declared: dict[str, Any]) -> Conversion:
     conversion.node_configs = settle_node_config(code, conversion)
     conversion.num_nodes, conversion.count_source = settle_count(code)
     change_apps(code, conversion, components["serverapp"], components["clientapp"])
+    include_only_code(document)
     conversion.write_project(tomlkit.dumps(document))
     return conversion
 

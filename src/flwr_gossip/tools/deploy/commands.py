@@ -24,7 +24,7 @@ from flwr_gossip.tools.cli.node_configs import read_entries
 from flwr_gossip.tools.cli.peer import STOP_SIGNALS, hangup, on_stop_signal
 
 from . import sites
-from .invitations import public_address, read_invitation
+from .invitations import hide_invitations, public_address, read_invitation
 from .programs import flower_variables
 from .units import unit
 
@@ -163,6 +163,8 @@ def join_coordinator(
     file = file.expanduser().absolute()
     invitation = read_invitation(file)
     _make_private(file)
+    if any((folder / ".git").exists() for folder in file.parents):
+        hide_invitations(file.parent)
     address = None if advertise is None else public_address(advertise, "--advertise")
     parse_size(max_memory, "--max-memory")
     values, config_file = read_entries("--node-config", node_config or ())

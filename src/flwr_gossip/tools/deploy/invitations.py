@@ -38,7 +38,10 @@ _TEXT = """\
 KEEP THIS FILE SECRET. Whoever has it can train as its site, and read the
 models of the other sites. Send it over a private channel. At the site, run:
 
-    flwr-gossip join FILE
+    flwr-gossip join FILE --app DIR
+
+DIR is the site's own copy of the project. With --any-app instead, the site
+runs whatever code the coordinator sends.
 
 -----BEGIN FLWR-GOSSIP INVITATION-----
 {}

@@ -32,7 +32,7 @@ from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, format_list, p
 from flwr_gossip.tools.supervisor.flwr_cli import Flwr
 
 from .certificates import CA
-from .invitations import Invitation, check_name, new_key, read_invitation
+from .invitations import Invitation, check_name, hide_invitations, new_key, read_invitation
 from .programs import locked
 
 CONNECTION = "gossip-coordinator"
@@ -128,6 +128,7 @@ def invite(folder: Path, names: Sequence[str], out: Path) -> dict[Path, Invitati
     with locked(folder, _WAIT_S, "{}"):
         record = read_record(folder / RECORD)
         check_new(names, record, out)
+        hide_invitations(out)
         partitions = {
             name: (site.partition, site.num_partitions) for name, site in record.sites.items()
         }
