@@ -16,7 +16,7 @@ from flwr_gossip.server_free.runs.frames import strategy_cells
 from flwr_gossip.server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
 from flwr_gossip.server_free.runs.rows import EvaluationRow, RoundRow, Row, ServerEvaluationRow
 from flwr_gossip.server_free.runs.server_config import RUN_FOLDER, server_run_config
-from flwr_gossip.server_free.runs.writer import default_folder
+from flwr_gossip.server_free.runs.writer import FOLDER_LINE, default_folder
 from flwr_gossip.server_free.support.logs import log
 
 from .results import METRICS, GossipResult, storable
@@ -101,7 +101,7 @@ def save_result(
         if writer is None:
             return None
         writer.write(_rows(result, strategy))
-    log(INFO, "The run's folder: %s", writer.folder)
+    log(INFO, "%s%s", FOLDER_LINE, writer.folder)
     return writer.folder
 
 

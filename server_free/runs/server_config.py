@@ -13,7 +13,7 @@ from flwr_gossip.server_free.arrays.models import Model, num_bytes
 from flwr_gossip.server_free.support.versions import plugin_version
 
 from .reader import RunConfig
-from .writer import now, recorded_settings
+from .writer import now
 
 RUN_FOLDER = "_run_folder"
 """Attribute of a Flower ``Result`` that was recorded: the path of its run folder."""
@@ -41,7 +41,7 @@ def server_run_config(
         nodes=(),
         **model_size(model),
         started=now(),
-        hyperparameters=recorded_settings(settings),
+        hyperparameters=dict(settings),
     )
     return replace(config, **fields)
 
@@ -61,6 +61,6 @@ def _describe_strategy(strategy: object) -> dict[str, Any]:
     bases = (
         base.__name__ for base in type(strategy).__mro__ if base.__module__.startswith("flwr.")
     )
-    options = recorded_settings(vars(strategy))
+    options = vars(strategy)
     scalars = {k: v for k, v in options.items() if isinstance(v, bool | int | float | str)}
     return {"name": name, "base": next(bases, name), "description": name, "settings": scalars}

@@ -23,14 +23,15 @@ from flwr_gossip.server_free.files import LOCK_FILE, FolderInUse, FolderLock, wr
 from flwr_gossip.server_free.support.logs import log
 
 from .reader import CONFIG, METRICS, MODEL, RunConfig
+from .redaction import redact_line, secrets_in, without_secrets
 from .rows import EndRow, Row, to_line
 from .saved_models import ModelInfo, write_model
 
 RUNS_VARIABLE = "FLWR_GOSSIP_RUNS"
 _MAX_ATTEMPTS = 10_000
 
-_SECRET = re.compile("token|secret|password|api.?key", re.IGNORECASE)
-"""Names of settings that are not recorded, since people share run folders and reports."""
+FOLDER_LINE = "The run's folder: "
+"""Precedes the path in a run's log, where ``flwr-gossip run --local`` reads it."""
 
 
 def now() -> str:
@@ -50,18 +51,6 @@ def default_folder(name: str) -> Path | None:
     stamp = datetime.now().strftime("%Y-%m-%d-%H%M%S")
     name = re.sub(r"[^\w.-]+", "-", name.lower())
     return Path(parent).expanduser().absolute() / f"{stamp}-{name}"
-
-
-def recorded_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings that a run folder contains: no bytes, and no tokens or passwords.
-
-    "server-round" is left out too: Flower's strategies write it into the config that they get.
-    """
-    return {
-        key: value
-        for key, value in settings.items()
-        if key != "server-round" and not isinstance(value, bytes) and not _SECRET.search(key)
-    }
 
 
 class RunFolder:
@@ -156,21 +145,22 @@ class RunWriter:
     folder : Path
         Path of a :class:`RunFolder`.
     config : RunConfig
-        Description of the run.
+        Description of the run. Its secrets are not written; see :mod:`.redaction`.
     """
 
     def __init__(self, folder: Path, config: RunConfig) -> None:
         self.folder, self.config = folder, config
+        self._secrets = secrets_in(config)
         self._failed = False
         self._file: TextIO | None = None
         with self._catch_errors():
-            write_atomic(folder / CONFIG, [config.to_json()])
+            write_atomic(folder / CONFIG, [without_secrets(config).to_json()])
             opened = os.open(folder / METRICS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             self._file = open(opened, "w", encoding="utf-8", buffering=1 << 18)  # noqa: SIM115
 
     def write(self, rows: Iterable[Row]) -> None:
         """Append rows in a single write, and flush them."""
-        text = "".join(map(to_line, rows))
+        text = "".join(redact_line(to_line(row), self._secrets) for row in rows)
         if self._file is not None and text and not self._failed:
             with self._catch_errors():
                 self._file.write(text)
@@ -212,7 +202,7 @@ class RunWriter:
         """Change fields of the configuration, and write it again."""
         self.config = replace(self.config, **changes)
         with self._catch_errors():  # also after a failure, as the status matters most
-            write_atomic(self.folder / CONFIG, [self.config.to_json()])
+            write_atomic(self.folder / CONFIG, [without_secrets(self.config).to_json()])
 
     def end(self, row: EndRow, plan_json: str = "") -> None:
         """Write the last row and the final configuration, and close the file."""

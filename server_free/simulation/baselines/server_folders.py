@@ -20,7 +20,7 @@ from flwr_gossip.server_free.flower_internals import from_record, old_evaluation
 from flwr_gossip.server_free.runs.life_cycle import Ending, recorded_run
 from flwr_gossip.server_free.runs.rows import Metrics, Row
 from flwr_gossip.server_free.runs.server_config import model_size, server_run_config
-from flwr_gossip.server_free.runs.writer import RunWriter, default_folder
+from flwr_gossip.server_free.runs.writer import FOLDER_LINE, RunWriter, default_folder
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.support.logs import log
 
@@ -145,7 +145,7 @@ def recorded_server(
         if table:
             table.start()
         if writer:
-            log(INFO, "The run's folder: %s", writer.folder)
+            log(INFO, "%s%s", FOLDER_LINE, writer.folder)
         if writer or table:
             _recorders[grid._name] = ServerRecorder(rows, writer, table)
             stack.callback(_recorders.pop, grid._name)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import FOR_ALL, write_atomic
+from flwr_gossip.server_free.files import write_atomic
 from flwr_gossip.server_free.runs.display import epsilon_text
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.runs.rows import DevicesRow
@@ -58,9 +58,9 @@ def write_report(
     *,
     answer: Sequence[str] = (),
 ) -> None:
-    """Write the :func:`page` atomically; raises ``RunError`` if it cannot be written."""
+    """Write the :func:`page` atomically, for this user only; raises ``RunError`` if that fails."""
     try:
-        write_atomic(path, [page(runs, target, answer=answer).encode()], mode=FOR_ALL)
+        write_atomic(path, [page(runs, target, answer=answer).encode()])
     except OSError as error:
         raise RunError(f"{path} cannot be written: {error.strerror}.") from error
 
