@@ -17,10 +17,16 @@ from msgspec.structs import replace
 from flwr_gossip.server_free.arrays.models import Model, content_digest, short
 from flwr_gossip.server_free.errors import one_line
 from flwr_gossip.server_free.flower_internals import message_with
+from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.messages.requests import EvaluationRequest, Request, SegmentRequest
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.late_models import AwaitedModel, awaited_path
-from flwr_gossip.server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
+from flwr_gossip.server_free.runs.saved_models import (
+    ModelInfo,
+    save_model,
+    scarcity_text,
+    write_model,
+)
 from flwr_gossip.server_free.support.logs import log
 
 from .assembly import open_session
@@ -61,6 +67,22 @@ def save_final_model(
     if disk_warning:
         log(WARNING, "gossip: %s: %s", disk_warning, folder)
     return disk_warning
+
+
+def save_private_layers(request: EvaluationRequest, code: UserCode) -> Report:
+    """Save only the private layers of a simulated node, under their names in the final model."""
+    if not (code.is_simulated and code.private):
+        return Report(failure="it has no private layers to save")
+    aliases = {name: alias for alias, name in request.run.layout.names}
+    arrays = {aliases.get(name, name): array for name, array in code.private.load().items()}
+    folder = Path(request.save_in)
+    try:
+        folder.mkdir(exist_ok=True)
+        write_model(folder / f"node-{request.node}.safetensors", arrays, {})
+    except Exception as error:  # any error: a full disk, for instance, must not fail the run
+        log(WARNING, "gossip: the private layers could not be saved: %s", one_line(error))
+        return Report(failure=one_line(error))
+    return Report()
 
 
 def await_final_model(peer_client: PeerClient, request: SegmentRequest, run_id: int) -> None:

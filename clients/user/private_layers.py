@@ -44,7 +44,7 @@ class PrivateLayers:
 
     def complete(self, model: Model) -> Model:
         """Return the model with this node's private arrays."""
-        private = self._load()
+        private = self.load()
         return {name: private.get(name, array) for name, array in model.items()}
 
     def separate(self, trained: Model) -> tuple[dict[str, np.ndarray], Model]:
@@ -52,7 +52,7 @@ class PrivateLayers:
 
         Raises ``ModError`` if a private array would leave this node under another name.
         """
-        previous = self._load()
+        previous = self.load()
         private = {
             name: trained[name].astype(old.dtype, copy=False) for name, old in previous.items()
         }
@@ -70,7 +70,7 @@ class PrivateLayers:
 
     def keep(self, trained: Model) -> None:
         """Store the private arrays after a training; raise ``ModelError`` if it broke one."""
-        for name, previous in self._load().items():
+        for name, previous in self.load().items():
             for is_bad in (np.isnan, np.isinf) if previous.dtype.kind in "fc" else ():
                 if is_bad(trained[name]).any() and not is_bad(previous).any():
                     raise ModelError(
@@ -79,5 +79,6 @@ class PrivateLayers:
                     )
         self.state[self.key] = to_record(trained)
 
-    def _load(self) -> dict[str, np.ndarray]:
+    def load(self) -> dict[str, np.ndarray]:
+        """Return the private arrays."""
         return from_record(record_of(self.state, self.key, ArrayRecord) or ArrayRecord())

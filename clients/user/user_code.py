@@ -53,6 +53,11 @@ class UserCode:
         """Return a copy with a snapshot of the private layers, unaffected by later training."""
         return replace(self, private=self.private.snapshot()) if self.private else self
 
+    @property
+    def is_simulated(self) -> bool:
+        """True in a simulation. A real site has a peer, whatever the ServerApp says."""
+        return bool(self.run.local) and "gossip-peer" not in self.ctxt.node_config
+
     def full_model(self, model: Model) -> Model:
         """Return a model that nodes have exchanged, with this node's private layers."""
         return self.private.complete(model) if self.private else model

@@ -40,6 +40,9 @@ from .reader import MODEL
 FORMAT_KEY = "flwr-gossip-format"
 """The metadata key for the format number. Other libraries claim the key "format"."""
 
+PRIVATE = "private"
+"""The subfolder with simulated nodes' private layers, and ``save_as`` of the order to save them."""
+
 _SPARE_MODELS = 10
 """A disk with room for fewer further models is nearly full."""
 

@@ -45,6 +45,7 @@ from flwr_gossip.server_free.support.child_imports import without_shadowing
 from flwr_gossip.server_free.support.logs import WaitLog, log, sanitize
 from flwr_gossip.server_free.support.offline_ray import offline_ray
 from flwr_gossip.server_free.support.platforms import machine_bytes
+from flwr_gossip.server_free.support.termination import hangup_blocked
 
 from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.networks import Network
@@ -509,7 +510,7 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
 def _init_ray(paths: Sequence[str], environment: dict[str, Any], options: dict[str, Any]) -> None:
     # The app may come from a folder that only this process has in its search path.
     environment = {"env_vars": {"PYTHONPATH": os.pathsep.join(paths)}, **environment}
-    with offline_ray(), warnings.catch_warnings():
+    with offline_ray(), hangup_blocked(), warnings.catch_warnings():
         # About a coming change that does not concern the user.
         warnings.simplefilter("ignore", FutureWarning)
         ray.init(runtime_env=environment, logging_level=WARNING, **options)

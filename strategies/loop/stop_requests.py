@@ -7,8 +7,8 @@ begun. After ``stop``, the result equals that of a run with this many rounds. If
 answer within 30 seconds, the log says so and the segment runs to its end. A node that loses its
 connection during these calls may miss the new end, and then counts as failed.
 
-After Ctrl-C, ``flwr-gossip simulate`` stops within about a minute. A stopped run can be resumed if
-it has a ``checkpoint``.
+After Ctrl-C, SIGTERM or SIGHUP, ``flwr-gossip simulate`` stops within about a minute. A stopped run
+can be resumed if it has a ``checkpoint``.
 """
 
 from __future__ import annotations
@@ -24,9 +24,14 @@ from pathlib import Path
 from flwr_gossip.server_free.runs.reader import STOP
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.patching import entered
+from flwr_gossip.server_free.support.termination import on_termination
 from flwr_gossip.strategies.control.flower_stop import FlowerStop
 from flwr_gossip.strategies.runtimes.runtime import Runtime
 from flwr_gossip.strategies.seams import supervisions
+
+_STOPPING = (
+    "Stopping after the rounds in progress, which may take a minute; the global model is kept."
+)
 
 
 @contextmanager
@@ -35,7 +40,8 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
 
     ``flwr-gossip stop`` creates the file ``stop`` in the first of the run's ``folders``. If the
     clients run in this process, the first Ctrl-C is such a request too, and the second one aborts
-    the run. If the app handles or ignores Ctrl-C itself, that is not changed.
+    the run. SIGTERM and SIGHUP count as a first Ctrl-C. If the app handles or ignores one of these
+    signals itself, that is not changed.
     """
     file = folders[0] / STOP if folders else None
     in_process = not runtime.by_flower
@@ -46,17 +52,20 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
         is_pressed = True
         signal.signal(signal.SIGINT, signal.default_int_handler)
         if os.getpid() == pid:  # forked workers of a data loader get the signal too
-            text = (
-                "Stopping after the rounds in progress, which may take a minute; the global model "
-                "is kept. Press Ctrl-C again to abort at once."
-            )
-            log(WARNING, "%s", text)
+            log(WARNING, "%s Press Ctrl-C again to abort at once.", _STOPPING)
+
+    def on_terminate() -> None:
+        nonlocal is_pressed
+        is_pressed = True
+        log(WARNING, _STOPPING)
 
     is_main = threading.current_thread() is threading.main_thread()
     if in_process and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, on_ctrl_c)
     try:
         with _external_stops(runtime) as is_requested, ExitStack() as stack:
+            if in_process:
+                stack.enter_context(on_termination(on_terminate))
 
             def is_stopped() -> bool:
                 return is_pressed or (file is not None and file.exists()) or is_requested()

@@ -22,6 +22,7 @@ from urllib.parse import urlparse
 import typer
 
 from flwr_gossip.server_free.support.escapes import escaped_logs
+from flwr_gossip.server_free.support.termination import interrupt, on_termination
 
 from .network_flags import NetworkFlags
 from .node_configs import node_configs
@@ -96,7 +97,7 @@ def simulate_app(
     A table replaces Flower's routine lines about each round. Set FLWR_LOG_LEVEL=INFO to see them.
 
     With Gossip and Teleportation, Ctrl-C ends the run after the rounds in progress and saves
-    the global model. A second Ctrl-C aborts it at once.
+    the global model. So do SIGTERM and a closed terminal. A second Ctrl-C aborts it at once.
     """
     if (workers > 1 and ray) or (not ray and (shards or gpus_per_shard)):
         raise ValueError(
@@ -123,7 +124,8 @@ def simulate_app(
     if node_config:
         options["node_config"] = node_configs(node_config, nodes).__getitem__
     run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
-    with escaped_logs(), nullcontext() if os.environ.get("FLWR_LOG_LEVEL") else short_log():
+    log_style = nullcontext() if os.environ.get("FLWR_LOG_LEVEL") else short_log()
+    with escaped_logs(), log_style, on_termination(interrupt):
         if ray:
             from flwr_gossip.server_free.simulation.sharded import ShardedGrid, start_ray
 
