@@ -12,7 +12,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from safetensors.numpy import load_file
@@ -471,18 +471,9 @@ def test_the_baseline_of_scripts_is_the_line_that_their_author_wrote(tmp_path, i
     assert copy.has_added_wrapper != is_wrapped
 
 
-def test_without_the_right_to_link_large_files_are_copied(tmp_path, monkeypatch):
-    monkeypatch.setattr(Path, "symlink_to", Mock(side_effect=OSError))
-    monkeypatch.setattr("flwr_gossip.tools.compare.project._MAX_COPIED", 0)
-    project = Path(__file__).parents[2] / "platforms/app"
-    flags = AppFlags(4, [], [], None, [])
-    copy = copy_project(project, tmp_path, flags, NetworkFlags("home"), tmp_path)
-    assert "cannot link to ../" in copy.notes[0]
-
-
 def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
     project = write_app(tmp_path / "pull")
-    (tmp_path / "data.csv").write_text("1")
+    (project.parent / "data.csv").write_text("1")
     (project / "outputs").mkdir()
     (project / ".venv").mkdir()
     (project / ".venv" / "pyvenv.cfg").touch()

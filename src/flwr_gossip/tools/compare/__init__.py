@@ -3,7 +3,7 @@
 A *candidate* is a strategy with its settings. A *trial* runs it with one network seed.
 
 - :mod:`.command` has the flags, and :mod:`.steps` calls the rest in this order:
-- :mod:`.project` copies the project, so that none of its files change;
+- :mod:`.project` copies the project, so that no file changes (:mod:`.copying`, :mod:`.overlays`);
 - :mod:`.predictor` predicts times by theory and the clock, and :mod:`.candidates` chooses by them;
 - :mod:`.wrappers` asks the strategies whether they accept a candidate;
 - :mod:`.tournament` decides which trials run, and :mod:`.leaderboard` ranks their results;

@@ -7,11 +7,9 @@ is converted to a Flower app there.
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import shutil
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from math import inf
@@ -19,22 +17,15 @@ from pathlib import Path
 from typing import Any
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.runs.reader import CONFIG, METRICS
 from flwr_gossip.server_free.simulation.app_folder import app_table
-from flwr_gossip.server_free.support.logs import format_list, size_text
 from flwr_gossip.tools.cli.network_flags import PRESETS, NetworkFlags
 from flwr_gossip.tools.convert.obstacles import uses
-from flwr_gossip.tools.convert.packaging.dependency import VENDORED
 from flwr_gossip.tools.convert.planning import plan_conversion
-from flwr_gossip.tools.convert.scripts.script_project import has_scripts
 
+from .copying import copy_with_surroundings, files_of, place_of
 from .values import Setup
 
-_MAX_COPIED = 1 << 30
-"""The limit on copied bytes. The largest files beyond it are linked, as they are usually data."""
-
 _INPUTS = "flwr-gossip-inputs"
-_SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache", VENDORED}
 
 _LIBRARY = re.compile(
     rb"^\s*(?:from|import) ((?:torch|torchvision|sklearn|scipy|pandas)\b[\w.]*)", re.MULTILINE
@@ -58,6 +49,8 @@ class ProjectCopy:
         True if only the copy has ``serverless`` around the strategy, as scripts get it.
     notes : list of str
         What the user should know about the copy.
+    overlays : Path, optional
+        The scratch folder, if the copy has links that :mod:`.overlays` must protect.
     """
 
     folder: Path
@@ -66,6 +59,7 @@ class ProjectCopy:
     libraries: list[str]
     has_added_wrapper: bool
     notes: list[str]
+    overlays: Path | None
 
 
 @dataclass(frozen=True)
@@ -87,15 +81,14 @@ def copy_project(
         raise PlanError(f"APP_DIR is {str(project)!r}, which is no folder.")
     if not any(project.glob("*.py")) and not any(project.glob("*/*.py")) and not _is_app(project):
         raise PlanError(f"{project} has no Flower app and no scripts; give the project's folder.")
-    source = project.resolve()
-    root = scratch / (source.name or "app")
-    files = sorted(_files(source, results.resolve()))
-    notes = _copy(source, files, root) + _link_siblings(source, scratch)
+    source, scratch, results = project.resolve(), scratch.resolve(), results.resolve()
+    root = place_of(source, scratch)
+    files = sorted(files_of(source, [results, scratch]))
+    has_links = copy_with_surroundings(source, files, scratch, results)
+    notes: list[str] = []
     folder, has_added_wrapper = root, False
     if not _is_app(root) or flags.server or flags.clients:
-        folder, has_added_wrapper, note = _make_app(root, project, flags)
-        notes += note
-    notes += _commands(folder, flags)
+        folder, has_added_wrapper, notes = _make_app(root, project, flags)
     inputs = _Inputs(folder)
     setup = Setup(
         nodes=flags.nodes,
@@ -103,12 +96,20 @@ def copy_project(
         node_config=list(flags.node_config),
         network={name: inputs.add(value) for name, value in asdict(network).items()},
     )
-    code = [(source / file).read_bytes() for file in files if _is_code(source / file)]
+    code = [file.read_bytes() for file in files if _is_code(file)]
     libraries = {name.decode() for text in code for name in _LIBRARY.findall(text)}
-    stamps = [(str(file), *_stamp(source / file)) for file in files if not _is_code(source / file)]
+    stamps = [(str(f.relative_to(source)), *_stamp(f)) for f in files if not _is_code(f)]
     described = repr((code, stamps, inputs.contents, flags.server, flags.clients))
     digest = hashlib.sha256(described.encode()).hexdigest()
-    return ProjectCopy(folder, setup, digest, sorted(libraries), has_added_wrapper, notes)
+    return ProjectCopy(
+        folder,
+        setup,
+        digest,
+        sorted(libraries),
+        has_added_wrapper,
+        notes,
+        scratch if has_links else None,
+    )
 
 
 class _Inputs:
@@ -139,22 +140,6 @@ def _is_app(folder: Path) -> bool:
     return False
 
 
-def _files(source: Path, results: Path) -> Iterator[Path]:
-    """Yield the project's files, links and empty folders, without environments and runs."""
-    for parent, folders, names in os.walk(source):
-        folder = Path(parent)
-        is_left_out = "pyvenv.cfg" in names or "conda-meta" in folders or folder == results
-        if folder != source and (is_left_out or {CONFIG, METRICS} <= set(names)):
-            folders.clear()
-            continue
-        folders[:] = [name for name in folders if name not in _SKIPPED]
-        links = [name for name in folders if (folder / name).is_symlink()]
-        files = [name for name in names if (folder / name).is_file()]
-        yield from ((folder / name).relative_to(source) for name in [*files, *links])
-        if folder != source and not (names or folders):
-            yield folder.relative_to(source)
-
-
 def _is_code(file: Path) -> bool:
     return file.suffix == ".py" and file.is_file()
 
@@ -162,59 +147,6 @@ def _is_code(file: Path) -> bool:
 def _stamp(file: Path) -> tuple[int, int]:
     stat = file.stat()
     return stat.st_size, stat.st_mtime_ns
-
-
-def _copy(source: Path, files: Sequence[Path], root: Path) -> list[str]:
-    """Copy the files, and return a note if some are only linked."""
-    root.mkdir()
-    total = 0
-    linked = []
-    for file in sorted(files, key=lambda file: (source / file).stat().st_size):
-        original, copy = source / file, root / file
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        total += original.stat().st_size
-        if original.is_dir() and not original.is_symlink():
-            copy.mkdir()
-        elif (original.is_dir() or total > _MAX_COPIED) and _link(copy, original):
-            linked.append(str(file))
-        elif original.is_dir():
-            shutil.copytree(original, copy)
-        else:
-            shutil.copy(original, copy)
-    if not linked:
-        return []
-    return [
-        f"The trials run in a copy of the project, but share its linked folders and its files "
-        f"beyond {size_text(_MAX_COPIED)}, which the app could change: {format_list(linked)}."
-    ]
-
-
-def _link_siblings(source: Path, scratch: Path) -> list[str]:
-    """Let paths such as ../data lead where they do from the project; return a note if some fail."""
-    missing = []
-    with suppress(OSError):
-        for sibling in source.parent.iterdir():
-            if sibling != source and not _link(scratch / sibling.name, sibling):
-                missing.append(f"../{sibling.name}")
-    if not missing:
-        return []
-    return [
-        f"The trials run in a copy of the project, which cannot link to {format_list(missing)}. If "
-        "the app needs that, move it into the project, or turn on the Developer Mode of Windows."
-    ]
-
-
-def _link(link: Path, target: Path) -> bool:
-    """Try to create a link. Most users of Windows may only link folders, with junctions."""
-    try:
-        link.symlink_to(target, os.path.isdir(target))
-    except OSError:
-        if sys.platform == "win32" and os.path.isdir(target):
-            from _winapi import CreateJunction
-
-            with suppress(OSError):
-                CreateJunction(str(target), str(link))
-    return os.path.lexists(link)
 
 
 def _make_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, list[str]]:
@@ -251,13 +183,3 @@ def _make_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, l
             "--server and --client."
         ],
     )
-
-
-def _commands(folder: Path, flags: AppFlags) -> list[str]:
-    """Return a note with the commands of scripts, unless --run-config may replace them."""
-    table = app_table(folder)
-    if not has_scripts(table) or flags.run_config:
-        return []
-    config = table.get("config", {})
-    commands = [config[key] for key in ("server-command", "client-command") if config.get(key)]
-    return [f"The scripts run as: {' and '.join(map(str, commands))}"]

@@ -22,6 +22,7 @@ import msgspec
 
 from flwr_gossip.server_free.errors import PlanError
 
+from . import overlays
 from .values import RESULT, Trial
 from .worker import PROGRAM, TrialJob
 
@@ -46,9 +47,15 @@ def num_cores() -> int:
 
 
 class LocalRunner:
-    """Runs trials in worker processes, which start when they are first needed."""
+    """Runs trials in worker processes, which start when they are first needed.
 
-    def __init__(self, app: Path, libraries: Sequence[str], width: int) -> None:
+    ``prefix`` precedes the command of each process; see :func:`.overlays.command`.
+    """
+
+    def __init__(
+        self, app: Path, libraries: Sequence[str], width: int, prefix: Sequence[str] = ()
+    ) -> None:
+        self._prefix = prefix
         self.width = width
         self._app = app
         self._libraries = libraries
@@ -107,7 +114,7 @@ class LocalRunner:
             if self._is_closed:
                 return None
             worker = subprocess.Popen(
-                [sys.executable, "-P", "-c", PROGRAM, *self._libraries],
+                [*self._prefix, sys.executable, "-P", "-c", PROGRAM, *self._libraries],
                 cwd=self._app,
                 env=threads | dict(os.environ) | overrides,
                 stdin=subprocess.PIPE,
@@ -120,9 +127,12 @@ class LocalRunner:
 
 
 class RayRunner:
-    """Runs each trial as a task of Ray, on any machine of the cluster."""
+    """Runs each trial as a task of Ray, on any machine of the cluster.
 
-    def __init__(self, app: Path, libraries: Sequence[str]) -> None:
+    ``scratch`` is given if the app has links that :mod:`.overlays` must protect.
+    """
+
+    def __init__(self, app: Path, libraries: Sequence[str], scratch: Path | None = None) -> None:
         if find_spec("ray") is None:
             raise PlanError("--ray needs Ray: install flwr-gossip[simulation], or leave --ray out.")
         import ray
@@ -134,11 +144,12 @@ class RayRunner:
         self._ray: Any = ray
         self._task = self._ray.remote(num_cpus=1, max_retries=0)(_files_of_trial)
         self._libraries = list(libraries)
+        self._scratch = scratch
         self._tasks: set[Any] = set()
 
     def run(self, trial: Trial, folder: Path) -> str:
         """See :class:`Runner`."""
-        task = self._task.remote(msgspec.json.encode(trial), self._libraries)
+        task = self._task.remote(msgspec.json.encode(trial), self._libraries, self._scratch)
         self._tasks.add(task)
         try:
             failure, files = self._ray.get(task)
@@ -160,11 +171,16 @@ class RayRunner:
             self._ray.cancel(task)
 
 
-def _files_of_trial(encoded: bytes, libraries: list[str]) -> tuple[str, dict[str, bytes]]:
+def _files_of_trial(
+    encoded: bytes, libraries: list[str], scratch: Path | None
+) -> tuple[str, dict[str, bytes]]:
     """Run a trial in Ray's copy of the app; return the failure, and the files by name."""
-    runner = LocalRunner(Path.cwd(), libraries, num_cores())
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
+        folder, app = Path(name), Path.cwd()
+        prefix = []
+        if scratch and app.is_relative_to(scratch):  # a cluster's copy has no links
+            prefix = overlays.command(scratch, [folder])
+        runner = LocalRunner(app, libraries, num_cores(), prefix)
         try:
             failure = runner.run(msgspec.json.decode(encoded, type=Trial), folder)
         finally:

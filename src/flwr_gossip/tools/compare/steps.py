@@ -9,7 +9,6 @@ that time.
 from __future__ import annotations
 
 import hashlib
-import signal
 import sys
 import tempfile
 import time
@@ -24,6 +23,7 @@ import msgspec
 from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import flower_home
 from flwr_gossip.server_free.support.logs import printable
+from flwr_gossip.server_free.support.termination import interrupt, on_termination
 from flwr_gossip.server_free.support.validation import check_int, check_number, check_size
 from flwr_gossip.server_free.support.versions import flower_version, plugin_version, untested_flower
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
@@ -32,6 +32,7 @@ from flwr_gossip.tools.deploy.programs import locked
 from flwr_gossip.tools.report import RunData, read_all, write_report
 from flwr_gossip.tools.report.run_data import SERVED, plain
 
+from . import overlays
 from .answer import Answer, answer_of
 from .leaderboard import Leaderboard
 from .output import ProgressLine, explanation, print_answer
@@ -86,7 +87,7 @@ def compare(request: CompareFlags, as_json: bool) -> int:
     if note := untested_flower():
         print(note, file=sys.stderr)
     try:
-        with _ending_on_sigterm():
+        with on_termination(interrupt):  # so that the copy of the project is deleted
             answer = answer_to(request)
     except KeyboardInterrupt:
         print("Interrupted. The same command goes on from the finished runs.", file=sys.stderr)
@@ -133,16 +134,6 @@ def answer_to(request: CompareFlags) -> Answer:
 
 
 @contextmanager
-def _ending_on_sigterm() -> Iterator[None]:
-    """Treat SIGTERM like Ctrl-C in the block, so that the copy of the project is deleted."""
-    with ExitStack() as stack:
-        with suppress(ValueError):  # only the main thread may
-            old_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-            stack.callback(signal.signal, signal.SIGTERM, old_handler)
-        yield
-
-
-@contextmanager
 def _locked(folder: Path) -> Iterator[None]:
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -157,8 +148,9 @@ def _locked(folder: Path) -> Iterator[None]:
 
 def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
     if request.ray:
-        return RayRunner(copy.folder, copy.libraries)
-    return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4))
+        return RayRunner(copy.folder, copy.libraries, copy.overlays)
+    prefix = overlays.command(copy.overlays, [request.folder()]) if copy.overlays else []
+    return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4), prefix)
 
 
 def _write_report(leaderboard: Leaderboard, answer: Answer) -> None:

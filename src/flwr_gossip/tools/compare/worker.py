@@ -84,6 +84,8 @@ def _exit_code(child: int) -> int:
 def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
     folder = Path(job.folder)
     code = 1
+    # A run would end early with its model at SIGTERM, and pass for a complete trial.
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
     try:
         with (folder / LOG).open("wb") as log, Path(os.devnull).open("rb") as nothing:
             os.dup2(nothing.fileno(), 0)

@@ -73,4 +73,4 @@ def replace_evaluations(run: Run, curve: list[Point]) -> None:
         ServerEvaluationRow(point.round, wall_s.get(point.round, 0.0), point.metrics, point.seconds)
         for point in curve
     ]
-    write_atomic(file, [*rows, *(to_line(row).encode() for row in evaluations), end], mode=0o666)
+    write_atomic(file, [*rows, *(to_line(row).encode() for row in evaluations), end])

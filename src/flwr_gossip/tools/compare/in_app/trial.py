@@ -6,6 +6,7 @@ stops at the *goal*, a target value of a metric. The process must not be reused 
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -114,6 +115,8 @@ def run_trial(
 ) -> TrialResult:
     """Run the app in the working directory, with its run folder in ``folder``."""
     os.environ[RUNS_VARIABLE] = str(folder)
+    # Flower's strategies log their whole configs, and a trial's log is kept beside its run.
+    logging.getLogger("flwr").addFilter(lambda record: "ConfigRecord (" not in str(record.msg))
     for name, generator in global_generators().items():
         (generator.manual_seed if name == "torch" else generator.seed)(trial.seed)
     app = load_flower_app(Path(), trial.setup.run_config)
