@@ -65,9 +65,10 @@ _KEYS = ("arrays", "config")
 _NUMPY = "numpy.ndarray"
 
 _OPEN_FIRST_MODEL = (
-    "The strategy has no initial_parameters, so Flower takes the first model from one site's "
-    "get_parameters, without a mask or noise, and all sites get it. No epsilon covers that. If "
-    "this model depends on the site's data, give the strategy initial_parameters."
+    "the strategy has no initial_parameters, so all sites would get the first model from one "
+    "site's get_parameters, without a mask or noise. Create that model in the ServerApp, and give "
+    "it to the strategy, as in FedAvg(initial_parameters=ndarrays_to_parameters(arrays)). "
+    "Gossip and Teleportation take that FedAvg as strategy=."
 )
 
 _TWO_MODELS = (
@@ -161,7 +162,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         _, options = self._arguments
         is_protected = options.get("secure") or options.get("max_epsilon")
         if parameters is None and (is_protected or is_central_dp(self._strategy)):
-            log(WARNING, _OPEN_FIRST_MODEL)
+            raise PlanError(_OPEN_FIRST_MODEL)
         if parameters is None:
             block = self._gossip_before_run or ExitStack()
             block.enter_context(joining_first_model(caller.grid))

@@ -23,6 +23,13 @@ INITIAL = [np.linspace(-1.0, 1.0, 6).reshape(2, 3), np.zeros(2)]
 EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
 
 
+def with_initial(strategy):
+    """Give a strategy of the old API the first model, which a secure run takes from no site."""
+    if hasattr(strategy, "initial_parameters"):
+        strategy.initial_parameters = common.ndarrays_to_parameters(INITIAL)
+    return strategy
+
+
 @dataclass
 class Project:
     """``calls`` has the kind, the round, the node and the config of each call of a client."""

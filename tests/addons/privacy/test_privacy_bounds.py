@@ -29,7 +29,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.runtimes.runtime import Runtime
 from flwr_gossip.tools.report import page, read_all
-from support.apps import play
+from support.apps import over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("running_clock", "no_charts")
 
@@ -414,6 +414,29 @@ def test_seeded_opacus_has_no_epsilon_and_cannot_keep_a_maximum(
     else:
         with pytest.raises(NoNodesLeft, match=r"max_epsilon is 50, but .* fixed seed"):
             run(app, 2, max_epsilon=50.0)
+
+
+@pytest.mark.parametrize("metrics", [OPACUS, {}], ids=["counted", "uncounted"])
+@pytest.mark.slow
+def test_a_real_site_publishes_no_model_with_seeded_noise(metrics: dict[str, Any]) -> None:
+    import torch
+    from opacus.optimizers import DPOptimizer
+
+    def train(model: Arrays, node: int, round: int) -> Arrays:
+        weights: Any = torch.nn.Parameter(torch.tensor(model["w"]))
+        weights.grad_sample = torch.ones(1, 2, dtype=weights.dtype)
+        DPOptimizer(
+            torch.optim.SGD([weights], lr=0.1),
+            noise_multiplier=1.0,
+            max_grad_norm=1.0,
+            expected_batch_size=1,
+            generator=torch.Generator().manual_seed(node),
+        ).step()
+        return {"w": weights.detach().numpy()}
+
+    app, arrays = app_of(train, metrics=lambda *_: metrics), to_record({"w": np.zeros(2)})
+    with peers(2) as hosts, pytest.raises(NoNodesLeft, match=r"not published, .* fixed seed"):
+        play(Gossip(), app, 2, 2, arrays, grid=over_grpc(hosts))
 
 
 def draws_of_opacus(seed: int, has_generator: bool = False) -> tuple[list[int], list[float]]:

@@ -7,7 +7,7 @@ import shutil
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
+from flwr.client.mod import LocalDpMod
 from flwr.clientapp import ClientApp
 from flwr.server import ServerAppComponents, ServerConfig
 from flwr.server.strategy import DifferentialPrivacyServerSideFixedClipping
@@ -193,10 +194,13 @@ def test_a_node_that_is_not_asked_again_keeps_its_interrupted_training(attempts)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_initial", [False, True])
-@pytest.mark.parametrize("protection", ["none", "secure", "noise"])
-def test_a_first_model_from_a_site_is_named(protection, has_initial, caplog):
+@pytest.mark.parametrize("protection", ["none", "secure", "noise", "local"])
+def test_no_first_model_is_taken_from_a_protected_site(protection, has_initial, monkeypatch):
+    given = []
+
     class Client(NumPyClient):
         def get_parameters(self, config):
+            given.append(config)
             return [np.ones(2)]
 
         def fit(self, parameters, config):
@@ -208,11 +212,16 @@ def test_a_first_model_from_a_site_is_named(protection, has_initial, caplog):
         strategy = DifferentialPrivacyServerSideFixedClipping(strategy, 8.0, 1.0, 3)
     strategy = serverless(strategy, **({"secure": True} if protection == "secure" else {}))
     parts = ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=1))
-    clients = ClientApp(lambda context: Client().to_client(), mods=[gossip_mod])
-    with InProcessGrid(clients, 3) as grid:
+    mods = [gossip_mod]
+    if protection == "local":  # only the site knows of its mod, and only a real one minds
+        mods.append(LocalDpMod(1.0, 2.0, 1.0, 1e-5))
+        monkeypatch.setattr("flwr_gossip.strategies.control.superlink.is_own_grid", lambda _: False)
+    clients = ClientApp(lambda context: Client().to_client(), mods=mods)
+    is_refused = protection != "none" and not has_initial
+    refusal = pytest.raises(ValueError, match="initial_parameters")
+    with InProcessGrid(clients, 3) as grid, refusal if is_refused else nullcontext():
         ServerApp(server_fn=lambda _: parts)(grid, Context(1, 1, {}, RecordDict(), {}))
-    is_due = protection != "none" and not has_initial
-    assert caplog.text.count("has no initial_parameters") == is_due
+    assert bool(given) == (protection == "none" and not has_initial)
 
 
 @pytest.mark.slow

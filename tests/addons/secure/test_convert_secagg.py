@@ -22,7 +22,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.convert.planning import plan_conversion
-from support.flower_projects import INITIAL, Project, assert_close
+from support.flower_projects import INITIAL, Project, assert_close, with_initial
 from support.script_projects import write
 
 pytestmark = [pytest.mark.usefixtures("offline_convert"), pytest.mark.usefixtures("small_copy")]
@@ -421,7 +421,7 @@ def test_a_workflow_without_rounds_is_refused():
 @pytest.mark.parametrize("mod", [secaggplus_mod, secagg_mod])
 def test_a_mod_that_was_left_says_what_to_write(mod):
     with pytest.raises(RosterError, match="gossip_mod in place of secaggplus_mod"):
-        run_workflow(serverless(FedAvg(), secure=True), mods=[gossip_mod, mod])
+        run_workflow(serverless(with_initial(FedAvg()), secure=True), mods=[gossip_mod, mod])
 
 
 def test_an_error_in_a_project_with_such_a_name_is_not_taken_for_the_mod():

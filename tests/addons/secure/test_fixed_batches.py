@@ -22,7 +22,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTra
 from flwr_gossip.strategies import Teleportation, serverless
 from flwr_gossip.strategies.values.outcome import Participation
 from support.apps import Calls, initial, over_grpc, play, quadratic_app, to_vector
-from support.flower_projects import SIZES, Project
+from support.flower_projects import SIZES, Project, with_initial
 from support.secure_sites import fedavg
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
@@ -242,7 +242,7 @@ def test_a_subclass_may_change_the_config_in_planned_rounds():
 def test_the_old_api_samples_batches(evaluating):
     project = Project(NODES, rounds=2)
     strategy = old.FedAvg(fraction_fit=0.3, fraction_evaluate=evaluating)
-    arrays, history = project.serve(serverless(strategy, secure=True))
+    arrays, history = project.serve(serverless(with_initial(strategy), secure=True))
     expected = project.initial
     for nodes in turns(rounds=2):
         trained = [Project().train(expected, node, 0, {}) for node in nodes]

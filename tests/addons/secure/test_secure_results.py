@@ -15,7 +15,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.strategies import Gossip, serverless
 from support.apps import play, to_vector
-from support.flower_projects import Project
+from support.flower_projects import Project, with_initial
 from support.logs import warnings_in
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
@@ -56,7 +56,7 @@ def run(
 
 
 def secure(strategy=None, **options):
-    return serverless(strategy or FedAvg(), secure=True, **options)
+    return serverless(with_initial(strategy or FedAvg()), secure=True, **options)
 
 
 def stop_for(name):

@@ -48,7 +48,7 @@ from support.apps import (
     quadratic_app,
     to_vector,
 )
-from support.flower_projects import Project
+from support.flower_projects import Project, with_initial
 from support.offices import Office
 from support.secure_sites import fedavg, tls_peers
 from support.stateful_sites import Killed, mortal
@@ -70,7 +70,7 @@ def run(strategy, hosts, app=None, rounds=3, grid=None, **start):
 
 
 def secure(strategy=None, **options):
-    return serverless(strategy or FedAvg(), secure=True, **options)
+    return serverless(with_initial(strategy or FedAvg()), secure=True, **options)
 
 
 def assert_model(result, members_by_round):

@@ -33,7 +33,7 @@ from flwr_gossip.strategies import serverless
 from flwr_gossip.tools.report import page, read_all
 from support import flower_projects
 from support.apps import CrashingApp, over_grpc, play
-from support.flower_projects import Project
+from support.flower_projects import Project, with_initial
 from support.secure_sites import tls_peers
 from support.secure_stage import Death, dying
 
@@ -197,7 +197,7 @@ def test_the_old_api_gets_flowers_result(monkeypatch, side):
     )
 
     def strategy(multiplier):
-        return kind(old.FedAvg(min_available_clients=NODES), multiplier, 0.5, NODES)
+        return kind(with_initial(old.FedAvg(min_available_clients=NODES)), multiplier, 0.5, NODES)
 
     expected, _ = Project(rounds=2).serve(strategy(0.0))
     found, _ = Project(rounds=2).serve(serverless(strategy(0.0)))

@@ -93,7 +93,7 @@ def test_the_mean_of_a_pooled_metric_is_told_from_its_sum(monkeypatch):
             fit_metrics_aggregation_fn=aggregate, evaluate_metrics_aggregation_fn=aggregate
         )
         with nullcontext() if is_mean else pytest.raises(PlanError, match="of the metric 'a'"):
-            start(serverless(own, secure=True, folder=""), num_rounds=1)
+            start(serverless(own, secure=True, folder=""), ArrayRecord([np.ones(1)]), 1)
 
 
 def test_a_sample_cannot_include_a_site_without_which_the_run_began(monkeypatch):

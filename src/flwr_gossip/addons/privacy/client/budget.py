@@ -72,7 +72,7 @@ from flwr_gossip.server_free.sections.secure_sums import Secure
 from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.validation import check_number
 
-from .noise import deviation_of
+from .noise import SEEDED, deviation_of
 
 _OPACUS_METRICS = {
     "dp-noise-multiplier": math.inf,
@@ -84,11 +84,6 @@ _OPACUS_METRICS = {
 
 _DELTA = 1e-5
 """Default of "dp-delta", the value in the examples of Opacus and of ``LocalDpMod``."""
-
-_SEEDED = (
-    "the noise of Opacus has a fixed seed, so others can compute it. Call torch.seed() before the "
-    "training, and leave out noise_generator"
-)
 
 _INSTALL: dict[Mechanism, str] = {LOCAL_DP: '"flwr[dp]>=1.39"', OPACUS: "opacus"}
 
@@ -126,6 +121,8 @@ class PrivacyBudget(Budget):
         The key of the copy in ``state``.
     secure : Secure, optional
         The run's secure sums, which may have noise inside.
+    is_simulated : bool
+        True if no model leaves the user's hands, so that a seed may repeat an experiment.
     spent : dict of Mechanism to Rounds, optional
         Mechanism -> the rounds so far; None until it is needed.
     is_exceeded : bool
@@ -143,6 +140,7 @@ class PrivacyBudget(Budget):
     mod: Any
     key: str = BUDGET_RECORD
     secure: Secure | None = None
+    is_simulated: bool = False
     spent: dict[Mechanism, Rounds] | None = None
     is_exceeded: bool = False
     unbounded: set[Mechanism] = field(default_factory=set)
@@ -160,7 +158,7 @@ class PrivacyBudget(Budget):
         """Count a local update, given its metrics and noise, before its model is published.
 
         Returns False if the model must not be published, since it would exceed the maximum. Raises
-        ``ModError`` if there is a maximum but no fresh noise.
+        ``ModError`` if there is a maximum but no fresh noise, or a real site's noise has a seed.
         """
         releases = self._releases(metrics, noise)
         has_noise = any(releases.values()) or bool(self._shared_releases())
@@ -242,9 +240,11 @@ class PrivacyBudget(Budget):
             sys.modules["torch"].seed()  # the next round gets fresh noise, or shows a new seed
         if opacus and noise.is_predictable:
             if self.max_epsilon is not None:
-                raise ModError(f"max_epsilon is {self.max_epsilon:g}, but {_SEEDED}.")
+                raise ModError(f"max_epsilon is {self.max_epsilon:g}, but {SEEDED}.")
+            if not self.is_simulated:
+                raise ModError(f"its model is not published, since {SEEDED}.")
             self.unbounded.add(OPACUS)
-            self.warnings["seed"] = _SEEDED
+            self.warnings["seed"] = SEEDED
         if opacus and abs(math.remainder(1 / opacus.sample_rate, 1)) * opacus.sample_rate > 1e-6:
             # For batch size / examples, the loader with the fewest batches has drop_last=True.
             batches = math.floor(1 / opacus.sample_rate)

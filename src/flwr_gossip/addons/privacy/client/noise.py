@@ -21,7 +21,7 @@ On the CPU, PyTorch uses only 32 bits of any seed, also of ``torch.seed()``, and
 tried. So from a process's first training on, a generator on the CPU gets 128 secret bits whenever
 Opacus draws noise or a batch from it. One on a GPU keeps its seed, of up to 64 bits.
 
-A seed that is evidently fixed stays, so that an experiment can be repeated. These make epsilon
+A seed that is evidently fixed stays, so that a simulation can be repeated. These make its epsilon
 infinite:
 
 - A seed below 2^32, for the CPU or for CUDA, in the train function, or anywhere in a deployed
@@ -30,8 +30,8 @@ infinite:
 - A ``noise_generator`` with such a seed or with PyTorch's default one, or one that begins as in
   an earlier training in the same process.
 
-With ``max_epsilon``, the node publishes no such model and fails with the reason. If all nodes do,
-the run raises ``NoNodesLeft``.
+A real site publishes no such model and fails with the reason, and so does a simulated node with
+``max_epsilon``. If all nodes do, the run raises ``NoNodesLeft``.
 
 Other large seeds cannot be told from random ones: on the CPU they do not repeat the noise, and on a
 GPU they do so unnoticed. Nor is ``torch.mps.manual_seed`` detected, a seeded ``generator`` of the
@@ -73,6 +73,11 @@ from flwr_gossip.server_free.messages.requests import RunSetup
 from flwr_gossip.server_free.support.generators import fill_torch_state
 from flwr_gossip.server_free.support.import_hooks import ImportHook
 
+SEEDED = (
+    "the noise of Opacus has a fixed seed, so others can compute it. Call torch.seed() before the "
+    "training, and leave out noise_generator"
+)
+
 _SEEDS_BY_HAND = 2**32
 """Seeds that people choose are below this number, and PyTorch's random ones almost never."""
 
@@ -96,10 +101,13 @@ class _Observed:
         The app's own noise generators -> their states before the first step.
     script_seeds : list of int, optional
         The seeds of the global generators, if the training was that of a script.
+    has_noise : bool
+        True if an optimizer of Opacus has drawn noise.
     """
 
     first_steps: dict[Any, _Generator] = field(default_factory=dict)
     script_seeds: list[int] | None = None
+    has_noise: bool = False
 
 
 class NoisyTraining:
@@ -108,7 +116,7 @@ class NoisyTraining:
     ``mod`` is the first ``LocalDpMod`` among them, which adds its noise last, or None.
     """
 
-    def __init__(self, train: ClientAppCallable, run: RunSetup) -> None:
+    def __init__(self, train: ClientAppCallable, run: RunSetup, is_simulated: bool) -> None:
         mods = mods_in(train)
         self.mod: Any = next((mod for mod in mods if is_flowers(mod, "LocalDpMod")), None)
         if self.mod is not None:
@@ -116,6 +124,7 @@ class NoisyTraining:
             train = with_mods(train, mods)
         self._train = train
         self._run = run
+        self._is_simulated = is_simulated
         self._added = Noise()  # by the mod in the current call, which can only return a message
 
     def __call__(self, msg: Message, ctxt: Context) -> TrainReply:
@@ -126,7 +135,10 @@ class NoisyTraining:
         observed = _Observed()
         with _observing(observed):
             reply = checked_reply(self._train(msg, ctxt), "train")
-        drew_seeded, is_predictable = _seeds(generators, observed, bool(self._run.local))
+        drew_seeded, is_predictable = _seeds(generators, observed, self._is_simulated)
+        # The budget knows only of the noise that the app reports in its metrics.
+        if is_predictable and observed.has_noise and not self._is_simulated:
+            raise ModError(f"its model is not published, since {SEEDED}.")
         content = trained_content(reply)
         # An outer mod may have added a record.
         is_perturbed = self._added.is_perturbed and len(records_of(content, ArrayRecord)) == 1
@@ -302,6 +314,9 @@ def _before_draw(owner: Any) -> Any:
     custom = vars(owner).get("generator")
     generator = custom or sys.modules["torch"].default_generator
     observed = _OBSERVED.get()
+    adds_noise = hasattr(owner, "secure_mode") and owner.noise_multiplier > 0  # no sampler does
+    if observed and adds_noise and not owner.secure_mode:
+        observed.has_noise = True
     with suppress(RuntimeError):  # secure_mode's generator has neither a seed nor a state
         if custom and observed and hasattr(owner, "secure_mode") and not owner.secure_mode:
             observed.first_steps.setdefault(custom, _torch_generator(custom))

@@ -27,8 +27,8 @@ These situations have no ordinary count:
 - ``flwr-gossip run`` begins a run or a rehearsal again without a checkpoint. Epsilon: ``inf``; with
   ``max_epsilon`` such a run is refused.
 - The first training changes the model's shapes, and is interrupted and resumed. Epsilon: ``inf``.
-- Opacus draws from a generator with a fixed seed. Epsilon: ``inf``; with ``max_epsilon`` the node
-  refuses such a round.
+- Opacus draws from a generator with a fixed seed. Epsilon: ``inf`` in a simulation; a real site,
+  or a node with ``max_epsilon``, refuses such a round.
 - ``compare="cross-site"`` hands out a second model of each node. Epsilon: ``result.epsilon`` and
   delta are the sums of both trainings; the run folder and the checkpoint have ``inf``.
 - A search trains several times. Epsilon: none in the result, ``inf`` in the run folder.
