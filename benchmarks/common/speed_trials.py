@@ -18,6 +18,7 @@ from functools import partial
 from itertools import chain, pairwise
 from pathlib import Path
 from statistics import mean, median
+from tempfile import TemporaryDirectory
 
 import numpy as np
 
@@ -93,7 +94,11 @@ class Figures:
 @contextmanager
 def deployment() -> Iterator[Roots]:
     """Run the coordinator and the sites that all trials share, as ``run --local`` does."""
-    with local_deployment([{}] * SITES, partial(print, file=sys.stderr), lambda: 0):
+    echo = partial(print, file=sys.stderr)
+    with (
+        TemporaryDirectory(ignore_cleanup_errors=True) as folder,
+        local_deployment(Path(folder), [{}] * SITES, echo, lambda: 0),
+    ):
         home = flower_home().resolve()
         sites = [processes_of(store.parent) for store in stores_in(home)]
         if len(sites) != SITES or not all(sites):

@@ -37,7 +37,14 @@ def test_the_app_of_new_runs_on_local_sites_as_in_a_simulation():
         assert "3 nodes, runtime: deployment" in log
         assert user.processes() == []
         assert list((folder / "tmp").glob("flwr-gossip*")) == []
-        assert sorted(one.name for one in folder.glob("[!.]*")) == ["my-app", "runs", "tmp"]
+        assert sorted(one.name for one in folder.glob("[!.]*")) == [
+            "gossip",
+            "my-app",
+            "runs",
+            "tmp",
+        ]
+        assert list(folder.glob("gossip/local/[!.]*")) == []
+        assert len(list(folder.glob("runs/*/site-?/*.safetensors"))) == 3
         assert digest(code, log) == digest(*user.call("simulate", "my-app", "--nodes", "3"))
 
 

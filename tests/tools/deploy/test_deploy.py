@@ -432,12 +432,15 @@ def test_a_late_supernodes_lines_are_shown_once():
     assert shown == [REFUSED] and output.has(REFUSED)
 
 
-def test_a_local_run_does_not_wait_for_good(monkeypatch):
+def test_a_local_run_does_not_wait_for_good(monkeypatch, tmp_path):
     monkeypatch.setattr(local.Coordinator, "serve", lambda own, stop, ready: ready())
     monkeypatch.setattr(local.Site, "serve", lambda *_: None)
-    monkeypatch.setattr(local, "read_invitation", str)
+    monkeypatch.setattr(local, "read_invitation", lambda _: coordinator.CoordinatorRecord("", ""))
     monkeypatch.setattr(local, "_START_S", -1000)
-    with pytest.raises(RunError, match="site-0 has not"), local.local_deployment([{}], str, int):
+    with (
+        pytest.raises(RunError, match="site-0 has not"),
+        local.local_deployment(tmp_path, [{}], str, int),
+    ):
         pass
 
 

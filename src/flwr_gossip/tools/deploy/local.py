@@ -1,25 +1,33 @@
-"""``flwr-gossip run --local``: a coordinator and its sites on loopback, in a temporary folder."""
+"""``flwr-gossip run --local``: a coordinator and its sites on loopback."""
 
 from __future__ import annotations
 
 import math
+import os
+import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from flwr_gossip.addons.resume.supervised.notes import trainings_folder
 from flwr_gossip.server_free.errors import RunError
-from flwr_gossip.server_free.files import TemporaryFolder, delete_folder
-from flwr_gossip.server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.files import LOCK_FILE
+from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
+from flwr_gossip.server_free.runs.writer import is_held
+from flwr_gossip.server_free.sites.invited import read_record
 from flwr_gossip.server_free.support.logs import format_count
 from flwr_gossip.tools.cli.flags import DEFAULT_MAX_MEMORY
 
 from .coordinator import Coordinator
 from .invitations import read_invitation
-from .programs import POLL_S, end_leftovers, flower_variables, free_port
+from .programs import POLL_S, flower_variables, free_port
 from .site import Site
+from .sites import RECORD, coordinator_folder, has_coordinator
 
 _LOOPBACK = "127.0.0.1"
 _ROUTINE = ("INFO", "peer ready:")
@@ -29,23 +37,27 @@ _SITE_START_S = 15.0  # further time for each site, since they share the process
 
 @contextmanager
 def local_deployment(
+    home: Path,
     node_configs: Sequence[Mapping[str, object]],
     echo: Callable[[str], None],
     interrupts: Callable[[], int],
 ) -> Iterator[None]:
-    """Run a site for each node config. In the block, ``FLWR_HOME`` is the coordinator's.
+    """Run a site for each node config. In the block, ``FLWR_HOME`` is ``home``.
+
+    That private folder has all state, so the same sites return if it has been used before.
 
     Raises ``KeyboardInterrupt`` if ``interrupts`` counts one before all sites are online, and
     ``RunError`` if that takes too long.
     """
     names = [f"site-{number}" for number in range(len(node_configs))]
-    stop = threading.Event()
+    stop, stop_coordinator = threading.Event(), threading.Event()
     is_online = False
 
     def start(parts: Sequence[Coordinator | Site], remaining_s: float = math.inf) -> None:
         ready = [threading.Event() for _ in parts]
         for part, event in zip(parts, ready, strict=True):
-            futures.append(pool.submit(part.serve, stop, event.set))
+            until = stop_coordinator if isinstance(part, Coordinator) else stop
+            futures.append(pool.submit(part.serve, until, event.set))
         for event in ready:
             while not event.wait(POLL_S):
                 if interrupts():
@@ -75,17 +87,21 @@ def local_deployment(
 
     futures: list[Future[None]] = []
     with ExitStack() as stack:
-        temporary = TemporaryFolder(prefix="flwr-gossip-local-", delete=_end_and_delete)
-        home = stack.enter_context(closing(temporary)).path
         stack.enter_context(flower_variables(home))
         pool = stack.enter_context(ThreadPoolExecutor(len(names) + 1))
+        # The sites sign off first, or Flower would refuse them for a minute after a restart.
+        stack.callback(stop_coordinator.set)
+        stack.callback(lambda: wait(futures[1:]))
         stack.callback(stop.set)
+        stack.callback(_kill_server_apps)
         echo(f"Starting a coordinator and {format_count(len(names), 'site')} on this machine.")
-        address, relay = (HostPort(_LOOPBACK, free_port()) for _ in range(2))
+        address, relay = _addresses()
         start([Coordinator(address, relay, names, home, show_coordinator, is_trial=True)])
         sites = []
         for name, config in zip(names, node_configs, strict=True):
-            invitation, show_site = read_invitation(home / f"{name}.invite"), partial(show, name)
+            invitation = read_invitation(home / f"{name}.invite")
+            invitation = replace(invitation, address=str(address), relay=str(relay))
+            show_site = partial(show, name)
             sites.append(
                 Site(
                     invitation,
@@ -104,6 +120,21 @@ def local_deployment(
         yield
 
 
-def _end_and_delete(folder: Path) -> None:
-    end_leftovers(folder.resolve())
-    delete_folder(folder)
+def _addresses() -> tuple[HostPort, HostPort]:
+    """Return the addresses of the SuperLink and the relay: the former ones, if they are free."""
+    if not has_coordinator():
+        return HostPort(_LOOPBACK, free_port()), HostPort(_LOOPBACK, free_port())
+    file = coordinator_folder() / RECORD
+    record = read_record(file)
+    former = (parse_host_port(text, str(file)) for text in (record.address, record.relay))
+    address, relay = (HostPort(_LOOPBACK, free_port(old.port)) for old in former)
+    replace(record, address=str(address), relay=str(relay)).write(file)
+    return address, relay
+
+
+def _kill_server_apps() -> None:
+    """End an unfinished run as a crash would. If it saw its sites leave, it would fail instead."""
+    for lock in trainings_folder().glob(f"*/{LOCK_FILE}"):
+        with suppress(OSError, ValueError):  # it has just ended
+            if is_held(lock.parent):
+                os.kill(int(lock.read_text()), signal.SIGKILL)

@@ -1,0 +1,115 @@
+"""``run --local`` keeps what can be resumed, and deletes nothing before it has been moved."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from flwr_gossip.server_free.errors import PlanError, RunError
+from flwr_gossip.server_free.runs.writer import FOLDER_LINE
+from flwr_gossip.strategies import Gossip
+from flwr_gossip.tools.deploy.local_folders import local_folder
+from flwr_gossip.tools.supervisor.app_copy import App
+from support.apps import play, shifting_app
+
+SUBMISSION = "gossip/submissions/1/submission.json"
+INSTALLED = "gossip/sites/site-0-abcd/apps/me.app.1"
+OUTPUTS = {
+    "gossip/models/site-0-abcd/final.safetensors": "model",
+    "gossip/sites/site-0-abcd/key": "secret",
+    f"{INSTALLED}/app.py": "code",
+    f"{INSTALLED}/out/head.npy": "head",
+    "apps/me.app.1/history.csv": "history",
+}
+KEPT = {
+    "site-0/final.safetensors": "model",
+    "site-0/files/out/head.npy": "head",
+    "coordinator/files/history.csv": "history",
+}
+
+
+@pytest.fixture
+def said():
+    return []
+
+
+@pytest.fixture
+def deploy(tmp_path, monkeypatch, said):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+
+    def deploy(code="code", options=""):
+        app = App({"app.py": code.encode()})
+        return local_folder(tmp_path.resolve() / "app", app, options, [{}], said.append)
+
+    return deploy
+
+
+def write(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def train(sites, folder):
+    play(Gossip(folder=folder, fraction_evaluate=0), shifting_app(), 2, 1)
+    sites.read_log(f"INFO :      {FOLDER_LINE}{folder}")
+    write(sites.path, OUTPUTS | {SUBMISSION: ""})
+
+
+def moved(folder: Path):
+    files = (file for file in folder.glob("*/**/*") if file.is_file())
+    return {file.relative_to(folder).as_posix(): file.read_text() for file in files}
+
+
+def test_a_deployment_stays_until_its_run_has_finished(deploy, tmp_path, said):
+    with deploy() as first:
+        train(first, tmp_path / "run")
+        with pytest.raises(RunError, match="running already"), deploy():
+            pass
+    assert first.path.stat().st_mode & 0o077 == 0
+    assert (first.path.parent / ".gitignore").read_text() == "*\n"
+    with deploy() as second:
+        assert second.path == first.path
+        (second.path / SUBMISSION).unlink()
+    assert moved(tmp_path / "run") == KEPT
+    assert said[-1].endswith(str(tmp_path / "run"))
+    assert not first.path.exists()
+
+
+def test_a_run_that_has_not_trained_leaves_nothing(deploy):
+    with deploy() as sites:
+        write(sites.path, {SUBMISSION: ""})
+    assert not sites.path.exists()
+
+
+def test_what_cannot_be_moved_stays_for_the_next_command(deploy, runs, monkeypatch):
+    with monkeypatch.context() as patch, deploy() as sites:
+        patch.setattr("shutil.move", Mock(side_effect=OSError("the disk is full")))
+        write(sites.path, OUTPUTS)
+    assert all((sites.path / name).exists() for name in OUTPUTS)
+    with deploy(options="other"):
+        assert not sites.path.exists()
+    assert KEPT in map(moved, runs.iterdir())
+
+
+def test_only_a_completed_run_of_the_same_command_replaces_an_unfinished_one(
+    deploy, tmp_path, said
+):
+    with deploy() as old:
+        train(old, tmp_path / "run")
+    with deploy(options="other") as other:
+        other.complete()
+    with deploy(code="mended"):
+        pass
+    assert old.path.exists() and str(old.path) in said[-1]
+    with deploy(code="mended") as new:
+        new.complete()
+    assert not old.path.exists() and moved(tmp_path / "run") == KEPT
+
+
+def test_the_sites_files_stay_out_of_the_app(deploy, tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "app/home"))
+    with pytest.raises(PlanError, match="outside the app"), deploy():
+        pass
