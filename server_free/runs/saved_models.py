@@ -164,10 +164,7 @@ def has_whole_model(folder: Path, node: int, training: str, round: int, digest: 
 
 
 def sites_folder() -> Path:
-    """Return the default parent folder for final models, with a subfolder for each peer.
-
-    It is separate from the peers' working folders, which are deleted when nobody uses them.
-    """
+    """Return the default parent folder for final models, with a subfolder for each peer."""
     return flower_home().absolute() / "gossip" / "models"
 
 

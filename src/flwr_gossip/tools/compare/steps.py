@@ -22,6 +22,7 @@ import msgspec
 
 from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import flower_home
+from flwr_gossip.server_free.runs.ignore_files import hide_output
 from flwr_gossip.server_free.support.logs import printable
 from flwr_gossip.server_free.support.termination import interrupt, on_termination
 from flwr_gossip.server_free.support.validation import check_int, check_number, check_size
@@ -39,7 +40,7 @@ from .output import ProgressLine, explanation, print_answer
 from .project import AppFlags, ProjectCopy, copy_project
 from .runners import LocalRunner, RayRunner, Runner, num_cores
 from .tournament import Tournament
-from .trials import Trials
+from .trials import UNFINISHED, Trials
 from .values import Goal
 
 INCOMPLETE, INTERRUPTED = 1, 130
@@ -139,6 +140,7 @@ def _locked(folder: Path) -> Iterator[None]:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"{folder} cannot be created: {error.strerror}. Give --out.") from None
+    hide_output(folder, ["trial-*/", f"{UNFINISHED}*/", "report.html"])
     refusal = "{}. Wait for that comparison, or give another --out."
     with ExitStack() as stack:
         with suppress(OSError):  # this system has no locks

@@ -26,7 +26,7 @@ from .runners import Runner
 from .values import LOG, RESULT, Goal, Trial, TrialResult
 
 _TICK_S = 0.5
-_UNFINISHED = "unfinished-trial-"
+UNFINISHED = "unfinished-trial-"
 
 
 @dataclass(frozen=True)
@@ -98,7 +98,7 @@ class Trials:
         self._runner = runner
         self._progress = progress
         self._deadline = deadline
-        for leftover in folder.glob(f"{_UNFINISHED}*"):
+        for leftover in folder.glob(f"{UNFINISHED}*"):
             shutil.rmtree(leftover, ignore_errors=True)
 
     @property
@@ -142,7 +142,7 @@ class Trials:
         return None
 
     def _run(self, trial: Trial) -> FinishedTrial:
-        unfinished = Path(tempfile.mkdtemp(prefix=_UNFINISHED, dir=self._folder))
+        unfinished = Path(tempfile.mkdtemp(prefix=UNFINISHED, dir=self._folder))
         failure = self._runner.run(trial, unfinished)
         result = TrialResult(error=failure, cause="lost") if failure else _read(unfinished)
         folder = self._folder_of(trial, result.was_cut)

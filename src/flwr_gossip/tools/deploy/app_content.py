@@ -22,7 +22,6 @@ from flwr.app import UserConfig
 from flwr_gossip.server_free.errors import FlowerVersionError
 from flwr_gossip.server_free.flower_internals import flatten_dict
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
-from flwr_gossip.server_free.runs.writer import recorded_settings
 from flwr_gossip.tools.compare.values import RESULT, TrialResult
 from flwr_gossip.tools.convert.packaging.dependency import COPY
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App, is_readme
@@ -136,7 +135,7 @@ def description_for_run(folder: Path, overrides: UserConfig) -> dict[str, Any] |
         # The patterns have been applied, and Flower refuses one that matches no file.
         project = App({PROJECT: files[PROJECT].read_bytes()}).project()
         content = AppContent.of(build_bundle({**files, PROJECT: tomlkit.dumps(project).encode()}))
-        config = recorded_settings({**content.config, **overrides})
+        config = {**content.config, **overrides}
         return {"digest": content.digest, "run_config": config}
     return None
 

@@ -110,6 +110,7 @@ def local_deployment(
                     DEFAULT_MAX_MEMORY,
                     show_site,
                     show_site,
+                    is_trial=True,
                 )
             )
         start(sites, _START_S + _SITE_START_S * len(sites))

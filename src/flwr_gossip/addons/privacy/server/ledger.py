@@ -73,7 +73,7 @@ than 4/3 of an equal weight.
 """
 
 _NOTHING = PrivacySpent({}, {})
-_LOST_COUNT = "a peer has lost count of its privacy budget. Start it with --store DIR"
+_LOST_COUNT = "a peer has lost count of its privacy budget. Start it with the store that it had"
 
 
 Bounds = dict[int, PrivacySpent]
