@@ -36,19 +36,22 @@ _SAMPLES = (
 )
 """A sample of each kind of our files that has a suffix which Flower bundles."""
 
+_BUNDLED = (".py", ".json", ".jsonl", ".yaml", ".yml", ".toml", ".md")
+
 
 def escaped(name: str) -> str:
     """Return the pattern of .gitignore and fab-include that matches only this name."""
     return re.sub(r"([\\*?\[\]]|^[!#])", r"\\\1", name)
 
 
-def hide_folder(folder: Path) -> None:
-    """Hide a folder that has only our files."""
+def hide_folder(folder: Path, names: Sequence[str] = _SAMPLES) -> None:
+    """Hide a folder that has only our files, such as those with these ``names``."""
     with _warning_on_failure(folder):
         _ignore(folder, "*", "*")
         for app, prefix in _apps_around(folder):
             # One line covers the default folders of all earlier and later runs.
-            _hide_from_flower(app, f"{_STAMP.sub(_ANY_STAMP, escaped(prefix))}/", f"{prefix}/")
+            line = f"{_STAMP.sub(_ANY_STAMP, escaped(prefix))}/"
+            _hide_from_flower(app, line, [f"{prefix}/{name}" for name in names])
 
 
 def hide_files(folder: Path, patterns: Sequence[str]) -> None:
@@ -62,7 +65,9 @@ def hide_files(folder: Path, patterns: Sequence[str]) -> None:
             _ignore(folder, f"/{pattern}", pattern)
         for app, prefix in _apps_around(folder):
             for pattern in patterns:
-                _hide_from_flower(app, f"{escaped(prefix)}/{pattern}", f"{prefix}/{pattern}")
+                names = _SAMPLES if pattern.endswith("/") else [""]
+                samples = [f"{prefix}/{pattern}{name}" for name in names]
+                _hide_from_flower(app, f"{escaped(prefix)}/{pattern}", samples)
 
 
 def hide_output(folder: Path, patterns: Sequence[str]) -> None:
@@ -98,12 +103,11 @@ def _app_table(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def _hide_from_flower(app: Path, line: str, path: str) -> None:
-    """Add a line to an app's .gitignore if Flower would send this file, or ours in this folder."""
+def _hide_from_flower(app: Path, line: str, samples: Iterable[str]) -> None:
+    """Add a line to an app's .gitignore if Flower would send one of these files."""
     table = _app_table(app)
-    samples = [path + name for name in _SAMPLES] if path.endswith("/") else [path]
     for sample in samples:
-        is_sent = sample.endswith((".json", ".jsonl")) and _is_chosen(table, sample)
+        is_sent = sample.endswith(_BUNDLED) and _is_chosen(table, sample)
         if is_sent and _ignore(app, line, sample):
             log(INFO, "Added %s to %s, so that `flwr run` does not send it.", line, app / GITIGNORE)
 

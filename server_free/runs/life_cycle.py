@@ -65,6 +65,7 @@ def recorded_run(
     *,
     required: bool = False,
     on_unsaved: Callable[[], None] = lambda: None,
+    unrecorded: Mapping[str, Any] | None = None,
 ) -> Iterator[RunWriter | None]:
     """Claim a run folder and yield its writer; afterwards, write the ending and release it.
 
@@ -82,6 +83,8 @@ def recorded_run(
         Raise ``RunError`` if the folder cannot be used. By default, that is a warning.
     on_unsaved : callable
         Called if the ending has a model that could not be written.
+    unrecorded : mapping, optional
+        As in :class:`.RunWriter`.
     """
     claimed = folder if isinstance(folder, RunFolder) else claim(folder, required)
     with ExitStack() as stack:
@@ -90,7 +93,7 @@ def recorded_run(
             # Release the lock last: `watch` treats an unlocked folder with no end row as a killed
             # run.
             stack.callback(claimed.release)
-            writer = stack.enter_context(closing(RunWriter(claimed.path, config)))
+            writer = stack.enter_context(closing(RunWriter(claimed.path, config, unrecorded)))
 
         def end(error: BaseException | None) -> None:
             if not _write(writer, ending(error)):

@@ -7,7 +7,7 @@ No rule recognizes every secret, so a text is recorded only if it is evidently h
   by ``-_./,+~``, as in ``resnet18`` or ``data/train.csv``. Any other text becomes
   ``(hidden text 3f)``. The two digits are a checksum, by which a report tells runs apart that
   differ only in this text. They are too few to confirm a guess.
-- If an error quotes such a value, the recorded error has ``(hidden)`` in its place.
+- If an error quotes such a value, or the password in a URL, it has ``(hidden)`` in its place.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _SECRET_NAME = re.compile(
 
 _SECRET_TEXT_NAME = re.compile(
     r"token(?!iz)|key|pass|pwd|auth|bearer|cookie|session|login|salt|signature|licen[cs]e|webhook"
-    r"|(?<![a-z])(creds?|dsn|jwt|pat|psk|pw|pin|sas|sk)(?![a-z])"
+    r"|(?<![a-z])(api|creds?|dsn|jwt|pat|psk|psw|pw|pin|sas|sk)(?![a-z])"
 )
 
 _RECORD_NAMES = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
@@ -45,12 +45,14 @@ _HIDDEN = re.compile(r"\(hidden text [0-9a-f]{2}\)")
 _QUOTING = re.compile(r"""['"@]|://""")
 """Our own options are validated, but one may be an address, or an object shown with its texts."""
 
+_PASSWORD = re.compile(r"(?<=://)[^\s/:@]*:[^\s/]*(?=@)")
+
 _MIN_QUOTED = 6
 """A shorter value occurs in errors by chance."""
 
 
-def without_secrets(config: RunConfig) -> RunConfig:
-    """Return the description of a run as it may be stored or shown."""
+def without_secrets(config: RunConfig, secrets: Sequence[str] = ()) -> RunConfig:
+    """Return the description of a run as it may be shown; its error may quote ``secrets``."""
     strategy, app = dict(config.strategy), config.app
     if isinstance(settings := strategy.get("settings"), dict):
         if config.plan_json:
@@ -64,13 +66,13 @@ def without_secrets(config: RunConfig) -> RunConfig:
         strategy=strategy,
         hyperparameters=_recorded(config.hyperparameters),
         app=app,
-        error=config.error and _redact(config.error, secrets_in(config)),
+        error=config.error and _redact(config.error, secrets or secrets_in(config)),
     )
 
 
-def secrets_in(config: RunConfig) -> list[str]:
-    """Return the texts of the app's configs that are not recorded, the longest first."""
-    groups = [config.hyperparameters, (config.app or {}).get("run_config")]
+def secrets_in(config: RunConfig, *others: Mapping[str, Any]) -> list[str]:
+    """Return the texts of the app's configs that must not be recorded, the longest first."""
+    groups = [config.hyperparameters, (config.app or {}).get("run_config"), *others]
     if not config.plan_json:
         groups.append(config.strategy.get("settings"))
     secrets = {
@@ -79,14 +81,15 @@ def secrets_in(config: RunConfig) -> list[str]:
         if isinstance(group, Mapping)
         for name, value in group.items()
         for text in _texts(value)
-        if len(text) >= _MIN_QUOTED and (_is_secret(name, value) or not _is_plain(text))
+        if len(text) >= _MIN_QUOTED and (is_secret(name, value) or not _is_plain(text))
     }
     return sorted(secrets, key=len, reverse=True)
 
 
 def redact_line(line: str, secrets: Sequence[str]) -> str:
     """Return a line of ``metrics.jsonl`` without the ``secrets`` that its sentences quote."""
-    if not any(json.dumps(secret, ensure_ascii=False)[1:-1] in line for secret in secrets):
+    quoted = (json.dumps(secret, ensure_ascii=False)[1:-1] for secret in secrets)
+    if not any(text in line for text in ("://", *quoted)):
         return line
     # A single word is one of our own terms, such as a row's kind, which a setting may equal.
     row = _map_texts(json.loads(line), lambda text: _redact(text, secrets) if " " in text else text)
@@ -98,7 +101,7 @@ def _recorded(settings: Mapping[str, Any]) -> dict[str, Any]:
         name: _recorded_value(value)
         for name, value in settings.items()
         # Flower's strategies write "server-round" into the config that they get.
-        if name != "server-round" and not _is_secret(name, value)
+        if name != "server-round" and not is_secret(name, value)
     }
 
 
@@ -112,7 +115,8 @@ def _recorded_value(value: Any) -> Any:
     return value
 
 
-def _is_secret(name: str, value: object) -> bool:
+def is_secret(name: str, value: object) -> bool:
+    """Return whether a setting's name suggests a secret, or its value has bytes."""
     values = value if isinstance(value, list | tuple) else [value]
     if any(isinstance(inner, bytes) for inner in values):
         return True
@@ -140,7 +144,7 @@ def _hidden(text: str) -> str:
 def _redact(text: str, secrets: Sequence[str]) -> str:
     for secret in secrets:
         text = text.replace(secret, "(hidden)")
-    return text
+    return _PASSWORD.sub("(hidden)", text)
 
 
 def _texts(value: object) -> Iterator[str]:

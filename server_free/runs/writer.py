@@ -150,11 +150,15 @@ class RunWriter:
         Path of a :class:`RunFolder`.
     config : RunConfig
         Description of the run. Its secrets are not written; see :mod:`.redaction`.
+    unrecorded : mapping, optional
+        A further config, whose secrets an error may quote.
     """
 
-    def __init__(self, folder: Path, config: RunConfig) -> None:
+    def __init__(
+        self, folder: Path, config: RunConfig, unrecorded: Mapping[str, Any] | None = None
+    ) -> None:
         self.folder, self.config = folder, config
-        self._secrets = secrets_in(config)
+        self._secrets = secrets_in(config, unrecorded or {})
         self._failed = False
         self._file: TextIO | None = None
         with self._catch_errors():
@@ -206,7 +210,9 @@ class RunWriter:
         """Change fields of the configuration, and write it again."""
         self.config = replace(self.config, **changes)
         with self._catch_errors():  # also after a failure, as the status matters most
-            write_atomic(self.folder / CONFIG, [without_secrets(self.config).to_json()])
+            write_atomic(
+                self.folder / CONFIG, [without_secrets(self.config, self._secrets).to_json()]
+            )
 
     def end(self, row: EndRow, plan_json: str = "") -> None:
         """Write the last row and the final configuration, and close the file."""

@@ -23,7 +23,7 @@ _IN_REASON = re.compile(
     r"(?:(?<=the model of )|(?<=the peer of )|(?<=the update of )|(?<=the relay \()"
     r"|(?<=the certificate of )|(?<=not reached from )|(?<=does not reach )"
     r"|(?<=, slot \d, )|(?<=, slot \d\d, )"
-    r"|(?=node \d+(?:'s peer|, which forwards| has not (?:trained|delivered|sent the metric)"
+    r"|(?=node \d+(?:'s peer| has not (?:trained|delivered|sent the metric)"
     r"| is (?:not )?connected to it\b| is still training| does not reach node"
     r"| did not take part in the secure sum"
     r"| was removed from the run| no longer has its| has joined the run| went on without it)))"

@@ -5,6 +5,8 @@ A deployment does not need this, since each site saves its whole model.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from logging import INFO, WARNING
 from pathlib import Path
@@ -19,7 +21,24 @@ from .carrier import Briefing
 from .training_run import TrainingRun
 
 
-def save_private_layers(run: TrainingRun, run_folder: Path) -> None:
+@contextmanager
+def saving_private_layers(run: TrainingRun, run_folder: Path | None) -> Iterator[None]:
+    """Save the private layers of a simulation after the block, if possible also after an error."""
+    if not (run.spec.settings.private and run_folder) or run.runtime.deployed:
+        yield
+        return
+    try:
+        yield
+    except Exception:
+        # Concurrent nodes may be in the middle of a segment, and would not answer.
+        if run.state.last and run.runtime.sequential:
+            with suppress(Exception):  # the first error is the one to report
+                _save(run, run_folder)
+        raise
+    _save(run, run_folder)
+
+
+def _save(run: TrainingRun, run_folder: Path) -> None:
     """Order the live nodes to save their private layers, and log which nodes have not.
 
     The order bypasses the run's accounts and its simulated clock, since it is no part of the

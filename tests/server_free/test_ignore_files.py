@@ -11,6 +11,7 @@ from flwr.clientapp import ClientApp
 from flwr_gossip import Gossip, InProcessGrid, gossip_mod
 from flwr_gossip.server_free.flower_internals.bundles import app_files, bundled_names
 from flwr_gossip.server_free.runs.writer import RunFolder
+from flwr_gossip.tools.cli.flags import PeerOptions
 from flwr_gossip.tools.deploy.invitations import hide_invitations
 from support.script_projects import write
 
@@ -107,3 +108,10 @@ def test_git_takes_no_invitation(project, patterns):
     before = taken()
     hide_invitations(write(project, {"paris.invite": "a key"}))
     assert taken() == before
+
+
+def test_a_store_in_the_project_is_hidden(project):
+    before = taken()
+    with PeerOptions(listen="127.0.0.1:0", store="store").host() as host:
+        host.open("training", b"k" * 32)
+    assert Path("store/own-key.pem").exists() and taken() == before

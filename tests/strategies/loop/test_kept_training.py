@@ -58,6 +58,16 @@ def test_each_node_saves_only_its_private_layers(strategy, grid, runs):
         assert {k: v.tolist() for k, v in saved.items()} == {"head": [Counter(trained)[node]] * 2}
 
 
+def test_an_error_of_the_server_keeps_the_private_layers(runs):
+    def evaluate(round, arrays):
+        if round == 3:
+            raise KeyError("a typo")
+
+    with pytest.raises(KeyError, match="a typo"):
+        play(Gossip(**OPTIONS), app_of(lambda *_: None), 2, 3, ARRAYS, evaluate_fn=evaluate)
+    assert load_file(next(runs.glob("*/private/node-1.safetensors")))["head"].tolist() == [3, 3]
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.parametrize("is_ignored", [False, True])
 def test_a_repeated_signal_ends_the_run_with_its_model(number, is_ignored, runs, monkeypatch):

@@ -19,6 +19,7 @@ SECRETS = {
     "wandb-key": "MADEUP",
     "hfToken": "MADEUP",
     "db.pwd": "MADEUP",
+    "psw": "MADEUP",
     "pin": 91827364,
     "database": URL,
     "hosts": ["first", URL],
@@ -58,6 +59,20 @@ def test_neither_a_setting_nor_an_error_shows_a_secret(tmp_path):
     assert run.end.error.endswith("cannot reach (hidden)")
     assert [f for f in folder.rglob("*") if f.is_file() and has_secret(f.read_bytes())] == []
     assert (folder / "report.html").stat().st_mode == (folder / "config.json").stat().st_mode
+
+
+@pytest.mark.parametrize("quoted", ["the-MADEUP-word", URL])
+def test_an_error_shows_no_secret_that_the_folder_has_never_seen(tmp_path, quoted):
+    def evaluate(round, arrays):
+        if round:
+            raise ConnectionError(f"cannot use {quoted}")
+
+    config = ConfigRecord({"password": "the-MADEUP-word"})
+    strategy = Gossip(folder=tmp_path / "run", fraction_evaluate=0)
+    with pytest.raises(ConnectionError):
+        play(strategy, shifting_app(), 2, 2, evaluate_config=config, evaluate_fn=evaluate)
+    assert "(hidden)" in read_run(tmp_path / "run").end.error
+    assert [f for f in tmp_path.glob("run/*") if has_secret(f.read_bytes())] == []
 
 
 def test_the_report_hides_the_secrets_in_an_older_folder(tmp_path):

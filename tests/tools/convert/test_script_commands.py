@@ -152,6 +152,9 @@ def test_one_script_for_both_sides_needs_both_commands(tmp_path):
     [
         ("server.py --wandb-key s3 --n 2", "server.py --wandb-key {env:WANDB_KEY} --n 2"),
         ("server.py --password='s3 s3'", "server.py --password={env:PASSWORD}"),
+        ("server.py --db-pass s3", "server.py --db-pass {env:DB_PASS}"),
+        ("server.py --fast wandbKey=s3", "server.py --fast wandbKey={env:WANDBKEY}"),
+        ("server.py pg://me:s3@host/a", "server.py {env:URL}"),
         ("HF_TOKEN=s3 server.py", "HF_TOKEN={env:HF_TOKEN} server.py"),
         ("server.py +wandb.api_key=s3", "server.py +wandb.api_key={env:WANDB_API_KEY}"),
         ("server.py --db pg://me:s3@host/a", "server.py --db {env:URL}"),

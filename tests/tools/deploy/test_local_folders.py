@@ -8,12 +8,14 @@ from unittest.mock import Mock
 import pytest
 
 from flwr_gossip.server_free.errors import PlanError, RunError
+from flwr_gossip.server_free.flower_internals.bundles import passing_names
 from flwr_gossip.server_free.runs.writer import FOLDER_LINE
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.tools.deploy.local_folders import local_folder
 from flwr_gossip.tools.supervisor.app_copy import App
 from support.apps import play, shifting_app
 
+PROJECT = '[tool.flwr.app]\npublisher = "me"\n'
 SUBMISSION = "gossip/submissions/1/submission.json"
 INSTALLED = "gossip/sites/site-0-abcd/apps/me.app.1"
 OUTPUTS = {
@@ -39,8 +41,8 @@ def said():
 def deploy(tmp_path, monkeypatch, said):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
 
-    def deploy(code="code", options=""):
-        app = App({"app.py": code.encode()})
+    def deploy(code="code", options="", patterns=""):
+        app = App({"app.py": code.encode(), "pyproject.toml": (PROJECT + patterns).encode()})
         return local_folder(tmp_path.resolve() / "app", app, options, [{}], said.append)
 
     return deploy
@@ -94,19 +96,27 @@ def test_what_cannot_be_moved_stays_for_the_next_command(deploy, runs, monkeypat
     assert KEPT in map(moved, runs.iterdir())
 
 
-def test_only_a_completed_run_of_the_same_command_replaces_an_unfinished_one(
-    deploy, tmp_path, said
-):
+@pytest.mark.parametrize("change", ["code", "options"])
+def test_another_run_leaves_an_unfinished_one_alone(deploy, tmp_path, said, change):
     with deploy() as old:
         train(old, tmp_path / "run")
-    with deploy(options="other") as other:
-        other.complete()
-    with deploy(code="mended"):
-        pass
-    assert old.path.exists() and str(old.path) in said[-1]
-    with deploy(code="mended") as new:
-        new.complete()
-    assert not old.path.exists() and moved(tmp_path / "run") == KEPT
+    with deploy(**{change: "other"}):
+        assert f"other {change} stays in {old.path}" in said[-1]
+    with deploy(patterns='fab-include = ["**/*.py", "/a.yaml"]') as same:
+        assert same.path == old.path and all((same.path / name).exists() for name in OUTPUTS)
+
+
+@pytest.mark.parametrize("name", ["rows.yaml", "generated.py"])
+def test_the_moved_files_stay_out_of_the_bundle(deploy, tmp_path, name):
+    patterns = 'fab-include = ["**/*.py", "**/*.yaml"]'
+    write(tmp_path / "app", {"pyproject.toml": PROJECT + patterns})
+    with deploy() as sites:
+        train(sites, tmp_path / "app/run")
+        write(sites.path, {f"{INSTALLED}/{name}": "a row"})
+        (sites.path / SUBMISSION).unlink()
+    assert (tmp_path / "app/run/site-0/files" / name).exists()
+    rules = (tmp_path / "app/.gitignore").read_bytes()
+    assert passing_names([f"run/site-0/files/{name}", "app.py"], rules, {}) == ["app.py"]
 
 
 def test_the_sites_files_stay_out_of_the_app(deploy, tmp_path, monkeypatch):

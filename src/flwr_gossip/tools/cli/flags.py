@@ -14,11 +14,13 @@ from typing import Annotated
 import typer
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.peers.own_keys import default_folder
+from flwr_gossip.server_free.files import private_folder
+from flwr_gossip.server_free.peers.own_keys import KEY_FILE, default_folder
 from flwr_gossip.server_free.peers.server.default_store import DefaultStore
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import TlsFiles
+from flwr_gossip.server_free.runs.ignore_files import hide_output
 from flwr_gossip.server_free.runs.saved_models import default_models_folder
 from flwr_gossip.server_free.support.validation import check_number
 
@@ -162,6 +164,7 @@ class PeerOptions:
 
     def _store(self, flower_options: Sequence[str]) -> Store:
         if self.store is not None:
+            hide_output(private_folder(Path(self.store), "store"), [KEY_FILE])
             return Store(self.store)
         addresses = [self.listen, self.advertise, self.local]
         if any(address and not address.endswith(":0") for address in addresses):

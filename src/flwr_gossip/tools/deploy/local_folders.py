@@ -6,8 +6,7 @@ has trained no round: the sites' models, and the files that the app wrote beside
 move into the run's folder, and the rest is deleted. If the command is killed before that, the next
 one does it.
 
-An unfinished run stays until it is continued, or until the same command has completed a run of the
-app's changed code. Each command names the app's other unfinished runs.
+An unfinished run is never deleted. Each command names the app's other unfinished runs.
 """
 
 from __future__ import annotations
@@ -31,6 +30,7 @@ from flwr_gossip.server_free.files import (
     private_folder,
 )
 from flwr_gossip.server_free.migrations.formats import SUPERVISION
+from flwr_gossip.server_free.runs.ignore_files import hide_folder
 from flwr_gossip.server_free.runs.reader import CONFIG, read_run
 from flwr_gossip.server_free.runs.writer import FOLDER_LINE, RunFolder, default_folder
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
@@ -71,7 +71,6 @@ class LocalFolder:
         self.node_configs = node_configs
         self._record = record
         self._echo = echo
-        self._is_completed = False
 
     def read_log(self, line: str) -> None:
         """Note the run's folder, if this line of the ServerApp's log names it."""
@@ -83,34 +82,17 @@ class LocalFolder:
             with suppress(OSError):  # only a later command would miss it
                 write_stored(self.path / _RECORD, self._record)
 
-    def complete(self) -> None:
-        """Note that the run is completed, and retire those of the same command with other code."""
-        self._is_completed = True
-        for other in _idle_folders(self.path.parent, self._echo):
-            if self._is_same_command(other):
-                self._echo(f"This run replaces the unfinished one in {other.path}.")
-                other._retire()
-
-    def _is_same_command(self, other: LocalFolder) -> bool:
-        ours, theirs = self._record, other._record
-        return (ours.app, ours.options) == (theirs.app, theirs.options)
-
     def _mention(self, other: LocalFolder) -> None:
-        if self._is_same_command(other):
+        if other._record.app == self._record.app:
+            cause = "code" if other._record.options == self._record.options else "options"
             self._echo(
-                f"This is a new run, since the app's files have changed. The unfinished one in "
-                f"{other.path} is deleted once this one is completed. To continue it instead, "
-                "press Ctrl-C, undo the change, and run the command again."
-            )
-        elif other._record.app == self._record.app:
-            self._echo(
-                f"An unfinished run of this app with other options stays in {other.path}. Its "
-                "command continues it. If you no longer need it, delete that folder."
+                f"An unfinished run of this app with other {cause} stays in {other.path}. To "
+                "continue it, undo that change. If you no longer need it, delete that folder."
             )
 
     def _is_resumable(self) -> bool:
         """Return whether the run is unfinished, and may have trained a round."""
-        if self._is_completed or not any(self.path.glob("gossip/submissions/*/submission.json")):
+        if not any(self.path.glob("gossip/submissions/*/submission.json")):
             return False
         if not self._record.runs:  # the app writes no run folder
             return any(self.path.glob("gossip/trainings/*/*/run.jsonl"))
@@ -125,6 +107,7 @@ class LocalFolder:
         try:
             if outputs:
                 with self._run_folder() as target:
+                    hide_folder(target, [name.as_posix() for name in outputs.values()])
                     for file, name in outputs.items():
                         _move(file, target / name)
                 names = ", ".join(sorted({name.parts[0] for name in outputs.values()}))
@@ -189,9 +172,7 @@ def local_folder(
     (parent / ".gitignore").write_text("*\n")
     files = {name: _hash(content) for name, content in app.files.items()}
     record = _Record(str(folder), _hash(repr((options, node_configs)).encode()), files)
-    # Data files do not count, since a run may rewrite them.
-    code = sorted(item for item in files.items() if item[0].endswith((".py", PROJECT)))
-    path = parent / _hash(repr((record.app, record.options, code)).encode())[:16]
+    path = parent / _hash(repr((record.app, record.options, app.digest)).encode())[:16]
     # Without this lock, another command could retire the folder while this one is opening it.
     with locked(parent, _WAIT_S, "{}"):
         unfinished = []

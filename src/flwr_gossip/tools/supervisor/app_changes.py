@@ -10,7 +10,11 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 from datetime import datetime
+from itertools import product
 from pathlib import Path, PurePosixPath
+from typing import Any
+
+import tomlkit
 
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
 from flwr_gossip.server_free.runs.ignore_files import GITIGNORE
@@ -71,8 +75,8 @@ def _modified_ns(file: Path) -> int:
 def _digests_before_0_15(folder: Path, began: str) -> list[str]:
     """Return the digests that earlier releases may have stored for the app in a folder.
 
-    These covered all that Flower bundles, so the second one leaves out the data files that have
-    been written since the training began.
+    These covered all that Flower bundles. Since the training began, data files may have been
+    written, and the user may have added ``fab-include``.
     """
     files = app_files(folder)
     began_ns = datetime.fromisoformat(began).timestamp() * 1e9
@@ -81,10 +85,12 @@ def _digests_before_0_15(folder: Path, began: str) -> list[str]:
         for name, file in files.items()
         if name.endswith(".py") or name in (PROJECT, GITIGNORE) or _modified_ns(file) < began_ns
     }
+    project: Any = tomlkit.parse(files[PROJECT].read_text("utf-8-sig"))
+    project["tool"]["flwr"]["app"].pop("fab-include", None)
     digests = []
-    for candidates in (files, older):
+    for chosen, edit in product((files, older), ({}, {PROJECT: tomlkit.dumps(project).encode()})):
         with suppress(ValueError):  # the earlier release could not have bundled these
-            digests.append(_digest_without_run_folders(files_in(build_bundle(candidates))))
+            digests.append(_digest_without_run_folders(files_in(build_bundle({**chosen, **edit}))))
     return digests
 
 

@@ -32,32 +32,30 @@ class MissingFiles:
 
     def __init__(self, app: App) -> None:
         self._app = app
-        self._has_error = False
-        self._has_path = False
+        self._has_unnamed = False
         self._named: set[str] = set()
 
     def read(self, line: str) -> None:
         """Note an error about a missing file, if the line has one."""
-        self._has_error |= bool(_MISSING.search(line))
         if match := _PATH.search(line):
-            self._has_path = True
             path = f"/{posixpath.normpath(match[2])}"
             self._named.update(name for name in self._app.left_out if _leads_to(path, name))
+        elif _MISSING.search(line):
+            self._has_unnamed = True
 
     def advice(self) -> str:
         """Return how to send the files that the app may have missed; "" if there are none."""
-        if self._has_path:
-            names = sorted(self._named)
+        if names := sorted(self._named):
             cause = f"The app needs {listing(names)}, which stayed on this machine."
         else:
             names = [name for name in self._app.left_out if not is_readme(name)]
+            if not (self._has_unnamed and names):
+                return ""
             cause = (
                 f"The app has missed a file, and these stayed on this machine: {listing(names)}."
             )
-        if not (self._has_error and names):
-            return ""
         # The line must not send all of these files if only one of them is needed.
-        is_known = self._has_path or len(names) == 1
+        is_known = bool(self._named) or len(names) == 1
         patterns = [f"/{escaped(name)}" for name in names] if is_known else ["/FILE"]
         table = self._app.project()["tool"]["flwr"]["app"]
         line = tomlkit.dumps({"fab-include": [*code_patterns(table), *patterns]})
