@@ -96,6 +96,13 @@ def redact_line(line: str, secrets: Sequence[str]) -> str:
     return json.dumps(row, separators=(",", ":")) + "\n"
 
 
+def shown_value(name: str, value: object) -> object:
+    """Return a setting for a site's own log, where all but secrets must be open to review."""
+    if is_secret(name, value):
+        return "(hidden)"
+    return _redact(value, ()) if isinstance(value, str) else value
+
+
 def _recorded(settings: Mapping[str, Any]) -> dict[str, Any]:
     return {
         name: _recorded_value(value)

@@ -726,6 +726,17 @@ def test_each_decision_is_one_line_of_the_sites_record(node):
     assert refused["offered"] != digest and len(refused["reasons"]) == 2
 
 
+@pytest.mark.parametrize("allowed", [[], ["api-token", "model.module"]])
+def test_the_site_logs_no_secret_of_the_run_config(node, allowed):
+    project = with_project("lr = 0.1", 'lr = 0.1\napi-token = ""')
+    node.approve(project, allowed)
+    overrides = {"api-token": "MADEUP", "model.module": "pg://me:MADEUP@host/db"}
+    config = node.offer(sent_by_run(project), override_config=overrides)
+    assert overrides.items() <= config.items() if allowed else config is None
+    said = "".join(node.log) + (node.home / "approvals.jsonl").read_text()
+    assert "MADEUP" not in said and "pg://(hidden)@host/db" in said
+
+
 def test_only_the_sites_decisions_begin_a_line_of_its_log():
     shown = []
     output = _Output(shown.append, "token", is_online=True)

@@ -17,6 +17,7 @@ from flwr.app import UserConfig
 from flwr_gossip.server_free.errors import one_line
 from flwr_gossip.server_free.files import to_json
 from flwr_gossip.server_free.flower_internals.admission import ArrivingRun
+from flwr_gossip.server_free.runs.redaction import shown_value
 from flwr_gossip.server_free.runs.writer import now
 from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.tools.supervisor.app_copy import PROJECT
@@ -66,7 +67,7 @@ class Decision:
             "decision": "refused" if self.objections else "approved",
             "digest": digest,
             "offered": self.offered,
-            "changes": {key: _json_value(value) for key, value in self.changes.items()},
+            "changes": {k: _json_value(shown_value(k, v)) for k, v in self.changes.items()},
             "unused": [sanitize(name, 200) for name in self.unused[:_MAX_NAMED]],
             "reasons": self.objections,
         }
@@ -110,7 +111,8 @@ def judge(
         value = config.get(key, approved)
         if repr(value) == repr(approved):  # unlike ==, this tells 1 from 1.0 and from true
             continue
-        change = f"changes {key} from {approved!r} to {sanitize(repr(value), 200)}"
+        old, new = (sanitize(repr(shown_value(key, one)), 200) for one in (approved, value))
+        change = f"changes {key} from {old} to {new}"
         if key == PROJECT_DIR and has_project_dir:
             notes.append(f"It {change}, but the node config's counts here.")
             continue

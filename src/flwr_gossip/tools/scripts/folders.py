@@ -35,8 +35,8 @@ _KEY = "project-dir"
 _CONFIGURATION = (".json", ".jsonl", ".toml", ".yaml", ".yml")  # Flower may bundle them
 _ENTRY = for_shell('project-dir="FOLDER"')
 _REMEDY = (
-    f"the project's folder with `flwr run --run-config {_ENTRY}`, or start the "
-    f"SuperNode with --node-config {_ENTRY}."
+    f"the project's folder: at each site with --node-config {_ENTRY}, and for the server's script "
+    f"or Flower's simulation with --run-config {_ENTRY}."
 )
 
 
@@ -114,8 +114,8 @@ class Folders:
         is_missing = any(isinstance(cause, FileNotFoundError) for cause in causes(error))
         if self.project == self.app:
             # Libraries report a missing file with any exception, such as "Dataset not found".
-            advice = f"The bundle has no data. {'Give' if is_missing else 'For data, give'} "
-            advice += _REMEDY
+            advice = "Give" if is_missing else "If that is the cause, give"
+            advice = f"The bundle has no data. {advice} {_REMEDY}"
         elif is_missing:
             advice = f"project-dir is {self.project}. Put the file there, or give {_REMEDY}"
         else:
