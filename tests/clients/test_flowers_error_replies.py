@@ -36,7 +36,7 @@ flower.remove_content_from_message = send
 flower.event = flower.get_project_dir = flower.install_from_fab = MagicMock()
 flower.RuntimeHttpClient = flower.HeartbeatSender = MagicMock()
 sys.argv = [""]
-sys.path.insert(0, os.path.join(os.path.dirname(os.path.dirname(__file__)), "project"))
+sys.path[:0] = [os.path.join(os.path.dirname(os.path.dirname(__file__)), "project")]
 flower.run_clientapp("127.0.0.1:1", "token", True, runtime_dependency_install=False)
 """
 APP = """\

@@ -251,7 +251,7 @@ def test_a_dead_machine_is_noticed_although_flower_does_not_report_it(runs: Runs
 def test_a_peer_with_a_certificate_of_another_ca_is_named(runs: Runs) -> None:
     error = runs.second.errors["refused"]
     assert re.match("PeerUnreachable: .* is online, but .* cannot reach its peer", error)
-    pairs = re.findall(r"(\S+) +(\S+) +127\.0\.0\.1:\d+ +certificate +- +unknown CA", error)
+    pairs = re.findall(r"(\S+) +(\S+) +127\.0\.0\.1:\d+ +certificate +unknown CA", error)
     assert set(pairs) == WITH_STRANGER
 
 

@@ -187,7 +187,7 @@ def test_a_secret_comes_from_the_environment(tmp_path, monkeypatch):
 
 
 def test_only_imported_modules_are_sent(tmp_path):
-    client = f"{CLIENT}import nets.small\nsys.path.append('../shared')\nimport loader"
+    client = f"{CLIENT}import nets.small\nsys.path[:0] = ['../shared']\nimport loader"
     needed = {
         "client.py": client,
         "nets/__init__.py": "from . import layers",

@@ -601,7 +601,7 @@ def test_a_namespace_package_is_a_library_only_if_it_is_installed(
             sys, "meta_path", [*sys.meta_path, SimpleNamespace(find_spec=find_spec)]
         )
     else:
-        code = f"import sys\nsys.path.append({str(library)!r})\n{code}"
+        code = f"import sys\nsys.path[:] = [*sys.path, {str(library)!r}]\n{code}"
     node.approve({"reviewed_app.py": code})
     node.offer(sent_by_run({"reviewed_app.py": code}))
     assert (node.marker.exists(), node.reply.has_error()) == (is_editable, not is_editable)
