@@ -81,7 +81,12 @@ def test_a_loop_that_polls_keeps_its_timeout_and_pays_for_no_pause(
 
 @pytest.mark.parametrize(
     "command",
-    ["compare . --nodes=2", "coordinator 127.0.0.1 --systemd", "join missing", "run missing"],
+    [
+        "compare . --nodes=2",
+        "coordinator 127.0.0.1 --systemd",
+        "join missing --any-app",
+        "run missing",
+    ],
 )
 @pytest.mark.parametrize(
     ("version", "count"),

@@ -34,6 +34,7 @@ from flwr_gossip.server_free.runs.saved_models import (
     list_models,
     save_model,
 )
+from flwr_gossip.server_free.runs.server_config import server_run_config
 from flwr_gossip.server_free.runs.single_file import read_single_file
 from flwr_gossip.server_free.support import versions
 
@@ -193,7 +194,7 @@ def test_rows_that_are_lost_only_on_closing_are_reported_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "log", log := Mock())
-    run = writer.RunWriter(tmp_path, Mock(to_json=lambda: b"{}"))
+    run = writer.RunWriter(tmp_path, server_run_config("FedAvg", {}, {}))
     with run._file:
         run._file = Mock(close=Mock(side_effect=OSError(errno.ENOSPC, "disk full")))
         run.close()

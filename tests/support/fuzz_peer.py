@@ -325,7 +325,7 @@ def shout(peer: Peer, rng: random.Random) -> str:
 
 def fuzz_service(peer: Peer, side: str, runs: int, rng: random.Random, report: Report) -> None:
     """Send ``runs`` inputs to all methods of the network or the local service."""
-    names = ("LocalPeer", "Desks") if side == "local" else ("Peer", "Relay", "Orders")
+    names = ("LocalPeer", "Desks") if side == "local" else ("Peer", "Orders")
     address = peer.address if side == "network" else peer.local
     methods = [
         (f"/{service.full_name}/{one.name}", one.client_streaming, one.input_type)

@@ -212,7 +212,7 @@ def test_a_strategy_that_the_source_does_not_show_stops_the_run(tmp_path):
 )
 def test_code_for_an_earlier_flower_gets_a_note(tmp_path, code, says):
     write(tmp_path, {"main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation()"})
-    notes = plan_conversion(tmp_path).warnings
+    notes = plan_conversion(tmp_path, "python main.py").warnings
     found = [text for text in notes if text.startswith(("Flower ", "This is written"))]
     assert [says in text for text in found] == [True] * bool(says)
     assert all(notes[text][0].startswith("main.py:") for text in found)

@@ -29,7 +29,7 @@ def test_the_report_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:
     path = run / "report.html"
     assert (code, said) == (0, f"report: {path}\n")
     assert parsed(path.read_text()).all("h1")[0].text.startswith("The accuracy is ")
-    assert path.stat().st_mode & 0o444 == 0o444
+    assert path.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.slow
