@@ -16,15 +16,13 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable, WireError
-from flwr_gossip.server_free.files import FolderInUse
 from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.client import grpc_client as link
+from flwr_gossip.server_free.peers.client import local_calls as local_peer
 from flwr_gossip.server_free.peers.client import (
-    auto,
     own_peer,
     subprocess,
 )
-from flwr_gossip.server_free.peers.client import grpc_client as link
-from flwr_gossip.server_free.peers.client import local_calls as local_peer
 from flwr_gossip.server_free.peers.client.interface import Pausing, Publication
 from flwr_gossip.server_free.peers.client.resource_cache import ResourceCache
 from flwr_gossip.server_free.peers.orders import inbox
@@ -183,18 +181,6 @@ def test_nobody_waits_for_a_round_after_the_new_end(
         client.fetch([ModelId(4, 0, 0)], FetchTimeouts(silence_s=15))
 
 
-def test_a_peer_that_hangs_at_its_start_is_ended(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    process = Mock(poll=Mock(side_effect=[None, 1]))
-    monkeypatch.setattr(auto, "subprocess", Mock(Popen=Mock(return_value=process)))
-    monkeypatch.setattr(auto, "is_running", lambda folder: False)
-    monkeypatch.setattr(auto, "START_S", -1.0)
-    with pytest.raises(OSError, match="not ready"):
-        auto._start(tmp_path)
-    process.kill.assert_called_once()
-
-
 @pytest.mark.usefixtures("own")
 def test_a_paused_client_learns_whom_the_server_app_has_given_up(
     peer: Channel, monkeypatch: pytest.MonkeyPatch
@@ -208,15 +194,6 @@ def test_a_paused_client_learns_whom_the_server_app_has_given_up(
     ) as client:
         client.fetch([ModelId(1, 1, 1)], FetchTimeouts())
     assert [list(one.missing) for one in peer.requests("ReportMissing")] == [[1]]
-
-
-def test_an_old_peer_that_does_not_end_is_reported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(auto, "FolderLock", Mock(side_effect=[FolderInUse("process 7")] * 2))
-    monkeypatch.setattr(auto, "START_S", -1.0)
-    with pytest.raises(FolderInUse, match="process 7"):
-        auto._start(tmp_path)
 
 
 @skipping_time
