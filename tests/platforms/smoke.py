@@ -75,7 +75,9 @@ def test_a_missing_option_is_named() -> None:
     assert "Missing option" in CliRunner().invoke(app, ["simulate", "app"]).output
 
 
-@pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2)], ids=["ring", "teleport"])
+@pytest.mark.parametrize(
+    "strategy", [Gossip("ring"), Teleportation(2, "ring")], ids=["ring", "teleport"]
+)
 def test_a_run_in_this_process(strategy: Decentralized) -> None:
     check_reference(train(strategy))
 
