@@ -92,7 +92,7 @@ def test_a_file_that_only_the_bundle_has_is_still_found(tmp_path, caplog):
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["", ".", "/absent"])
 def test_a_missing_file_names_the_remedy(tmp_path, folder, caplog):
-    with pytest.raises(PlanError, match=r"a.csv' \(client.py, line 12\).*--run-config.*--node-c"):
+    with pytest.raises(PlanError, match=r"a.csv' \(client.py, line 12\).*--node-config.*--run-c"):
         read(installed(tmp_path, BESIDE), folder)
     assert "see only the files of the bundle" in caplog.text
 
