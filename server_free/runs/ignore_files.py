@@ -119,7 +119,7 @@ def _is_chosen(table: dict[str, Any], path: str) -> bool:
 
 
 def _ignore(folder: Path, line: str, sample: str) -> bool:
-    """Append a line to a folder's .gitignore, and return True, unless it hides ``sample``."""
+    """Append a line to a folder's .gitignore; return False if ``sample`` is ignored already."""
     file = folder / GITIGNORE
     if file.is_symlink():
         raise ValueError(f"{file} is a link, which neither reads. Replace it with a copy.")

@@ -42,8 +42,8 @@ class _Handler:
 def on_termination(stop: Callable[[], None]) -> Iterator[None]:
     """Call ``stop`` at the first SIGTERM or SIGHUP in the block, and ignore further ones.
 
-    A signal stays as it is if it is ignored, as under ``nohup``, or if the app handles it. So do
-    both outside the main thread. Blocks may be nested; the innermost one applies.
+    A signal is left alone if it is ignored, as under ``nohup``, or if the app handles it. Outside
+    the main thread, this does nothing. Blocks may be nested; the innermost one applies.
     """
     handler, previous = _Handler(stop), {}
     if threading.current_thread() is threading.main_thread():

@@ -1,4 +1,4 @@
-"""Reads a project's shell scripts and documents, which ``flwr-gossip convert`` only quotes.
+"""Reads a project's shell scripts and documents, for the questions and warnings of ``convert``.
 
 Nothing from these files is ever copied into the project. They may be out of date, so that a node
 would train on the wrong data, and they may have secrets, which every site would get.

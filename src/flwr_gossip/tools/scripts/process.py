@@ -76,7 +76,7 @@ class Process:
         self.generators = GlobalGenerators()
         self.command = command
         words, _, answers = command.partition("<<<")
-        # Only the words get a secret, since errors quote the command.
+        # Errors quote self.command, so it keeps its {env:NAME} placeholders.
         argv = [_with_environment(word) for word in split_command(words)]
         self._environment: dict[str, str] = {}
         while argv and (variable := re.fullmatch(r"(\w+)=(.*)", argv[0])):

@@ -4,7 +4,7 @@ Two trainings from one model give nearly the same update. Two sums of them, with
 would reveal that node's update. So all readable sums from one model must have the same members.
 
 The ledger is stored in the local peer, like the account of a privacy budget. It outlasts the client
-and a resumed run, and in its store the peer. Each training has its own, but a site that
+and a resumed run, and the store keeps it over a restart. Each training has one, but a site that
 *insists* on secure sums (``gossip-min-group``) keeps one for all, in which members count by their
 peers' keys or addresses. A ledger has the latest 32,768 models, and recognizes a model by its exact
 bits.

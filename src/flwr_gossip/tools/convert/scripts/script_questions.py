@@ -44,7 +44,7 @@ class Command:
 
     path: Path
     text: str
-    is_only_name: bool = False  # True unless the user has said that it gets no arguments
+    is_only_name: bool = False  # True for a path alone, which may still need arguments
     is_module: bool = False  # True for `python -m`
 
 
