@@ -17,6 +17,7 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
@@ -41,6 +42,10 @@ def pytest_configure(config: pytest.Config) -> None:
     paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     os.environ.update(offline_ray_variables())
+    # Ray forks to start its programs. While threads of other tests use gRPC, its fork handlers
+    # crash some of these children. It reads the variable once, so subprocesses keep the default.
+    with patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0"):
+        import_module("grpc").insecure_channel("127.0.0.1:1").close()
     if len(os.environ.get("TMPDIR", "")) > 20:  # as on macOS; a socket's path has 103 bytes at most
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
 

@@ -61,20 +61,13 @@ def _ray() -> Iterator[None]:
     """Start Ray on this machine, with workers that find the modules of the tests."""
     import ray
 
-    for attempts_left in reversed(range(3)):
-        try:
-            ray.init(
-                address="local",
-                num_cpus=2,
-                object_store_memory=200_000_000,
-                include_dashboard=False,
-                runtime_env={"env_vars": {"PYTHONPATH": paths()}},
-            )
-            break
-        except Exception as error:  # it sometimes does, and has no class for it
-            if "timed out during startup" not in str(error) or not attempts_left:
-                raise
-            ray.shutdown()
+    ray.init(
+        address="local",
+        num_cpus=2,
+        object_store_memory=200_000_000,
+        include_dashboard=False,
+        runtime_env={"env_vars": {"PYTHONPATH": paths()}},
+    )
     yield
     ray.shutdown()
 
