@@ -2,7 +2,8 @@
 
 Git reads a ``.gitignore`` in any folder, so each of our folders gets its own. Flower reads only
 the one beside ``pyproject.toml``. That file gets a line if ``flwr run`` would otherwise send our
-files to the sites. A failure only logs a warning.
+files to the sites. If that fails, ``PlanError`` is raised, so callers hide files before they write
+them.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ import re
 import tomllib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from logging import INFO, WARNING
+from logging import INFO
 from pathlib import Path
 from typing import Any
 
 from pathspec import PathSpec
 from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
-from flwr_gossip.server_free.errors import one_line
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import LOCK_FILE
 from flwr_gossip.server_free.support.logs import log
 
@@ -37,6 +38,7 @@ _SAMPLES = (
 """A sample of each kind of our files that has a suffix which Flower bundles."""
 
 _BUNDLED = (".py", ".json", ".jsonl", ".yaml", ".yml", ".toml", ".md")
+"""The suffixes that Flower bundles. A run must not need Flower's packaging code to ask for them."""
 
 
 def escaped(name: str) -> str:
@@ -46,7 +48,7 @@ def escaped(name: str) -> str:
 
 def hide_folder(folder: Path, names: Sequence[str] = _SAMPLES) -> None:
     """Hide a folder that has only our files, such as those with these ``names``."""
-    with _warning_on_failure(folder):
+    with _explained(folder):
         _ignore(folder, "*", "*")
         for app, prefix in _apps_around(folder):
             # One line covers the default folders of all earlier and later runs.
@@ -60,7 +62,7 @@ def hide_files(folder: Path, patterns: Sequence[str]) -> None:
     The ``patterns`` are relative to the folder, and have no other wildcard than ``*``. One
     that ends with a slash stands for folders.
     """
-    with _warning_on_failure(folder):
+    with _explained(folder):
         for pattern in patterns:
             _ignore(folder, f"/{pattern}", pattern)
         for app, prefix in _apps_around(folder):
@@ -79,12 +81,15 @@ def hide_output(folder: Path, patterns: Sequence[str]) -> None:
 
 
 @contextmanager
-def _warning_on_failure(folder: Path) -> Iterator[None]:
+def _explained(folder: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError, TypeError) as error:
-        text = "Git or `flwr run` may take the files of flwr-gossip in %s: %s"
-        log(WARNING, text, folder, one_line(error))
+        remedy = ". Make it writable, or use another folder." if isinstance(error, OSError) else ""
+        raise PlanError(
+            f"the private files in {folder} cannot be hidden from Git and `flwr run`: "
+            f"{error}{remedy}"
+        ) from None
 
 
 def _apps_around(folder: Path) -> Iterator[tuple[Path, str]]:

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from flwr_gossip.server_free.arrays.models import Model, content_digest
-from flwr_gossip.server_free.errors import RunError, one_line
+from flwr_gossip.server_free.errors import PlanError, RunError, one_line
 from flwr_gossip.server_free.files import LOCK_FILE, FolderInUse, FolderLock, write_atomic
 from flwr_gossip.server_free.support.logs import log
 
@@ -67,6 +67,8 @@ class RunFolder:
     ------
     RunError
         If the folder cannot be created or is not writable.
+    PlanError
+        If it cannot be hidden from Git and from Flower's bundles.
     """
 
     def __init__(self, path: Path) -> None:
@@ -78,7 +80,11 @@ class RunFolder:
                 f"folder is {str(path)!r}, which cannot be used: {error.strerror or error}. Give "
                 'a writable folder, or folder="" to write nothing.'
             ) from None
-        hide_folder(self.path)
+        try:
+            hide_folder(self.path)
+        except PlanError:
+            self.release()
+            raise
 
     def release(self) -> None:
         """Release the lock, and delete the folder if it is empty; a second call does nothing."""

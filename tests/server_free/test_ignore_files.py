@@ -9,7 +9,9 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_gossip import Gossip, InProcessGrid, gossip_mod
+from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals.bundles import app_files, bundled_names
+from flwr_gossip.server_free.runs.ignore_files import hide_folder
 from flwr_gossip.server_free.runs.writer import RunFolder
 from flwr_gossip.tools.cli.flags import PeerOptions
 from flwr_gossip.tools.deploy.invitations import hide_invitations
@@ -90,11 +92,28 @@ def test_a_project_that_sends_no_results_is_not_changed(project, patterns):
     assert not Path(".gitignore").exists()
 
 
-def test_a_gitignore_that_flower_cannot_read_stays_and_is_named(project, caplog):
+def test_a_gitignore_that_flower_cannot_read_stops_the_run_and_stays(project):
     Path(".gitignore").write_text("runs/\n", "utf-16")
-    RunFolder(project / "runs/a").release()
+    with pytest.raises(PlanError, match=r"cannot be hidden .* Save it in UTF-8"):
+        train()
     assert Path(".gitignore").read_text("utf-16") == "runs/\n"
-    assert "Save it in UTF-8" in caplog.text
+    assert not list(Path("runs").iterdir())
+
+
+def test_a_linked_gitignore_stops_the_run(project):
+    Path(".gitignore").symlink_to(write(project, {"rules": "runs/"}) / "rules")
+    with pytest.raises(PlanError, match="is a link"):
+        train(folder="out")
+    assert not Path("out").exists()
+
+
+@pytest.mark.parametrize("suffix", ["py", "json", "jsonl", "yaml", "yml", "toml", "md", "html"])
+def test_a_line_is_added_for_the_suffixes_that_flower_bundles(project, suffix):
+    name = f"out/notes.{suffix}"
+    is_bundled = name in bundled_names(app_files(write(project, {name: ""})))
+    hide_folder(project / "out", [f"notes.{suffix}"])
+    assert Path(".gitignore").exists() == is_bundled
+    assert name not in taken()[0]
 
 
 def test_an_indented_line_does_not_hide_an_invitation(project):

@@ -71,7 +71,7 @@ def test_a_deployment_stays_until_its_run_has_finished(deploy, tmp_path, said):
         with pytest.raises(RunError, match="running already"), deploy():
             pass
     assert first.path.stat().st_mode & 0o077 == 0
-    assert (first.path.parent / ".gitignore").read_text() == "*\n"
+    assert (first.path.parent / ".gitignore").read_text().splitlines()[-1] == "*"
     with deploy() as second:
         assert second.path == first.path
         (second.path / SUBMISSION).unlink()

@@ -112,7 +112,7 @@ class LocalFolder:
                         _move(file, target / name)
                 names = ", ".join(sorted({name.parts[0] for name in outputs.values()}))
                 self._echo(f"The models and files of {names} are now in {target}")
-        except (OSError, RunError) as error:
+        except (OSError, PlanError, RunError) as error:
             self._echo(f"The sites' models and files stay in {self.path} for now: {error}")
             return
         (self.path / _RECORD).unlink()
@@ -169,7 +169,7 @@ def local_folder(
             "folder outside the app."
         )
     parent = private_folder(home / "gossip" / "local", _FIELD)
-    (parent / ".gitignore").write_text("*\n")
+    hide_folder(parent, ())
     files = {name: _hash(content) for name, content in app.files.items()}
     record = _Record(str(folder), _hash(repr((options, node_configs)).encode()), files)
     path = parent / _hash(repr((record.app, record.options, app.digest)).encode())[:16]
