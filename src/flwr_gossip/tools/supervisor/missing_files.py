@@ -16,7 +16,7 @@ import tomlkit
 from flwr_gossip.server_free.runs.ignore_files import escaped
 from flwr_gossip.server_free.support.logs import format_list, sanitize
 
-from .app_copy import App, code_patterns, is_readme
+from .app_copy import App, app_table, code_patterns, is_readme
 
 _MISSING = re.compile(r"FileNotFoundError|No such file or directory|MissingConfigException")
 _PATH = re.compile(r"""No such file or directory: (?:\w*Path\()?(['"])(.+?)\1""")
@@ -57,11 +57,11 @@ class MissingFiles:
         # The line must not send all of these files if only one of them is needed.
         is_known = bool(self._named) or len(names) == 1
         patterns = [f"/{escaped(name)}" for name in names] if is_known else ["/FILE"]
-        table = self._app.project()["tool"]["flwr"]["app"]
-        line = tomlkit.dumps({"fab-include": [*code_patterns(table), *patterns]})
+        included = self._app.includes or code_patterns(app_table(self._app.files))
+        line = tomlkit.dumps({"fab-include": [*included, *patterns]})
         return (
-            f"{cause} To send {'it' if is_known else 'a FILE'}, add this line to [tool.flwr.app] "
-            f"in pyproject.toml, also at sites with --app:\n    {line}"
+            f"{cause} To send {'it' if is_known else 'a FILE'}, set this line in [tool.flwr.app] "
+            f"of pyproject.toml, also at sites with --app:\n    {line}"
             "Every site will then get that file, so it must hold no private data or password."
         )
 

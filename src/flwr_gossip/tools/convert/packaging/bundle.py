@@ -29,7 +29,7 @@ import tomlkit
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.flower_internals.bundles import bundled_names, passing_names
-from flwr_gossip.server_free.runs.ignore_files import escaped
+from flwr_gossip.server_free.runs.ignore_files import GITIGNORE, escaped
 from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.convert.conversion import Conversion
 from flwr_gossip.tools.convert.scripts.script_project import (
@@ -38,15 +38,19 @@ from flwr_gossip.tools.convert.scripts.script_project import (
     hydra_patterns,
 )
 from flwr_gossip.tools.convert.source.modules import Module, find_module, read_modules
-from flwr_gossip.tools.supervisor.app_copy import code_patterns, content_of, left_out_of
+from flwr_gossip.tools.supervisor.app_copy import (
+    PROJECT,
+    app_table,
+    code_patterns,
+    content_of,
+    left_out_of,
+)
 
 from .dependency import table_at, table_in
 from .project_table import some_of
 
 Files = Mapping[str, Path | bytes]
 
-_PROJECT = "pyproject.toml"
-_IGNORE = ".gitignore"
 _HIDDEN = re.compile(r"((?:[^/]+/)*?\.[^/]+)/")
 _SETTINGS = (".yaml", ".yml", ".json", ".jsonl", ".toml")
 _SMALLEST_APP = """\
@@ -108,7 +112,7 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
         lines += [f"!/{folder}/" for folder in sorted(folders)]
         lines += [f"!/{name}" for name in hidden]
         notes.append(
-            f"{_IGNORE} hides the new {', '.join(hidden)}, so Flower could not build the app. "
+            f"{GITIGNORE} hides the new {', '.join(hidden)}, so Flower could not build the app. "
             "Exceptions are added at its end."
         )
     samples = [f"{folder}bin/activate_this.py" for folder in _environments(files)]
@@ -118,7 +122,7 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
     if hidden_folders := _hidden_folders(conversion, files):
         lines.append("# Hidden folders, such as an editor's history, which would be sent as well.")
         lines += [f"/{escaped(name)}/" for name in hidden_folders]
-    file = conversion.folder / _IGNORE
+    file = conversion.folder / GITIGNORE
     if not lines:
         return "", []
     try:
@@ -150,7 +154,7 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     try:
         names = bundled_names(files)
     except (ValueError, OSError) as error:
-        return Bundle(False, problems={_refusal(error, conversion, files): [_PROJECT]})
+        return Bundle(False, problems={_refusal(error, conversion, files): [PROJECT]})
     app = _app_table(files)
     modules = _modules(conversion.folder, app)
     needed = [conversion.name(module.path) for module in modules]
@@ -168,23 +172,23 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     warnings = {}
     if not has_scripts(app) and (kept := _no_longer_sent(on_disk)):
         example = next((name for name in kept if name.endswith(_SETTINGS)), kept[0])
-        warnings[_NO_LONGER_SENT.format(format_list(kept, 50), escaped(example))] = [_PROJECT]
-    return Bundle(True, problems, {note: [_PROJECT] for note in notes}, warnings)
+        warnings[_NO_LONGER_SENT.format(format_list(kept, 50), escaped(example))] = [PROJECT]
+    return Bundle(True, problems, {note: [PROJECT] for note in notes}, warnings)
 
 
 def _no_longer_sent(on_disk: Files) -> list[str]:
     try:
-        return left_out_of(on_disk)
+        return [] if "fab-include" in app_table(on_disk) else left_out_of(on_disk)
     except ValueError:  # Flower has refused the app until now
         return []
 
 
 def _refusal(error: Exception, conversion: Conversion, files: Files) -> str:
     """Return Flower's reason for refusing the app, with the remedy if Flower gives none."""
-    if (conversion.folder / _PROJECT).is_symlink():
-        return f"Flower does not follow symbolic links. Replace {_PROJECT} with a copy."
-    if _ignored([_PROJECT], files):
-        return f"{_IGNORE} hides this file from Flower. Add this line to its end: !/{_PROJECT}"
+    if (conversion.folder / PROJECT).is_symlink():
+        return f"Flower does not follow symbolic links. Replace {PROJECT} with a copy."
+    if _ignored([PROJECT], files):
+        return f"{GITIGNORE} hides this file from Flower. Add this line to its end: !/{PROJECT}"
     return f"Flower cannot build the app. {error}"
 
 
@@ -201,7 +205,7 @@ def _why_missing(missing: Sequence[str], files: Files) -> dict[str, list[str]]:
         "Flower never sends lib/, build/, env/, parts/, test_*.py or *_test.py. Rename it.": [
             name for name in present if name not in allowed
         ],
-        f"{_IGNORE} hides it from Flower. Remove that rule, or add lines such as {exceptions}": (
+        f"{GITIGNORE} hides it from Flower. Remove that rule, or add lines such as {exceptions}": (
             ignored
         ),
         "Add it to fab-include, or take it out of fab-exclude.": unnamed,
@@ -212,16 +216,16 @@ def _why_missing(missing: Sequence[str], files: Files) -> dict[str, list[str]]:
 
 def _ignored(names: Sequence[str], files: Files) -> list[str]:
     """Return the ``names`` that Flower leaves out only because of .gitignore."""
-    if _IGNORE not in files:
+    if GITIGNORE not in files:
         return []
-    rules = content_of(files[_IGNORE])
+    rules = content_of(files[GITIGNORE])
     passing = _passing(names, files)
     hidden = [name for name in _passing(names, {}) if name not in passing]
-    if _PROJECT in names:
+    if PROJECT in names:
         try:
-            bundled_names({_PROJECT: _SMALLEST_APP.encode(), _IGNORE: rules})
+            bundled_names({PROJECT: _SMALLEST_APP.encode(), GITIGNORE: rules})
         except ValueError:
-            hidden.insert(0, _PROJECT)
+            hidden.insert(0, PROJECT)
     return hidden
 
 
@@ -231,7 +235,7 @@ def _passing(names: Iterable[str], files: Files, app: Mapping[str, Any] | None =
     With ``app``, its fab-include and fab-exclude count too.
     """
     try:
-        return sorted(passing_names(names, content_of(files.get(_IGNORE, b"")), app or {}))
+        return sorted(passing_names(names, content_of(files.get(GITIGNORE, b"")), app or {}))
     except (TypeError, ValueError):  # the real build reports it
         return []
 
@@ -278,7 +282,7 @@ def _planned(conversion: Conversion, on_disk: Files) -> Files:
 
 
 def _app_table(files: Files) -> dict[str, Any]:
-    text = content_of(files.get(_PROJECT, b"")).decode("utf-8-sig")
+    text = content_of(files.get(PROJECT, b"")).decode("utf-8-sig")
     return dict(table_in(tomllib.loads(text), "tool", "flwr", "app"))
 
 
