@@ -220,7 +220,9 @@ def test_an_earlier_conversion_stays_but_its_secret_is_named(tmp_path):
 
 def test_a_package_runs_from_the_folder_above_it(tmp_path):
     files = {"fl/__init__.py": "", "fl/main.py": "import flwr\nflwr.simulation.start_simulation()"}
-    assert app_of(plan_conversion(write(tmp_path, files)))["config"]["working-dir"] == "."
+    conversion = plan_conversion(write(tmp_path, files))
+    assert app_of(conversion)["config"]["working-dir"] == "."
+    assert "run in the project's top folder" in str(conversion.notes)
 
 
 def test_a_syntax_error_in_the_only_client_is_named(tmp_path):

@@ -161,8 +161,9 @@ def _plan_commands(
         conversion.num_nodes = count
         conversion.count_source = f"The scripts start {count} clients."
     directory = _working_directory([server, *clients], modules, folder)
-    if directory != ".":
-        text = f"The scripts run in {directory or 'their own folders'}; working-dir changes that."
+    if any(command.path.parent != folder for command in (server, *clients)):
+        place = {".": "the project's top folder", "": "their own folders"}.get(directory, directory)
+        text = f"The scripts run in {place}. If you start them elsewhere, change working-dir."
         conversion.notes[text].append(name)
     return config | {"working-dir": directory}
 
