@@ -18,5 +18,6 @@ if __name__ == "sitecustomize":
             sys.modules[__name__] = module_from_spec(spec)
             spec.loader.exec_module(sys.modules[__name__])
     finally:
+        # As in is_under_supernode, which another interpreter could not import.
         if "flwr-clientapp" in map(os.path.basename, sys.orig_argv):
             import_module("flwr_gossip")  # in that program, the import is enough

@@ -17,12 +17,10 @@ from flwr.app import Error, Message
 
 from flwr_gossip.server_free.errors import GossipError, causes, one_line
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.flower_internals.client_process import (
-    intercept_replies,
-    is_under_supernode,
-)
+from flwr_gossip.server_free.flower_internals.client_process import intercept_replies
 from flwr_gossip.server_free.sites.approved_site import TRIAL_VARIABLE, is_approving
 from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.process_role import is_under_supernode
 from flwr_gossip.server_free.support.tracebacks import (
     is_from_app_code,
     is_raised_by_us,

@@ -1,4 +1,4 @@
-"""Recognizes the process in which a SuperNode runs a ClientApp, and intercepts its replies.
+"""Intercepts the replies of the process in which a SuperNode runs a ClientApp.
 
 Flower itself answers for an app that fails at import, in its lifespan or outside all mods, and
 quotes the exception. No mod sees that reply.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from pathlib import PurePath
 from typing import Any
 
 from flwr.app import Error, Message
@@ -16,12 +15,6 @@ from flwr.app import Error, Message
 from .lookup import module_at, warn_missing
 
 _MODULE = "flwr.supernode.runtime.run_clientapp"
-
-
-def is_under_supernode() -> bool:
-    """Return whether a SuperNode's ClientApp runs in this process. A simulation's never does."""
-    # Not sys.argv, which apps and scripts replace.
-    return any(PurePath(word).stem == "flwr-clientapp" for word in sys.orig_argv)
 
 
 def intercept_replies(

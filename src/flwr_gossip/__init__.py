@@ -14,9 +14,10 @@ SuperNode's ClientApp, it also keeps the texts of the app's errors at the site.
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
+
+from .server_free.support.process_role import is_under_supernode as _is_under_supernode
 
 if TYPE_CHECKING:
     from .clients import gossip_mod
@@ -65,5 +66,5 @@ def __dir__() -> list[str]:
 
 
 # Under Flower's own SuperNode, this import is our first chance, and the app's next line may fail.
-if any("flwr-clientapp" in word for word in sys.orig_argv):
+if _is_under_supernode():
     import_module(".clients.user.withheld_errors", __name__).screen_flowers_replies()

@@ -29,6 +29,7 @@ _MAX_BESIDE = 1 << 26
 """The limit on the copied bytes of single files beside the project, which are seldom needed."""
 
 _MAX_FILES = 50_000
+_TEST_S = 60.0
 _SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache", VENDORED}
 _SYSTEM = {Path("/dev"), Path("/proc"), Path("/run"), Path("/sys")}
 """These are beside a project such as /app, and stop working if they are covered."""
@@ -105,7 +106,11 @@ def _copy_smallest(paths: Sequence[Path], scratch: Path, max_bytes: int) -> list
 def _why_no_overlays(scratch: Path) -> str:
     if sys.platform != "linux":
         return "that needs Linux"
-    test = subprocess.run(overlays.command(scratch), capture_output=True, text=True, check=False)
+    command = overlays.command(scratch)
+    try:
+        test = subprocess.run(command, capture_output=True, text=True, timeout=_TEST_S, check=False)
+    except subprocess.TimeoutExpired:
+        return f"a test of the mounts has not ended within {_TEST_S:g} s"
     if test.returncode:
         return f"this system or container allows no mount namespace ({test.stderr.strip()})"
     return ""

@@ -32,6 +32,7 @@ from .sites import RECORD, coordinator_folder, has_coordinator
 _LOOPBACK = "127.0.0.1"
 _ROUTINE = ("INFO", "peer ready:")
 _START_S = 120.0
+_SIGN_OFF_S = 60.0
 _SITE_START_S = 15.0  # further time for each site, since they share the processors
 
 
@@ -91,7 +92,7 @@ def local_deployment(
         pool = stack.enter_context(ThreadPoolExecutor(len(names) + 1))
         # The sites sign off first, or Flower would refuse them for a minute after a restart.
         stack.callback(stop_coordinator.set)
-        stack.callback(lambda: wait(futures[1:]))
+        stack.callback(lambda: wait(futures[1:], _SIGN_OFF_S))
         stack.callback(stop.set)
         stack.callback(_kill_server_apps)
         echo(f"Starting a coordinator and {format_count(len(names), 'site')} on this machine.")

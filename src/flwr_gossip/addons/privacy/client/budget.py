@@ -72,7 +72,7 @@ from flwr_gossip.server_free.sections.secure_sums import Secure
 from flwr_gossip.server_free.support.logs import sanitize
 from flwr_gossip.server_free.support.validation import check_number
 
-from .noise import SEEDED, deviation_of
+from .noise import NOT_PUBLISHED, SEEDED, deviation_of
 
 _OPACUS_METRICS = {
     "dp-noise-multiplier": math.inf,
@@ -241,8 +241,8 @@ class PrivacyBudget(Budget):
         if opacus and noise.is_predictable:
             if self.max_epsilon is not None:
                 raise ModError(f"max_epsilon is {self.max_epsilon:g}, but {SEEDED}.")
-            if not self.is_simulated:
-                raise ModError(f"its model is not published, since {SEEDED}.")
+            if not self.is_simulated:  # NoisyTraining misses noise from the app's own threads
+                raise ModError(NOT_PUBLISHED)
             self.unbounded.add(OPACUS)
             self.warnings["seed"] = SEEDED
         if opacus and abs(math.remainder(1 / opacus.sample_rate, 1)) * opacus.sample_rate > 1e-6:

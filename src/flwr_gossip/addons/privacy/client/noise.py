@@ -77,6 +77,7 @@ SEEDED = (
     "the noise of Opacus has a fixed seed, so others can compute it. Call torch.seed() before the "
     "training, and leave out noise_generator"
 )
+NOT_PUBLISHED = f"its model is not published, since {SEEDED}."
 
 _SEEDS_BY_HAND = 2**32
 """Seeds that people choose are below this number, and PyTorch's random ones almost never."""
@@ -138,7 +139,7 @@ class NoisyTraining:
         drew_seeded, is_predictable = _seeds(generators, observed, self._is_simulated)
         # The budget knows only of the noise that the app reports in its metrics.
         if is_predictable and observed.has_noise and not self._is_simulated:
-            raise ModError(f"its model is not published, since {SEEDED}.")
+            raise ModError(NOT_PUBLISHED)
         content = trained_content(reply)
         # An outer mod may have added a record.
         is_perturbed = self._added.is_perturbed and len(records_of(content, ArrayRecord)) == 1
