@@ -188,8 +188,6 @@ class Usage:
     missing: Sequence[MissingModel] = ()
     probed: Probed = field(default_factory=Probed)
     missing_slots: Sequence[int] = ()  # the slots missing from a server-directed mean
-    child_memory: int = 0  # peak bytes of the process that fetches during a training, if any
-    peer_memory: int = 0
     failed_writes: tuple[int, int] = (0, 0)  # of the peer's store, before and after
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, fields
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from time import sleep
 from types import SimpleNamespace
@@ -80,7 +80,6 @@ CASES: list[tuple[str, Any]] = [
     ("tensorboard", True),
     ("checkpoint", "saved"),
     ("resume", "nowhere"),
-    ("rehearsal", True),
     ("travelling", ["optimizer"]),
     ("private", ["b"]),
     ("unreturned", "drop"),
@@ -154,8 +153,7 @@ def with_clients(strategy: Gossip, grid: dict[str, Any]) -> Outcome:
     result = play(strategy, app, NODES, ROUNDS, grid=grid)
     evaluated = {key: model.tolist() for key, model in calls.evaluated.items()}
     metrics = result.train_metrics_clientapp, result.evaluate_metrics_clientapp
-    seen = sorted(messages), records, evaluated, metrics, bool(result.forecast)
-    seen += (result.simulated_seconds,)
+    seen = sorted(messages), records, evaluated, metrics, result.simulated_seconds
     return Outcome(to_vector(result.arrays).tolist(), seen)
 
 
@@ -331,23 +329,26 @@ class OneShard(InProcessGrid):
         return peer
 
 
-def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Path) -> None:
+def test_a_sharded_grid_refuses_a_checkpoint(tmp_path: Path) -> None:
     with pytest.raises(PlanError, match="a simulation on Ray writes no checkpoints"):
         play(Gossip(checkpoint=tmp_path), quadratic_app(), NODES, 2, grid_type=OneShard)
-    strategy = Gossip(checkpoint=tmp_path, rehearsal=True)
-    assert play(strategy, quadratic_app(), NODES, 2, grid_type=OneShard).forecast
+
+
+@pytest.mark.parametrize("make", [Gossip, partial(Teleportation, 2), partial(serverless, FedAvg())])
+def test_the_removed_rehearsal_names_its_replacement(make: Any) -> None:
+    with pytest.raises(TypeError, match=r"rehearsal was removed.*watch.*run --continue"):
+        make(rehearsal=True)
 
 
 @pytest.mark.parametrize(
     "make",
     [
         lambda **options: Gossip(compare="alone", **options),
-        lambda **options: Gossip(rehearsal=True, **options),
         lambda **options: TeleportationSearch(
             metric="first", maximize=False, learning_rates=[1, 2], **options
         ),
     ],
-    ids=["compare", "rehearsal", "search"],
+    ids=["compare", "search"],
 )
 @pytest.mark.slow
 def test_each_start_warns_once_however_often_it_trains(

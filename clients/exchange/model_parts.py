@@ -180,7 +180,7 @@ class ModelParts(Struct, frozen=True):
 
 
 def count_as_models(traffic: Traffic, extra_transfers: Counter[int]) -> Traffic:
-    """Return ``traffic`` with counts of models instead of transfers, as in a forecast.
+    """Return ``traffic`` with counts of models instead of transfers.
 
     ``extra_transfers`` says how many more transfers than models came from each holder.
     """

@@ -94,7 +94,7 @@ def state_key(state: RecordDict, name: str, training: str) -> str:
     """Return the key of the record ``name`` for this ``training`` in a node's Flower context.
 
     Earlier trainings' records are deleted. An app may call ``start`` several times in one Flower
-    run, for instance after a rehearsal, and each training starts anew.
+    run, and each training starts anew.
     """
     key = f"{name}.{training}"
     for other in [other for other in state if other.startswith(name) and other != key]:

@@ -34,9 +34,8 @@ Scope and limits:
   small numbers.
 - A number beyond the range of float32 raises an error that names the tensor.
 - The simulated clock counts the bytes that clients really publish. It assumes the typical size for
-  the differences of ``choco``, and so do ``"auto"``, a rehearsal's forecast and the vectorized
-  simulation. The size of a Huffman code, but not the decoded numbers, may differ slightly between
-  processors.
+  the differences of ``choco``, and so do ``"auto"`` and the vectorized simulation. The size of a
+  Huffman code, but not the decoded numbers, may differ slightly between processors.
 - The momentum that a slot of Teleportation takes to its next node is not compressed.
 - The models that the server receives are not compressed.
 - A run that goes on after its planned end starts from the exact models of that round, so it differs

@@ -49,16 +49,14 @@ MixerMetrics = Annotated[
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
-    """The times and sizes that a node measures while it works on a message.
+    """The times that a node measures while it works on a message.
 
     Attributes
     ----------
     rounds_s : list of float
         Seconds of each round, from the arrival of all models until the node has published its own.
         They include neither the wait for other nodes nor evaluations. A secure sum, with its wait,
-        is part of a round and of an evaluation.
-    evaluation_s : float
-        Seconds of the longest call of the evaluate function.
+        is part of a round.
     links : dict of int to (int, float)
         Holder -> the number of models that it sent as a stream, and the seconds that this took from
         the moment when they were ready. Empty if the models stay in one process.
@@ -66,23 +64,16 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
         Holder -> the bytes per second of the parts that it has sent, where these were timed.
     peak_rates : dict of int to float
         Holder -> the bytes per second of its quickest transfer, with the time for the request.
-    fetches, bytes_fetched : int
-        The number and size of all models that were fetched from other nodes for mixing. Here and in
-        ``links``, each message of a secure sum counts as one, however small.
-    memory, peer_memory : int
-        The peak memory of the client's process, and of its peer in this run, in bytes; 0 in a
-        simulation, whose processes work for several nodes.
+    fetches : int
+        The number of models that were fetched from other nodes for mixing. Here and in ``links``,
+        each message of a secure sum counts as one, however small.
     """
 
     rounds_s: list[Seconds] = []
-    evaluation_s: Seconds = 0.0
     links: dict[Count, tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_COUNT)], Seconds]] = {}
     rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
     peak_rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
     fetches: Count = 0
-    bytes_fetched: Count = 0
-    memory: Count = 0
-    peer_memory: Count = 0
 
 
 class TrainFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -77,8 +77,8 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes
     ----------
-    measures, measures_peer : bool
-        Whether the client reports its :class:`.Measured` times, and with them its peer's memory.
+    measures : bool
+        Whether the client reports its :class:`.Measured` times.
     train_records, evaluate_records : bool
         Whether the client reports the records that these functions return, for code of the user.
     as_sent : bool
@@ -93,7 +93,6 @@ class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     measures: bool = False
-    measures_peer: bool = False
     train_records: bool = False
     evaluate_records: bool = False
     as_sent: bool = False

@@ -266,7 +266,6 @@ _CUSTOM_SELECTION = (
     *_CUSTOM_CODE,
     Refused(Option("admit_new_nodes"), f"the rule is for a fixed number of nodes: {_ONE_OUT}"),
     Refused(_CONTACTS, f"the contacts decide who exchanges models: {_ONE_OUT}"),
-    Refused(Option("rehearsal"), f"a rehearsal lets all nodes train: {_ONE_OUT}"),
 )
 _LOCAL_MODELS = f"each node then keeps a model of its own, and never gets the mean: {_ONE_OUT}"
 _ALWAYS_EXACT = (
@@ -623,12 +622,6 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         *_CHECKPOINTS,
         Refused((OptionScope.CLOCK,), "starts at time 0: leave resume out, or the network."),
-    ),
-    "rehearsal": (
-        Refused(Option("resume"), f"a rehearsal trains from the initial arrays: {_ONE_OUT}"),
-        _ONE_RUN,
-        Refused((OptionScope.CLOCK,), "tells the duration itself: leave rehearsal out."),
-        Ignored(_SIMULATE, f"trains all rounds, and makes no forecast. {_USE_GRID}"),
     ),
     "travelling": (Ignored(_SIMULATE, "has no records. Use its argument momentum_travels."),),
     "private": (

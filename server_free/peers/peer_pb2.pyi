@@ -264,7 +264,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "certificate_ends", "closed", "direct", "has_store", "authority", "memory")
+    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "closed", "direct", "has_store", "authority")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -275,12 +275,10 @@ class DescribeReply(_message.Message):
     SAVE_MODELS_FIELD_NUMBER: _ClassVar[int]
     FAILED_WRITES_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
-    CERTIFICATE_ENDS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     DIRECT_FIELD_NUMBER: _ClassVar[int]
     HAS_STORE_FIELD_NUMBER: _ClassVar[int]
     AUTHORITY_FIELD_NUMBER: _ClassVar[int]
-    MEMORY_FIELD_NUMBER: _ClassVar[int]
     address: str
     version: str
     protocol: int
@@ -291,13 +289,11 @@ class DescribeReply(_message.Message):
     save_models: str
     failed_writes: int
     certificate: str
-    certificate_ends: float
     closed: bool
     direct: bool
     has_store: bool
     authority: str
-    memory: int
-    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ..., direct: bool = ..., has_store: bool = ..., authority: _Optional[str] = ..., memory: _Optional[int] = ...) -> None: ...
+    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., closed: bool = ..., direct: bool = ..., has_store: bool = ..., authority: _Optional[str] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
     __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "run_no", "checkpoint", "num_slots", "tickets", "members", "adopted")

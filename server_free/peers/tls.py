@@ -96,18 +96,6 @@ def own_certificate(files: TlsFiles) -> str:
     return pem
 
 
-def valid_until(files: TlsFiles) -> datetime:
-    """Return the earliest expiry in the chain or, if sooner, the latest expiry in the CA file.
-
-    Raises ``ValueError`` if a file cannot be read.
-    """
-    expiries = [cert.not_valid_after_utc for cert in _certificates(CERTFILE, files.certfile)]
-    if files.ca_certfile is not None:
-        roots = _certificates(CA_CERTFILE, files.ca_certfile)
-        expiries.append(max(root.not_valid_after_utc for root in roots))
-    return min(expiries)
-
-
 def _read(option: str, path: str) -> bytes:
     try:
         return Path(path).read_bytes()

@@ -441,9 +441,7 @@ class PeerInfo:
     ``save_models`` is the folder in which the client saves the final model of a run, or "".
     ``failed_writes`` counts the files that could not be written to the store. ``closed`` is True if
     the peer has no public port, so that ``address`` works only on its machine. ``certificate`` is
-    the peer's self-signed certificate, or "". ``certificate_ends`` is the Unix time at which its
-    CA-issued certificate expires, or 0. ``memory`` is the peak number of bytes that the peer has
-    held since its latest training began. ``authority`` is the issuing CA's certificate, under
+    the peer's self-signed certificate, or "". ``authority`` is the issuing CA's certificate, under
     mutual TLS. ``direct`` is True if the peer runs with ``--direct`` (NAT hole punching).
     """
 
@@ -455,10 +453,8 @@ class PeerInfo:
     save_models: str = ""
     failed_writes: int = 0
     certificate: str = ""
-    certificate_ends: float = 0.0
     closed: bool = False
     authority: str = ""
-    memory: int = field(default=0, compare=False)
     direct: bool = False
     has_store: bool = False
 

@@ -344,10 +344,8 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         closed=info.closed,
         direct=info.direct,
         has_store=info.has_store,
-        memory=info.memory,
         authority=info.authority,
         certificate=info.certificate,
-        certificate_ends=info.certificate_ends,
         certfile=files.certfile,
         keyfile=files.keyfile,
         ca_certfile=files.ca_certfile or "",
@@ -369,11 +367,9 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
         reply.save_models,
         reply.failed_writes,
         certificate=reply.certificate,
-        certificate_ends=reply.certificate_ends,
         closed=reply.closed,
         direct=reply.direct,
         has_store=reply.has_store,
-        memory=reply.memory,
         authority=reply.authority,
     )
 

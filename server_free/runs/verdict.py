@@ -14,8 +14,7 @@ A run survives failures, so it can finish with a model that lacks some nodes' tr
   never drawn it, or a uniform sample of the same sizes could well have missed so many nodes.
 
 If no model is exchanged, the run warns after its first segment, and no site saves a model.
-Rehearsals give no verdict on the final model. The vectorized simulation has no ``older_round``, no
-``without_final_model`` and no shares.
+The vectorized simulation has no ``older_round``, no ``without_final_model`` and no shares.
 """
 
 from __future__ import annotations

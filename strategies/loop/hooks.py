@@ -122,7 +122,7 @@ class Hooks:
     def close(self) -> None:
         """Undo the hooks' changes to the configs if another training must start from them."""
         settings, arguments = self.strategy.settings, self.arguments
-        if settings.rehearsal or settings.compare != "none" or self.strategy.metrics_at_end:
+        if settings.compare != "none" or self.strategy.metrics_at_end:
             configs = (arguments.train, arguments.evaluate)
             for config, original in zip(configs, self._first_configs, strict=True):
                 config.clear()

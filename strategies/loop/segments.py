@@ -72,9 +72,6 @@ Configure = Callable[[SegmentOrder], UserRecords]
 Evaluate = Callable[[Policy], None]
 """Evaluates the models of the latest round, which were trained under this policy."""
 
-Steer = Callable[[Policy], Policy | None]
-"""Maps the last segment's policy to the next segment's policy; None ends the run."""
-
 _CHANGED_LATE = (
     "on_round has changed %s, but the nodes need not wait for it: the change can apply rounds "
     "later, and differently on real machines. Make it in configure_train or configure_evaluate of "
@@ -90,7 +87,6 @@ def run_segments(
     *,
     is_stop_requested: Callable[[], bool] = never,
     evaluate: Evaluate | None = None,
-    steer: Steer = lambda policy: policy,
 ) -> None:
     """Train to the end of the run, with the messages and the aggregation of ``strategy``.
 
@@ -104,9 +100,7 @@ def run_segments(
         loop.train(policy, hooks.train_records)
         if loop.pauses:
             evaluate(policy)
-        next_policy = steer(policy)
-        loop.complete(is_done=next_policy is None)
-        policy = next_policy or policy
+        loop.complete()
     hooks.close()
 
 
@@ -469,9 +463,8 @@ class SegmentLoop:
         # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
         # evaluated the models of this round in any case.
         is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle
-        if not run.spec.settings.rehearsal:
-            log(INFO, "Stopping early after round %d", state.last)
-            run.discard_rounded()
+        log(INFO, "Stopping early after round %d", state.last)
+        run.discard_rounded()
         run.apply(ProgressChange(plan=replace(state.plan, num_rounds=state.last)))
         if run.spec.orders_models:  # the strategy has evaluated, and decides on the final model
             self.evaluate(self.policy)
@@ -500,7 +493,7 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
     """Evaluate the latest round at the nodes and at the server."""
     run, state = hooks.run, hooks.run.state
     if state.is_over:
-        if run.spec.has_final_model:
+        if run.spec.has_common_model:
             readmit(run)  # returning nodes get the final model too, removed ones do not
         # Delete the nodes' evaluations of older models, which the final models replace.
         run.apply(NodeChange(node_evaluations=dict.fromkeys(state.result.node_evaluations)))

@@ -162,10 +162,7 @@ class StartArguments:
             is_default_wait=settings.join_timeout is DEFAULT_JOIN_S,
             failed=failed,
         )
-        mode = settings.unreachable
-        if settings.rehearsal and mode == "refuse":  # its forecast lists the pairs
-            mode = "report"
-        return Roster(grid, members, Connections(mode), refusing=failed.refusing)
+        return Roster(grid, members, Connections(settings.unreachable), refusing=failed.refusing)
 
     def absent_sites(self, roster: Roster, plan: Plan) -> tuple[str, ...]:
         """Return the names of the sites that did not join in time for the training's start."""

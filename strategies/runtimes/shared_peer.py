@@ -107,7 +107,6 @@ class SharedPeer(Runtime):
             addresses=(self._host.address,),
             start_s=self._start_s(spec),
             local=self._host.local_address,
-            measures=spec.settings.rehearsal,
         )
 
     def has_stored_models(self, timeout_s: float) -> bool:

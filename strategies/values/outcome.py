@@ -259,8 +259,6 @@ class ClockChange(Change, frozen=True):
     seconds: float | None = None
     rounds: dict[int, SimulatedRound] = {}
     devices: DevicesRow | None = None
-    advice: str | None = None
-    """Advice to switch overlap on or off."""
     repeated_s: float | None = None
     """The time for which the nodes have repeated exact averages, at the end of the run."""
 

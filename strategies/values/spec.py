@@ -132,11 +132,6 @@ class RunSpec:
         return max(self.resumed, self.repeated)
 
     @property
-    def has_final_model(self) -> bool:
-        """True if the run ends with a common model that sites may want to keep."""
-        return self.has_common_model and not self.settings.rehearsal
-
-    @property
     def allows_parts(self) -> bool:
         """True if a deployment of this run would all-reduce large models in parts.
 

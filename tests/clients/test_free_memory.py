@@ -96,17 +96,20 @@ def test_malloc_is_set_only_in_the_processes_of_a_run(monkeypatch, program, vari
 
 
 FREE_IN_A_THREAD = """
-import threading
+import os, threading
 from flwr_gossip.server_free.support import platforms
+
+def resident():
+    return int(open("/proc/self/statm").read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 platforms.share_one_heap()
 platforms.keep_free_memory()
-before = platforms.process_bytes()
+before = resident()
 thread = threading.Thread(target=lambda: [b"x" * size for size in [10**6] * 10])
 thread.start()
 thread.join()
 platforms.return_free_memory()
-print(platforms.process_bytes() - before)
+print(resident() - before)
 """
 
 

@@ -29,8 +29,6 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import INITIAL, Missing, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
-from flwr_gossip.tools.rehearsal.rehearsal import Rehearsal
 from support.apps import over_grpc, peers, play
 
 pytestmark = pytest.mark.usefixtures("early_parts", "equal_lines")
@@ -199,22 +197,6 @@ def test_the_choice_of_a_codec_counts_no_frozen_array(
     options = {"topology": "one-peer-exponential", "codec": "auto"}
     assert run(options, MODEL, network=network).codecs == codecs
     assert ("a transfer takes 1 s" in caplog.text) == bool(codecs)
-
-
-@slow
-@pytest.mark.usefixtures("initial_from_server")
-def test_a_rehearsal_counts_no_frozen_array(
-    hosts: list[PeerHost], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A codec would shrink only the frozen arrays of this model, since statistics stay exact."""
-    links = {(a, b): 100.0 for a in range(NODES) for b in range(NODES) if a != b}
-    speed = MeasuredSpeed([1.0] * NODES, [1.0] * NODES, [0.0] * NODES, links)
-    monkeypatch.setattr(Rehearsal, "_speed", lambda self: speed)
-    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MAX_ROUNDS", 1)
-    for role, helps in (("weights", True), ("statistics", False)):
-        options = {"topology": "ring", "rehearsal": True, "roles": {"head.*": role}}
-        savings = run(options, MODEL, **over_grpc(hosts)).forecast.savings
-        assert ('codec="bf16"' in savings) == helps
 
 
 @pytest.mark.slow

@@ -108,7 +108,7 @@ class Site:
 
     def __init__(self, folder):
         self.shelf, self.folder, self.links, self.trained = Shelf(RUN.plan), folder, [], []
-        self.info = Mock(address="site:1", save_models=str(folder), failed_writes=0, memory=0)
+        self.info = Mock(address="site:1", save_models=str(folder), failed_writes=0)
         self.context = Context(1, 2, {"gossip-peer": "memory:site"}, RecordDict(), {})
         self.app = ClientApp(mods=[gossip_mod])
         self.app.train()(self._train)

@@ -499,7 +499,7 @@ NOT_ABOUT_TRAINING = {
         "evaluate_metrics_aggr_fn",
     ],
     "saves or continues the same training": ["folder", "tensorboard", "checkpoint", "resume"],
-    "starts another run": ["compare", "rehearsal"],
+    "starts another run": ["compare"],
 }
 """The reason -> the options that need no case."""
 

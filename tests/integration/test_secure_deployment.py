@@ -54,12 +54,6 @@ RESUMED = Case(
     size=LARGE // 10,
     timeout=3600.0,
 )
-REHEARSED = Case(
-    "rehearsed",
-    "gossip",
-    {"topology": "ring", "min_available_nodes": 3, "rehearsal": True},
-    rounds=1,
-)
 REFUSED = Case(
     "refused",
     "gossip",
@@ -138,7 +132,7 @@ def runs(services: Services) -> Iterator[Runs]:
         second_run = replace(second_run, plain=(ids[3], LARGE))
         play_until_killed(link, first, after=SEGMENT, before=2 * SEGMENT)
         (folder / f"{LOST}-{2 * SEGMENT + 1}").touch()  # or the run might end before the kill
-        cases = [second_run, *(replace(one, hidden=(ids[LOST],)) for one in (REHEARSED, REFUSED))]
+        cases = [second_run, replace(REFUSED, hidden=(ids[LOST],))]
         second = play(link, cases, timeout_s=500.0, on_line=watch, check=False)
         server.stop()
         stack.enter_context(services.superlink())
@@ -253,17 +247,6 @@ def test_a_peer_with_a_certificate_of_another_ca_is_named(runs: Runs) -> None:
     assert re.match("PeerUnreachable: .* is online, but .* cannot reach its peer", error)
     pairs = re.findall(r"(\S+) +(\S+) +127\.0\.0\.1:\d+ +certificate +unknown CA", error)
     assert set(pairs) == WITH_STRANGER
-
-
-def test_a_rehearsal_forecasts_the_run_and_names_the_stranger(runs: Runs) -> None:
-    forecast = runs.second.outcomes["rehearsed"].raw["forecast"]
-    assert forecast["text"].startswith("The run will take about ")
-    assert forecast["text"] in runs.second.run.text.replace("INFO :      ", "")
-    pairs = re.findall(r"No connection: (\S+) cannot reach (\S+)", forecast["text"])
-    assert set(pairs) == WITH_STRANGER
-    for site in forecast["sites"]:
-        assert site["round_s"] > 0 and site["certificate_ends"] > 0
-        assert site["client_memory"] > 10_000_000 and site["peer_memory"] > 10_000_000
 
 
 def test_an_error_ends_the_run_and_is_logged_once(runs: Runs) -> None:

@@ -65,10 +65,9 @@ def test_a_file_meets_the_sites_by_name(write, sites, tmp_path: Path, caplog) ->
     [
         lambda graph: Gossip(graph, **QUIET),
         lambda graph: Gossip(topologies.specs.lazy(graph), **QUIET),
-        lambda graph: Gossip(graph, rehearsal=True, **QUIET),
         lambda graph: serverless(FedAvg(**QUIET), topology=graph),
     ],
-    ids=["gossip", "lazy", "rehearsal", "serverless"],
+    ids=["gossip", "lazy", "serverless"],
 )
 def test_a_networkx_graph_meets_the_sites_by_name(make) -> None:
     numbers = [2, 1, 10, 3, 20]

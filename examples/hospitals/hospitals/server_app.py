@@ -1,6 +1,6 @@
 """Shows secure aggregation among 18 hospitals, and what they gain over training alone.
 
-The ServerApp forecasts the run and trains, with secure aggregation or with that comparison.
+The ServerApp trains with secure aggregation or with that comparison.
 """
 
 import numpy as np
@@ -17,19 +17,18 @@ app = ServerApp()
 def main(grid: Grid, context: Context) -> None:
     """Train, and print the coefficients of the final model."""
     settings = context.run_config
-    for rehearsal in (True, False):
-        if settings["secure"]:
-            # A hospital's step is a sum over its patients, so it has its weight already.
-            strategy = Gossip(secure=True, weighting="equal", rehearsal=rehearsal)
-        else:
-            # Hospitals differ in size and patients. Plain gossip would keep their models apart.
-            strategy = Gossip(algorithm="exact-diffusion", compare="alone", rehearsal=rehearsal)
-        result = strategy.start(
-            grid=grid,
-            initial_arrays=ArrayRecord([np.zeros((FOLDS + 1, len(FEATURES)))]),
-            train_config=ConfigRecord({"lr": settings["learning-rate"]}),
-            num_rounds=settings["num-server-rounds"],
-        )
+    if settings["secure"]:
+        # A hospital's step is a sum over its patients, so it has its weight already.
+        strategy = Gossip(secure=True, weighting="equal")
+    else:
+        # Hospitals differ in size and patients. Plain gossip would keep their models apart.
+        strategy = Gossip(algorithm="exact-diffusion", compare="alone")
+    result = strategy.start(
+        grid=grid,
+        initial_arrays=ArrayRecord([np.zeros((FOLDS + 1, len(FEATURES)))]),
+        train_config=ConfigRecord({"lr": settings["learning-rate"]}),
+        num_rounds=settings["num-server-rounds"],
+    )
     (model,) = result.arrays.to_numpy_ndarrays()
     for name, coefficient in zip(FEATURES, model[-1], strict=True):
         print(f"{name:>10} {coefficient:+.2f}", flush=True)

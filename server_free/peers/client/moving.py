@@ -89,11 +89,6 @@ class MovingPeerClient(PeerClient):
         """Transfer counters up to now, also from before the move."""
         return self._previous_traffic.followed_by(self._client.traffic)
 
-    @property
-    def peak_bytes(self) -> int:
-        """The child's peak memory, available once the client is closed."""
-        return getattr(self._client, "peak_bytes", 0)
-
     def fetch_each(
         self,
         wants: Sequence[ModelId],

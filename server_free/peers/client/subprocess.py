@@ -53,7 +53,6 @@ from flwr_gossip.server_free.peers.types import (
 )
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.support.child_imports import main_command
-from flwr_gossip.server_free.support.platforms import process_bytes
 
 from .grpc_client import GrpcPeerClient
 from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
@@ -79,7 +78,6 @@ class _Reply(msgspec.Struct):
     """The result of a call, or one answer of a fetch, and the state of the client after it."""
 
     state: tuple[int, PeerInfo, Traffic, dict[int, str]] | None = None
-    peak_bytes: int = 0
     result: Missing | list[Unreachable] | None = None
     error: tuple[int, str] | None = None
     pause: tuple[PauseState | None] | None = None
@@ -131,11 +129,8 @@ class PeerClientProcess(PeerClient):
     """A :class:`.GrpcPeerClient` in a child process, which ends with this client or process.
 
     With the cache ``spares``, the child is kept for the next client instead. Any thread may call
-    :meth:`close`; calls in flight then raise ``PeerError``. After that, ``peak_bytes`` is the
-    child's peak memory.
+    :meth:`close`; calls in flight then raise ``PeerError``.
     """
-
-    peak_bytes = 0
 
     def __init__(
         self,
@@ -283,7 +278,6 @@ class PeerClientProcess(PeerClient):
         if reply.state:
             last, self.info, self._traffic, self._missing = reply.state
             self.context = replace(self.context, last=min(last, self.context.last))
-        self.peak_bytes = reply.peak_bytes or self.peak_bytes
         if reply.error:
             raise _ERRORS[reply.error[0]](reply.error[1])
         return reply.result if model is None else model
@@ -365,8 +359,7 @@ class _Child:
                     if isinstance(result, Mapping):
                         _send(sock, _Reply(state), result)
                     else:
-                        peak = process_bytes(peak=True) if self.is_closed else 0
-                        _send(sock, _Reply(state, peak, result))
+                        _send(sock, _Reply(state, result))
                     del result  # before the next model is received
             except Exception as error:
                 kind = next((i for i, cls in enumerate(_ERRORS) if isinstance(error, cls)), -1)

@@ -23,7 +23,6 @@ from flwr_gossip.server_free.peers.tls import (
     current_roots,
     own_certificate,
     read_files,
-    valid_until,
 )
 from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.support.logs import log
@@ -33,7 +32,7 @@ from flwr_gossip.server_free.support.logs import log
 class Served:
     """The validated contents of a peer's TLS files.
 
-    ``certificate`` is "" unless it is self-made. ``expires_at`` is a Unix time, or 0 for never.
+    ``certificate`` is "" unless it is self-made.
     ``authority`` is the issuing CA's certificate under mutual TLS.
     """
 
@@ -41,7 +40,6 @@ class Served:
     chain: bytes
     roots: bytes
     certificate: str = ""
-    expires_at: float = 0.0
     authority: str = ""
 
 
@@ -107,8 +105,7 @@ class ServerCredentials:
             else:
                 if not is_checked:  # checking again would log the warnings twice
                     check_files(files, self._address)
-                expires_at = valid_until(files).timestamp()
-                served = Served(*content, expires_at=expires_at, authority=authority_of(files))
+                served = Served(*content, authority=authority_of(files))
             if read_files(files) == content:
                 return served
         except OSError as error:

@@ -18,7 +18,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from logging import INFO, WARNING
+from logging import WARNING
 
 import torch
 from torch import nn
@@ -30,13 +30,12 @@ from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.compression import coded_bytes
 from flwr_gossip.server_free.compression.codec import Codec
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.options import OptionScope, overlap_advice, refuse
+from flwr_gossip.server_free.options import OptionScope, refuse
 from flwr_gossip.server_free.plans import Plan, auto_period
 from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.verdict import Verdict, few_trainers
 from flwr_gossip.server_free.simulation.network.distributions import Floats
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.replay import replayed_advice
 from flwr_gossip.server_free.simulation.network.timeline import Timeline
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.validation import check_int, check_number
@@ -47,7 +46,7 @@ from .history import SimulationResult, run_record
 from .jsonl import Record
 from .mixer import Compression
 from .node_data import NodeData, Pair
-from .planners import PEER_TIMEOUT, Planner, applied_options, changed_settings, plan_of
+from .planners import PEER_TIMEOUT, Planner, applied_options, plan_of
 from .row_check import check_rows
 from .sgd import SGD, LearningRate
 from .trainer import Trainer
@@ -345,14 +344,6 @@ def simulate(
         run.finish(result)
     if any(record.get("missing") or record["active"] < plan.num_slots for record in history):
         warn_of_bias(plan.algorithm)
-    settings = changed_settings(strategy)
-    if timeline and diverged_at is None and settings is not None:
-        alternative = overlap_advice.switched_plan(
-            plan, settings, OptionScope.SIMULATE, OptionScope.NETWORK
-        )
-        times = [record["seconds"] for record in history]
-        if advice := replayed_advice(plan, alternative, times, timeline.network, new_timeline):
-            log(INFO, "%s", advice)
     if text := str(result.verdict):
         log(WARNING, "%s", text)
     return result

@@ -93,9 +93,7 @@ class PlannedNetwork(SimulatedNetwork):
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and start the clock."""
         super().begin(spec, plan)
-        self.time = RunClock(
-            self._network, spec, plan, self.option_scopes, self._options, self._pin
-        )
+        self.time = RunClock(self._network, spec, plan, self._options, self._pin)
         return self.time.totals.take()
 
     def request_fields(

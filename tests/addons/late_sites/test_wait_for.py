@@ -36,9 +36,6 @@ from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWork
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.results import lateness
-from flwr_gossip.tools.rehearsal import rehearsal
-from flwr_gossip.tools.rehearsal.late_forecast import share_without_slow_nodes
-from flwr_gossip.tools.rehearsal.measured_clock import MeasuredSpeed
 from flwr_gossip.tools.report.page import page
 from flwr_gossip.tools.report.run_data import read_all
 from support.apps import Crash, CrashingApp, by_flower, over_grpc, peers
@@ -459,43 +456,6 @@ def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):
     assert sum("evaluation after round 2 lacks node 3" in one for one in caplog.messages) == 1
     table = page(read_all([tmp_path / "run"])).partition("Late updates")[2].partition("</table>")[0]
     assert re.findall(r'"number">([\d.]+)</td>', table) == ["11", "4", "5.6", "8"]
-
-
-# ----- the rehearsal
-
-
-@pytest.mark.parametrize(
-    ("round_s", "share"),
-    [([1, 1, 1.4], 1.0), ([1, 1, 5], 0.7), ([1] * 7 + [5], 0.9), ([1] * 299 + [2], 0.997)],
-)
-def test_the_advised_share_leaves_out_only_the_slow_nodes(round_s, share):
-    assert share_without_slow_nodes(MeasuredSpeed(round_s, round_s, round_s)) == share
-
-
-@pytest.mark.slow
-def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch):
-    def forecast(strategy, slow_s=500.0):
-        round_s = [100.0, 100.0, slow_s]
-        speed = MeasuredSpeed(round_s, round_s, [0.0] * 3)
-        monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
-        return Sites(3).run(strategy, 200, hosts=hosts).forecast
-
-    monkeypatch.setattr(rehearsal, "MAX_ROUNDS", 1)
-    with peers(3) as hosts:
-        waiting = forecast(serverless(FedAvg(), rehearsal=True))
-        closing = forecast(serverless(FedAvg(), wait_for=0.7, rehearsal=True))
-        others = [
-            closing,
-            forecast(Gossip("complete", rehearsal=True), slow_s=160.0),
-            forecast(serverless(FedAdam(), rehearsal=True)),
-        ]
-    # A round has the grace of 25 s whenever the slow node begins, which is in every fifth.
-    assert closing.seconds == pytest.approx(200 * 105, rel=0.1)
-    delay = SIZES[2] / sum(SIZES[:3]) * (500 / 105 - 1)
-    more = 1.3 + 1.5 * max(0, delay - 0.5)
-    assert waiting.savings["wait_for=0.7"] == pytest.approx(1 - more * 105 / 500, abs=0.03)
-    assert "wait_for=0.7 would save about" in str(waiting)
-    assert not any("wait_for" in str(one) for one in others)
 
 
 # ----- refusals

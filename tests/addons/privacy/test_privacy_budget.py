@@ -325,11 +325,11 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
 @flower
 @pytest.mark.slow
 def test_each_training_has_its_own_budget() -> None:
-    """An app may rehearse before it trains, and each node may train alone afterwards."""
+    """An app may train twice, and each node may train alone afterwards."""
     calls = Calls()
     options: dict[str, Any] = {"max_epsilon": 2.5, "folder": ""}
     with InProcessGrid(noisy(local_dp(), calls=calls), 2) as grid:
-        for more in ({"rehearsal": True}, {"compare": "alone"}):
+        for more in ({}, {"compare": "alone"}):
             Gossip("ring", **options, **more).start(grid, initial(), 40)
     assert num_trained(calls) == dict.fromkeys(range(2), 3 * 7)
 

@@ -165,14 +165,6 @@ def test_a_resumed_run_counts_all_trainings(attempts, dies, caplog):
 
 
 @pytest.mark.slow
-def test_a_repeated_rehearsal_has_no_epsilon(attempts):
-    rehearse = main_of(rehearsal=True, max_epsilon=9.0)
-    attempts.submit(lambda grid: (rehearse(grid), main_of(dies=2)(grid)))
-    rehearsal, run = attempts.submit(lambda grid: (rehearse(grid), main_of()(grid)))
-    assert run.epsilon["Opacus"][0] < rehearsal.epsilon["Opacus"][0] == inf
-
-
-@pytest.mark.slow
 def test_new_shapes_do_not_hide_an_interrupted_training(attempts):
     attempts.submit(main_of(size=1, dies=1))
     assert attempts.submit(main_of(size=1)).epsilon["Opacus"][0] >= attempts.epsilon[0]

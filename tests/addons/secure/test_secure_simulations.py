@@ -138,28 +138,13 @@ COSTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", COSTS)
-def test_the_clock_and_the_rehearsal_know_the_traffic_of_peers(hosts, case, monkeypatch):
-    def run(grid, **options):
-        return play(strategy(**options), app(), nodes, 2, model(50_000), grid=grid, **start)
+def test_the_clock_knows_the_traffic_of_peers(hosts, case):
+    def run(grid):
+        return play(strategy(), app(), nodes, 2, model(50_000), grid=grid, **start)
 
     strategy, start, nodes = COSTS[case]
     real = run(over_grpc(hosts)).traffic.bytes_between_clients
     assert run(on()).traffic.bytes_between_clients == pytest.approx(real, rel=0.02)
-    monkeypatch.setattr("flwr_gossip.tools.rehearsal.rehearsal.MAX_ROUNDS", 1)
-    forecast = run(over_grpc(hosts), rehearsal=True).forecast
-    assert sum(site.bytes_received for site in forecast.sites) == pytest.approx(real, rel=0.02)
-    assert not [one for one in forecast.savings if "codec" in one and "update:" not in one]
-    assert not [one for one in forecast.savings if one.startswith(("topo", "over", "wait"))]
-
-
-@pytest.mark.slow
-def test_a_rehearsal_in_turn_forecasts_the_traffic_of_that_simulation():
-    def run(**options):
-        strategy = Teleportation(3, secure=True, evaluate_every=2, **options)
-        return play(strategy, app(), NODES, 5, model(20_000))
-
-    forecast = sum(site.bytes_received for site in run(rehearsal=True).forecast.sites)
-    assert forecast == pytest.approx(run().traffic.bytes_between_clients, rel=0.02)
 
 
 @pytest.mark.slow

@@ -305,13 +305,6 @@ def test_sampling_gains_nothing_but_the_rounds_without_a_turn():
 
 
 @pytest.mark.slow
-def test_a_rehearsal_has_the_noise_too():
-    sites = Sites()
-    sites.run(private(rehearsal=True), 3)
-    assert sites.given[2, 0]["w"].std() == pytest.approx(deviation(4), rel=0.03)
-
-
-@pytest.mark.slow
 @EVERYWHERE
 def test_arrays_that_cannot_take_noise_stay_and_variances_stay_positive(grid):
     model = {

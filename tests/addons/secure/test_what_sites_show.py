@@ -19,7 +19,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import GossipError, ModError
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.messages.requests import SegmentRequest, Wishes
+from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
@@ -27,7 +27,7 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
 from flwr_gossip.tools.report.faults import failures
 from flwr_gossip.tools.report.run_data import read_all
@@ -217,21 +217,14 @@ def test_no_order_gets_an_evaluation_that_is_not_summed(hosts, field):
 
 
 @pytest.mark.slow
-def test_a_rehearsal_must_not_bind_a_site_to_a_group_that_the_run_never_has(tmp_path):
-    calls, strategy = Calls(), Teleportation(3, secure=True, rehearsal=True)
-    with tls_peers(6, tmp_path) as hosts, pytest.raises(GossipError, match="leave rehearsal out"):
-        play(strategy, quadratic_app(calls), 6, 2, grid=insisting(hosts, 3))
-    assert not calls.trained
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("difference", ["config", "setup"])
 def test_a_site_with_an_order_of_its_own_is_in_no_sum_with_the_others(hosts, difference):
     write = MessageCarrier._message
 
     def single_out(carrier, request, records, spec):
         if request.node == 3 and difference == "setup":
-            request = replace(request, run=replace(request.run, wishes=Wishes(measures_peer=True)))
+            wishes = replace(request.run.wishes, measures=not request.run.wishes.measures)
+            request = replace(request, run=replace(request.run, wishes=wishes))
         message = write(carrier, request, records, spec)
         if request.node == 3 and difference == "config":
             message.content["config"] = ConfigRecord({"learning-rate": 1000.0})
@@ -293,7 +286,7 @@ def test_a_site_that_insists_remembers_its_groups_across_runs(tmp_path):
 
 @pytest.mark.slow
 def test_a_site_that_insists_repeats_a_sum_only_on_the_same_conditions(tmp_path):
-    def train(config, more=0, norm=None, seed=0, **options):
+    def train(config, more=0, norm=None, seed=0):
         def grow(message, context, call_next):
             reply = call_next(message, context)
             reply.content["metrics"]["num-examples"] += more * context.node_config["partition-id"]
@@ -304,13 +297,13 @@ def test_a_site_that_insists_repeats_a_sum_only_on_the_same_conditions(tmp_path)
             inner = DifferentialPrivacyServerSideFixedClipping(inner, 0.0, norm, 3)
         own = over_grpc(hosts)["node_config"]
         grid = over_grpc(hosts) | {"node_config": lambda n: own(n) | {"gossip-min-group": 3}}
-        strategy, app = serverless(inner, secure=True, **options), quadratic_app(train_mods=[grow])
+        strategy, app = serverless(inner, secure=True), quadratic_app(train_mods=[grow])
         first = initial("float64", seed=seed)
         return play(strategy, app, 3, 1, first, grid=grid, train_config=ConfigRecord(config))
 
     text = "another config, clipping norm or number of examples;.* other initial arrays"
     with tls_peers(3, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}")) as hosts:
-        train({"batch": 8}, rehearsal=True)
+        train({"batch": 8})
         first = train({"batch": 8, "current_round": 1})
         train({}, norm=100.0, seed=1)
         for other in (

@@ -87,15 +87,6 @@ def test_the_loop_may_call_evaluate_fn_in_any_way(function, call):
     assert_same(ours, theirs)
 
 
-def test_a_rehearsal_leaves_out_an_evaluate_fn_that_it_cannot_call(caplog):
-    function, call = CALLS["a further argument"]
-    project = Project(rounds=2)
-    result = project.start(serverless(Looping(call), rehearsal=True), evaluate_fn=function)
-    assert project.asked("train")
-    assert not result.evaluate_metrics_serverapp
-    assert caplog.text.count("The rehearsal leaves out evaluate_fn") == 1
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"weighting": "equal"}], ids=str)
 def test_evaluate_fn_may_get_other_arrays_before_the_model(options):

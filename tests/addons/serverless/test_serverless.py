@@ -488,11 +488,6 @@ def test_the_report_calls_losses_that_differ_by_rounding_the_same(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_rehearsal_gives_a_forecast():
-    assert Project(2).start(serverless(FedAvg(), rehearsal=True)).forecast
-
-
-@pytest.mark.slow
 def test_with_many_nodes_the_log_names_a_sparser_topology(caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     Project(num_nodes=40, rounds=1).start(serverless(FedAvg(fraction_evaluate=0.0)))

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.tls import _check_host, check_files, covers, valid_until
+from flwr_gossip.server_free.peers.tls import _check_host, check_files, covers
 from flwr_gossip.server_free.peers.types import TlsFiles
 from support.offices import Office
 
@@ -119,16 +119,6 @@ def test_a_certificate_that_ends_soon(office: Office, caplog: pytest.LogCaptureF
     assert not caplog.text
     check_files(office.issue("localhost", ends=now + timedelta(days=20)))
     assert f"expires on {(now + timedelta(days=20)).date()}. Renew it" in caplog.text
-
-
-def test_a_chain_is_valid_until_its_first_certificate_ends(office: Office) -> None:
-    ends = datetime(2035, 1, 2, tzinfo=UTC)
-    assert valid_until(office.issue("localhost", ca=office.ca, ends=ends)) == ends
-    late = office.issue("localhost", ca=office.ca, ends=datetime(3500, 1, 2, tzinfo=UTC))
-    assert (
-        valid_until(late)
-        == x509.load_pem_x509_certificate(Path(office.ca).read_bytes()).not_valid_after_utc
-    )
 
 
 def test_a_certificate_of_another_ca(office: Office, tmp_path: Path) -> None:

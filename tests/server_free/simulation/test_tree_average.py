@@ -71,7 +71,7 @@ def test_the_last_models_travel_whole_if_the_graph_is_not_complete() -> None:
 
 @pytest.mark.parametrize(("nodes", "num_parts"), [(16, 3), (40, 16), (300, 2)])
 @pytest.mark.slow
-def test_the_clock_plays_the_edges_that_forecasts_count(nodes: int, num_parts: int) -> None:
+def test_the_clock_plays_the_edges_of_the_trees(nodes: int, num_parts: int) -> None:
     sent = Counter[int]()
     for _, term, owner, count in edges(trees.tree((1.0,) * nodes, num_parts)):
         sent.update([term, owner] * count * (term != owner))

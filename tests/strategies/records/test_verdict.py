@@ -227,7 +227,6 @@ def test_a_final_model_that_nobody_has_trained(
         (lambda: Gossip("alone"), {}),
         (lambda: Gossip(), {"nodes": 1}),
         (lambda: Gossip(), {"rounds": 0}),
-        (lambda: Gossip(rehearsal=True), {"nodes": 2}),
         (lambda: Gossip(compare="cross-site"), {}),
         (lambda: Gossip(weighting="examples"), {"empty": [1]}),
         (lambda: Teleportation(2), {"rounds": 2}),  # some nodes are never drawn

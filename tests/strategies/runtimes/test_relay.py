@@ -431,10 +431,6 @@ def test_pairs_are_named_and_secrets_are_not(
     for secret in (relay.relay.token.secret, *(ticket.mac for _, ticket in tickets)):
         for text in (*written, caplog.text.encode()):
             assert secret not in text and secret.hex().encode() not in text
-    rehearsal = deployed(
-        Gossip("one-peer-exponential", relay=relay.address, rehearsal=True), hosts, None, ROUNDS
-    )
-    assert named in str(rehearsal.forecast)
 
 
 def stop_after_its_check(relay: TappedRelay, monkeypatch: pytest.MonkeyPatch) -> None:

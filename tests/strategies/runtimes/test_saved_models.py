@@ -207,14 +207,6 @@ def test_a_node_that_is_away_at_the_end_gets_it_from_others(
     assert not list(tmp_path.glob(f"*/*{late_models.SUFFIX}"))
 
 
-@pytest.mark.slow
-def test_a_rehearsal_leaves_nothing_at_the_sites(tmp_path: Path) -> None:
-    result = train_and_save(Gossip("ring", rehearsal=True), tmp_path, 3, rounds=4)
-    assert result.forecast and not result.failures
-    # Not even a note that a peer awaits the final model: it would get that of the rehearsal.
-    assert [list(site.iterdir()) for site in tmp_path.iterdir()] == [[]] * 3
-
-
 @pytest.mark.parametrize(
     ("strategy", "nodes", "carrier"),
     [

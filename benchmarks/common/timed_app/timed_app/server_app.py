@@ -46,7 +46,7 @@ def choose(name: str, config: UserConfig) -> Strategy:
     fedavg = FedAvg(fraction_evaluate=fraction, min_train_nodes=nodes, min_available_nodes=nodes)
     if name == "FedAvg":
         return fedavg
-    options: dict[str, Any] = {"codec": config["codec"], "rehearsal": config["rehearsal"]}
+    options: dict[str, Any] = {"codec": config["codec"]}
     if name == "serverless":
         return serverless(fedavg, **options)
     options["fraction_evaluate"] = fraction
@@ -77,8 +77,4 @@ def measure(
         raise RuntimeError(f"models were missing, so the run is void: {result.missing_models}")
     found["between_clients"] = result.traffic.bytes_between_clients
     found["through_server"] = result.traffic.bytes_through_server
-    if forecast := result.forecast:
-        found["forecast_seconds"] = forecast.seconds
-        found["forecast_bytes"] = sum(site.bytes_received for site in forecast.sites)
-        found["savings"] = dict(forecast.savings)
     return found

@@ -1,4 +1,4 @@
-"""Computes the message sizes of secure aggregation, for simulations and forecasts.
+"""Computes the message sizes of secure aggregation, for simulations.
 
 Without shared noise, a training takes two sums: a *survey* of the updates' range, then the updates.
 """

@@ -103,8 +103,7 @@ def serverless(
       what cannot be stored. A class with its own ``start`` cannot resume.
     - A ``LegacyContext`` has an empty model in its state until the workflow's last round has ended.
       The ``round_timeout`` of its config applies, which Flower's workflow ignores.
-    - A rehearsal and ``compare="alone"`` use the config of round 1, without what a subclass adds to
-      it.
+    - ``compare="alone"`` uses the config of round 1, without what a subclass adds to it.
 
     Examples
     --------

@@ -19,7 +19,6 @@ from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.algorithms import DSGD
 from flwr_gossip.server_free.algorithms.overlap import Overlap
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.options.overlap_advice import MORE_ROUNDS
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation.network.networks import Network
@@ -35,6 +34,9 @@ from .values import Candidate, Mixing, StrategyFacts, Work
 
 _REMAINING = 0.05
 """The share of the initial error that is left at the default target."""
+
+_OVERLAP_ROUNDS = 1.4
+"""At most this many rounds with overlap equal one round without; see benchmarks/overlap.py."""
 
 BYTES_PER_NUMBER = {"bf16": 2.0, "update:int8": 1.04, "update:int4": 0.54}
 """The codecs that are tried."""
@@ -92,7 +94,8 @@ class Predictor:
         rate = theory.quadratic_rate(variance, self._noise_ratio, self._learning_rate)
         if rate <= 0:
             return inf
-        return log(_REMAINING) / log(max(1 - rate, 1e-9)) * (MORE_ROUNDS if mixing.overlap else 1)
+        rounds = log(_REMAINING) / log(max(1 - rate, 1e-9))
+        return rounds * _OVERLAP_ROUNDS if mixing.overlap else rounds
 
     def round_s(self, candidate: Candidate) -> float:
         """Return the mean time of a round, with the wait for devices that leave during it."""

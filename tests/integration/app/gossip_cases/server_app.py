@@ -126,9 +126,6 @@ def play(case: dict[str, Any], grid: Any, folder: Path) -> dict[str, Any]:
             "traffic": asdict(result.traffic),
             "plan": result.plan.to_json() if result.plan else "",
         }
-        if result.forecast:
-            sites = [asdict(site) for site in result.forecast.sites]
-            outcome["forecast"] = {"sites": sites, "text": str(result.forecast)}
     if isinstance(result, SearchResult):
         outcome["values"] = {trial.num_active: trial.value for trial in result.trials}
         outcome["num_active"] = result.num_active

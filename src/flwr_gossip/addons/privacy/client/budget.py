@@ -26,7 +26,7 @@ T counts only the rounds in which the node trains: all rounds with Gossip, and a
 ``rounds * k / n`` with Teleportation. So 200 rounds with 2 of 8 nodes active count as 50. Mixing,
 evaluating and the number of sites that read the model cost nothing (post-processing). The count
 includes the rounds before a crash, also any without noise, and those that a resumed run trains
-again. A rehearsal costs privacy too, since other sites get the models of its rounds.
+again.
 
 Opacus's rounds are counted by its ``RDPAccountant``. If an app uses both kinds of noise,
 ``max_epsilon`` applies to each. The maximum comes from the ServerApp, and each node stops by

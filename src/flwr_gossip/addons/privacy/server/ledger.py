@@ -24,7 +24,7 @@ These situations have no ordinary count:
   since the start or resume. Epsilon: ``inf``, since those rounds may have had no noise.
 - Its peer has lost the count, or the run is resumed from a checkpoint without one. Epsilon:
   ``inf``.
-- ``flwr-gossip run`` begins a run or a rehearsal again without a checkpoint. Epsilon: ``inf``; with
+- ``flwr-gossip run`` begins a run again without a checkpoint. Epsilon: ``inf``; with
   ``max_epsilon`` such a run is refused.
 - The first training changes the model's shapes, and is interrupted and resumed. Epsilon: ``inf``.
 - Opacus draws from a generator with a fixed seed. Epsilon: ``inf`` in a simulation; a real site,
@@ -251,9 +251,7 @@ class PrivacyLedger(AddOn):
         if not self.counts:
             return
         mechanisms = [m for m in MECHANISMS if any(m in c.epsilon for c in self.counts.values())]
-        if mechanisms and self.settings.rehearsal:
-            self._warn("The rehearsal", "its epsilon is not part of the real run's; add the two")
-        elif mechanisms and self.settings.compare == "cross-site":
+        if mechanisms and self.settings.compare == "cross-site":
             text = "epsilon is infinite until it is over, and then only result.epsilon has it"
             self._warn("The comparison hands out a second model of each node", text)
         unbounded: dict[str, set[int]] = {}
@@ -328,7 +326,7 @@ def open_ledger(
 ) -> PrivacyLedger:
     """Return the ledger of a run that begins in this ``state``."""
     settings = spec.settings
-    is_compared = settings.compare == "cross-site" and not settings.rehearsal
+    is_compared = settings.compare == "cross-site"
     is_partial = is_compared or kind.follows_search or isinstance(state.result, SearchResult)
     noise = None if spec.run_no else spec.noise
     bounds = dict(state.result.privacy)

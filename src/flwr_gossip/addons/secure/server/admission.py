@@ -18,7 +18,6 @@ from flwr_gossip.server_free.sections.secure_sums import MIN_GROUP_KEY
 from flwr_gossip.server_free.support.logs import format_count, format_list, log, node_list
 from flwr_gossip.server_free.support.names import current_names
 from flwr_gossip.strategies.nodes.joining import Member
-from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.initial import InitialModel
 from flwr_gossip.strategies.values.spec import RunSpec
@@ -43,18 +42,6 @@ def check_members(settings: Settings, members: Members) -> None:
         raise RosterError(
             f"{MIN_GROUP_KEY} is set at {_named(insisting, members)} to insist on secure sums, "
             f"but {objection}"
-        )
-
-
-def check_rehearsal(settings: Settings, roster: Roster, schedule: Schedule) -> None:
-    """Raise ``PlanError`` if sites would refuse a run with this schedule after its rehearsal."""
-    members = dict(enumerate(roster.members))
-    insisting = [node for node, member in members.items() if member.join_reply.min_group]
-    if settings.secure and insisting and schedule.num_slots < schedule.num_nodes:
-        raise PlanError(
-            f"{MIN_GROUP_KEY} is set at {_named(insisting, members)}. After a rehearsal with all "
-            "nodes, such a site would join no smaller batch from the same initial arrays: leave "
-            "rehearsal out, or rehearse without sampling and from other arrays."
         )
 
 

@@ -1,1 +1,0 @@
-"""The strategies' option ``rehearsal``: times a few rounds, and forecasts the whole run."""
