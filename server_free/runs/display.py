@@ -39,6 +39,7 @@ from flwr_gossip.server_free.support.names import (
 from .events import Event
 from .log_table import MAIN, find_metric, metric_text, metric_texts, weighted
 from .metric_names import is_loss
+from .pace import Pace
 from .reader import RunConfig
 from .rows import (
     EndRow,
@@ -96,6 +97,7 @@ class RunProgress:
     end: EndRow | None = None
     slow: tuple[int, ...] = ()
     _names: dict[int, str] = field(init=False)
+    _pace: Pace = field(init=False, default_factory=Pace)
 
     def __post_init__(self) -> None:
         self.round = self.config.resumed_after
@@ -125,6 +127,7 @@ class RunProgress:
 
     def _apply_round(self, row: RoundRow) -> None:
         self.round, self.seconds = row.round, row.seconds
+        self._pace.add(row.round, row.seconds)
         self.train = weighted(row.train)
         if row.active is not None:  # nodes may have joined or returned since the last segment
             self.active = row.active
@@ -152,6 +155,10 @@ class RunProgress:
 
     def _apply_segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
+        if row.first == self.config.resumed_after + 1:
+            # The times of these rounds may be interpolated, so each has a part of the start-up.
+            self._pace = Pace()
+        self._pace.add(row.last, row.seconds)
         self.live = row.live
         self.slow = row._slow or ()
         self._grow_to(row.live)
@@ -180,10 +187,10 @@ class RunProgress:
 
     def seconds_left(self) -> float | None:
         """Return the estimated remaining time; None if it is unknown or the run has ended."""
-        done = self.round - self.config.resumed_after
-        if done <= 0 or self.end or self.config.runtime == "vectorized":
+        round_s = self._pace.round_s
+        if round_s is None or self.end:
             return None
-        return self.seconds / done * (self.config.num_rounds - self.round)
+        return round_s * (self.config.num_rounds - self.round)
 
     def lines(self) -> list[tuple[str, str]]:
         """Return (label, value) for each known metric, as text."""
@@ -248,10 +255,10 @@ class RunProgress:
     def _time(self) -> str:
         remaining_s = self.seconds_left()
         spent = time_text(self.seconds)
-        if remaining_s is None:
+        round_s = self._pace.round_s
+        if not (remaining_s and round_s):
             return spent
-        rounds = self.round - self.config.resumed_after
-        speed = rounds * self.active / self.seconds
+        speed = self.active / round_s
         rate = f"{speed:,.0f}" if speed >= 10 else f"{speed:.2g}"
         return f"{spent}, about {time_text(remaining_s)} left, {rate} local updates/s"
 

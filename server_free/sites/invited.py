@@ -78,6 +78,18 @@ def invited_name(node_id: int) -> str:
     return next((name for name, site in invited_sites().items() if site.node_id == node_id), "")
 
 
+class SlowestLink(msgspec.Struct, frozen=True):
+    """The slowest link of a run, in the status of the site that receives over it.
+
+    ``sender`` is a Flower node id. ``seconds`` is the time of a transfer, and ``median_s`` that of
+    the run's median link.
+    """
+
+    sender: int
+    seconds: float
+    median_s: float
+
+
 class SiteStatus(msgspec.Struct, frozen=True):
     """A site's latest status from any run. ``error_at`` is a Unix time."""
 
@@ -87,6 +99,7 @@ class SiteStatus(msgspec.Struct, frozen=True):
     error: str = ""
     error_at: float = 0.0
     is_slow: bool = False
+    slowest_link: SlowestLink | None = None
 
 
 def _status_file(record_path: Path, node_id: int) -> Path:

@@ -7,6 +7,9 @@ they are interpolated within its segment. On a simulated network, both come from
 last lines give the result, the traffic, the failures by cause and the command for the report. To
 log more, use ``start(on_round=...)``.
 
+After a few rounds, and then at intervals of one to ten minutes, a line between the rows gives the
+remaining time. It is left out if the run is about to end, in a search, and on a simulated network.
+
 In ``flwr-gossip simulate``, such a table replaces Flower's routine lines, for every strategy.
 Warnings, failures and the app's own lines stay.
 """
@@ -39,8 +42,16 @@ from flwr_gossip.server_free.runs.log_table import (
     time_cell,
     training_cells,
 )
+from flwr_gossip.server_free.runs.pace import Pace
 from flwr_gossip.server_free.support.causes import by_cause, summary
-from flwr_gossip.server_free.support.logs import format_count, log, node_list, sanitize, size_text
+from flwr_gossip.server_free.support.logs import (
+    format_count,
+    log,
+    node_list,
+    sanitize,
+    size_text,
+    time_text,
+)
 from flwr_gossip.server_free.support.names import current_names, naming
 from flwr_gossip.server_free.support.shells import shell_line
 from flwr_gossip.strategies.planning.mean_model import (
@@ -67,6 +78,11 @@ SILENCE_S = 60.0
 _FEWEST_ROWS = 4
 _MAX_CAUSES = 5
 _MAX_REASON = 200
+
+_FIRST_ESTIMATE_S = 3.0
+_MIN_REMAINING_S = 20.0
+"""The remaining time is logged once a run has taken the former time, if it needs the latter."""
+_MAX_ESTIMATE_GAP_S = 600.0
 
 _MUCH_REPEATED = 0.2
 _MIN_REPEATED_S = 10.0
@@ -119,7 +135,7 @@ class RunLog:
 
     def __init__(self, num_rounds: int) -> None:
         self.num_rounds = num_rounds
-        self._called_at = self._started_at = self._written_at = time.monotonic()
+        self._started_at = self._written_at = time.monotonic()
         self._trained_s: float | None = None
         self._table = LogTable(num_rounds)
         self._simulated: dict[int, tuple[float, int]] = {}  # round -> seconds and bytes until then
@@ -131,11 +147,12 @@ class RunLog:
         self._previous_report = (0, 0.0)  # (round, seconds)
         self._exchanged: dict[int, int] = {}  # recent round -> bytes until then, where measured
         self._last_row: dict[str, Any] = {}  # the nodes' metrics in the newest row that has any
-        self._advice = ""  # from the simulated clock
         self._repeated_s = 0.0  # the time that the nodes have spent repeating averages
         self._shows_evaluations = True
         self._final_models = ""  # says in the last line if the nodes end with models of their own
         self._resumed = 0
+        self._pace = Pace()
+        self._next_estimate_s = _FIRST_ESTIMATE_S
         self._names: dict[int, str] = {}
         self._state: RunState  # of the current run
 
@@ -194,6 +211,7 @@ class RunLog:
         self._state = RunState(plan, GossipResult())
         self._state.apply(*history)
         self._resumed = self._state.last
+        self._pace = Pace()
         # Traffic counts from the first round of the training, and time from the resume.
         self._previous_report = (self._resumed, 0.0)
         self._exchanged = {self._resumed: self._state.result.traffic.bytes_between_clients}
@@ -219,8 +237,10 @@ class RunLog:
                 # As in the run folder, a round's time excludes its evaluation.
                 if change.is_trained or change.reached:
                     self._trained_s = self.seconds()
+                    self._pace.add(self._state.newest, self._trained_s)
                 if change.last_complete is not None:
                     self._add_rows(change.last_complete)
+                    self._log_remaining_time()
         self._flush_simulated_rows()
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
@@ -237,10 +257,6 @@ class RunLog:
             self._log_result(result, folders)
 
     def _log_result(self, result: GossipResult, folders: Iterable[Path]) -> None:
-        if result.forecast:
-            for line in str(result.forecast).splitlines():
-                log(INFO, "%s", line)
-            return
         text = finished_text(self.seconds(), result.simulated_seconds)
         text += " since the resume" if self._resumed else ""
         tests = result.evaluate_metrics_serverapp
@@ -260,8 +276,6 @@ class RunLog:
         if result.alone and (tests or last):  # the table above is that of the nodes alone
             text += " after training together"
         log(INFO, "%s.", text)
-        if self._advice:
-            log(INFO, "%s", self._advice)
         self._warn_of_repeats(result.simulated_seconds or self.seconds())
         traffic = result.traffic
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
@@ -305,10 +319,6 @@ class RunLog:
         """Return the seconds since the nodes have joined."""
         return time.monotonic() - self._started_at
 
-    def joining_s(self) -> float:
-        """Return the seconds from the call of ``start`` until the nodes had joined."""
-        return self._started_at - self._called_at
-
     def _add_rows(self, done: int) -> None:
         """Add rows for the evaluations up to round ``done``, or else a progress row if due."""
         state = self._state
@@ -338,6 +348,18 @@ class RunLog:
         self._previous_report = now
         self._exchanged = {t: size for t, size in self._exchanged.items() if t >= done}
 
+    def _log_remaining_time(self) -> None:
+        round_s, now_s = self._pace.round_s, self.seconds()
+        if round_s is None or now_s < self._next_estimate_s:
+            return
+        num_left = self._state.plan.num_rounds - self._state.newest
+        remaining_s = num_left * round_s
+        if remaining_s < _MIN_REMAINING_S or self._simulated or not self._shows_evaluations:
+            return
+        text = "About %s left for %s, at %s per round."
+        log(INFO, text, time_text(remaining_s), format_count(num_left, "round"), time_text(round_s))
+        self._next_estimate_s = now_s + min(max(SILENCE_S, now_s), _MAX_ESTIMATE_GAP_S)
+
     def _add_row(
         self, round: int, cells: Cells, now: tuple[int, float], is_evaluation: bool = True
     ) -> None:
@@ -361,8 +383,6 @@ class RunLog:
             self._table.add(round, cells | cost, is_evaluation)
 
     def _record_clock(self, clock: ClockChange) -> None:
-        if clock.advice is not None:
-            self._advice = clock.advice
         self._repeated_s += clock.repeated_s or 0.0
         for round, simulated in clock.rounds.items():
             self._simulated[round] = simulated.seconds, simulated.bytes_between_clients

@@ -44,7 +44,7 @@ def test_the_metrics_are_those_of_the_latest_rows() -> None:
         "consensus distance": "0.0125",
         "bytes": "1.5 MB between clients, 2 kB through the server",
         "missing": "node 7 (gone)",
-        "time": "2 s, about 6 s left, 6 local updates/s",
+        "time": "2 s",
     }
     assert progress.line().startswith("round 3/12, active: 4 of 8 nodes, 1 absent, train loss")
 
@@ -84,14 +84,6 @@ def test_the_worst_loss_is_the_largest() -> None:
     progress = RunProgress(sample_config())
     progress.update([EvaluationRow(3, 1.0, {"loss": 0.3, "loss-min": 0.1, "loss-max": 0.9})])
     assert shown(progress)["loss"] == "mean 0.300, worst 0.900, after round 3"
-
-
-def test_the_remaining_time_is_estimated_from_the_resumed_rounds() -> None:
-    progress = RunProgress(replace(sample_config(), resumed_after=6))
-    progress.update([RoundRow(9, 30.0, {})])
-    assert progress.seconds_left() == 30.0
-    progress.update(sample_rows(sample_config()))
-    assert progress.seconds_left() is None and progress.share == 1.0
 
 
 def test_only_a_few_of_many_missing_nodes_are_shown() -> None:
@@ -149,3 +141,27 @@ def test_flowers_log_is_redirected_above_the_display_and_restored(
         logger.removeHandler(handler)
     text = capfd.readouterr().err
     assert text.index("a node is late") < text.index("round 12 of 12")
+
+
+def test_the_remaining_time_counts_neither_the_start_nor_the_rounds_before_a_resume() -> None:
+    progress = RunProgress(replace(sample_config(), resumed_after=4))
+    progress.update([RoundRow(5, 100.0, {}), RoundRow(6, 102.0, {})])
+    assert progress.seconds_left() is None
+    progress.update([RoundRow(7, 104.0, {})])
+    assert shown(progress)["time"] == "1 min 44 s, about 10 s left, 2 local updates/s"
+    progress.update(sample_rows(sample_config()))
+    assert progress.seconds_left() is None and progress.share == 1.0
+
+
+def test_a_start_that_is_spread_over_the_first_segment_does_not_count() -> None:
+    progress = RunProgress(sample_config())
+    progress.update([*(RoundRow(t, 30.0 * t, {}) for t in (1, 2, 3)), SegmentRow(1, 3, 90.0, 8)])
+    assert progress.seconds_left() is None
+    progress.update([SegmentRow(4, 6, 93.0, 8)])
+    assert progress.seconds_left() == 6.0
+
+
+def test_the_remaining_time_forgets_an_outage() -> None:
+    progress = RunProgress(sample_config())
+    progress.update(RoundRow(t, t + 600.0 * (t > 3), {}) for t in range(1, 9))
+    assert progress.seconds_left() == 4.0

@@ -13,13 +13,16 @@ from typing import Any
 import pytest
 from flwr.app import Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.server import strategy as old
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.log_table import metric_cells
-from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.records import recorder, run_log
 from support.apps import Crash, play, quadratic_app
+from support.flower_projects import Project
 from support.report_pages import page_of
 
 ROUNDS = 20
@@ -248,3 +251,51 @@ def test_a_node_that_crashes_is_named_again_after_it_was_back(
     again, total = "the same on node 1: round 12: killed", "2 failures of node 1: killed"
     assert about == ["node 1", "node 1", again, "node 1", total, verdict]
     assert sum("is back" in line for line in log.messages) == 2
+
+
+def estimates(log, monkeypatch, strategy, round_s: float, num_rounds: int = 8) -> list[str]:
+    """Return the lines about the remaining time of a run whose first round takes 10 s longer."""
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(run_log, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+
+    def take_time(message, context, call_next):
+        clock.now_s += round_s / 2 + 10 * (clock.now_s == 0)
+        return call_next(message, context)
+
+    log.clear()
+    play(strategy, quadratic_app(train_mods=[take_time]), 2, num_rounds)
+    return [line for line in log.messages if " left for " in line]
+
+
+class Configuring(FedAvg):
+    def configure_train(self, *arguments):
+        return super().configure_train(*arguments)
+
+
+@pytest.mark.parametrize(
+    "make", [Gossip, lambda: serverless(FedAvg()), lambda: serverless(Configuring())]
+)
+def test_the_remaining_time_leaves_out_the_start(log, monkeypatch, make) -> None:
+    assert estimates(log, monkeypatch, make(), 30.0) == [
+        "About 2 min 30 s left for 5 rounds, at 30 s per round.",
+        "About 30 s left for 1 round, at 30 s per round.",
+    ]
+
+
+def test_the_older_api_logs_the_remaining_time(log, monkeypatch) -> None:
+    evaluated = []
+    monkeypatch.setattr(run_log, "time", SimpleNamespace(monotonic=lambda: 30.0 * len(evaluated)))
+    strategy = old.FedAvg(evaluate_fn=lambda round, arrays, config: evaluated.append(round))
+    Project(rounds=5).serve(serverless(strategy))
+    assert "About 1 min left for 2 rounds, at 30 s per round." in log.messages
+
+
+def test_a_run_of_seconds_logs_no_remaining_time(log, monkeypatch) -> None:
+    assert estimates(log, monkeypatch, Gossip(), 1.0) == []
+
+
+def test_the_remaining_time_leaves_out_the_rounds_before_a_resume(log, monkeypatch, tmp_path):
+    estimates(log, monkeypatch, Gossip(checkpoint=tmp_path), 1.0, num_rounds=4)
+    assert estimates(log, monkeypatch, Gossip(resume=tmp_path), 30.0) == [
+        "About 30 s left for 1 round, at 30 s per round."
+    ]

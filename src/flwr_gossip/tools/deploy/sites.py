@@ -3,15 +3,16 @@
 Only the public key of a site stays here, in the SuperLink's database. The *record*, a file in the
 coordinator's folder, has the site's name.
 
-In the list, a site's version, route, local update and last error come from the latest runs. The
-last contact of an offline site may have been up to a minute earlier than shown.
+In the list, a site's version, route, local update and last error come from the latest runs, and so
+does the slowest link. The last contact of an offline site may have been up to a minute earlier than
+shown.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
@@ -25,6 +26,7 @@ from flwr_gossip.server_free.runs.writer import is_held
 from flwr_gossip.server_free.sites.invited import (
     CoordinatorRecord,
     InvitedSite,
+    SlowestLink,
     read_record,
     read_status,
 )
@@ -190,6 +192,8 @@ def site_table(folder: Path) -> str:
     nodes = Flwr(CONNECTION).nodes()
     rows = [_HEADER]
     slow = []
+    online = {}  # Flower node id -> name
+    links = {}  # by the Flower node id of the receiver
     labels = {site.node_id: (name, str(site.partition)) for name, site in sites.items()}
     for node_id, registered in nodes.items():
         if registered.status != "unregistered":
@@ -205,8 +209,12 @@ def site_table(folder: Path) -> str:
         if name in sites:
             state = _STATES.get(state, state)
         status = read_status(folder / RECORD, node_id)
-        if status.is_slow and state == "online":
-            slow.append(name)
+        if state == "online":
+            online[node_id] = name
+            if status.is_slow:
+                slow.append(name)
+            if status.slowest_link:
+                links[node_id] = status.slowest_link
         update = "" if status.update_s is None else time_text(status.update_s)
         error = status.error and f"{_ago(status.error_at)}: {status.error}"
         row = name, partition, state, node_id, contact, status.version, status.route, update, error
@@ -215,7 +223,19 @@ def site_table(folder: Path) -> str:
         rows = [row[:4] for row in rows]  # before the first run, the others would add nothing
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
-    return f"{table}\n\nSlow to train: {format_list(slow)}. {DEADLINE_ADVICE}" if slow else table
+    findings = [f"Slow to train: {format_list(slow)}. {DEADLINE_ADVICE}"] if slow else []
+    findings += _link_lines(links, online)
+    return "\n".join([table, "", *findings]) if findings else table
+
+
+def _link_lines(links: Mapping[int, SlowestLink], online: Mapping[int, str]) -> list[str]:
+    """Describe the slowest link of each run whose status remains, if its sender is online too."""
+    return [
+        f"Slowest link: from {online[link.sender]} to {online[receiver]}. A transfer takes "
+        f"{time_text(link.seconds)} there, and {time_text(link.median_s)} on the median link."
+        for receiver, link in links.items()
+        if link.sender in online
+    ]
 
 
 def _ago(moment: float) -> str:
