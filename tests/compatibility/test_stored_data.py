@@ -327,6 +327,17 @@ def test_a_report_takes_the_old_name_of_forwarding_for_the_new_one(tmp_path):
     assert old.settings == new.settings != other.settings
 
 
+def test_a_report_ignores_the_removed_option_rehearsal(tmp_path):
+    unpack("0.8.0+42b278d", tmp_path, "runs")
+    old, new = tmp_path / "runs" / "failure", tmp_path / "new"
+    shutil.copytree(old, new)
+    config = json.loads((new / "config.json").read_text())
+    del config["strategy"]["settings"]["rehearsal"]
+    (new / "config.json").write_text(json.dumps(config))
+    with_option, without = read_all([old, new])
+    assert with_option.settings == without.settings
+
+
 def test_options_that_an_old_run_lacks_do_not_hide_what_differs_from_it(tmp_path):
     unpack(FIRST, tmp_path, "runs/failure")
     old, new = tmp_path / "runs" / "failure", tmp_path / "new"
