@@ -175,6 +175,16 @@ def test_flwr_gossip_run_resumes_an_app_that_asks_for_forwarding(tmp_path):
         check_result(train("default", tmp_path, unreachable="forward"), right)
 
 
+@pytest.mark.slow
+def test_an_app_that_had_to_drop_an_option_resumes_from_the_trainings_folder(tmp_path, caplog):
+    """An edited app is a new run for ``flwr-gossip run``, so it names the checkpoint itself."""
+    caplog.set_level("INFO", "flwr")
+    right = unpack(WITH_SITES[0], tmp_path, "home")["results"]["default"]
+    (checkpoint,) = tmp_path.glob("home/gossip/trainings/*/1")
+    check_result(train("default", tmp_path, resume=checkpoint), right)
+    assert f"Resuming after round {SAVED}" in caplog.text
+
+
 @pytest.mark.parametrize("version", [v for v in VERSIONS if "invitation" in VERSIONS[v]["formats"]])
 def test_a_coordinator_keeps_its_sites_and_their_invitations_hold(version, tmp_path):
     unpack(version, tmp_path, "coordinator")
