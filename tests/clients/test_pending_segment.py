@@ -15,7 +15,7 @@ from flwr_gossip.server_free.runs.pending import PENDING, PendingSegment, read_p
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
-from flwr_gossip.tools.cli import run_commands
+from flwr_gossip.tools.cli import run_commands, stop
 
 
 def test_the_round_is_estimated_from_the_time() -> None:
@@ -44,7 +44,7 @@ def test_watch_and_stop_tell_the_time_of_a_long_segment(tmp_path, monkeypatch, c
                 clock = {"time": time.time, "monotonic": time.monotonic, "sleep": interrupt}
                 patch.setattr(run_commands, "time", type("Clock", (), clock))
                 run_commands.watch_run(folder)
-            run_commands.stop_run(folder)
+            stop.stop_run(folder)
         metrics = MetricRecord({"num-examples": 1})
         content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
         return Message(content, reply_to=msg)

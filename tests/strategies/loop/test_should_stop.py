@@ -21,7 +21,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from flwr_gossip.tools.cli.run_commands import stop_run
+from flwr_gossip.tools.cli.stop import stop_run
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from support.reference import dense
 

@@ -1,7 +1,7 @@
-"""The commands ``flwr-gossip watch``, ``stop``, ``remove``, ``report`` and ``models``.
+"""The commands ``flwr-gossip watch``, ``remove``, ``report`` and ``models``.
 
-They work on run folders and saved models. ``stop`` and ``remove`` reach a running ServerApp through
-files that they write into its run folder.
+They work on run folders and saved models. ``remove`` reaches a running ServerApp through a file that
+it writes into its run folder.
 
 The public functions with Typer's annotations are the commands; see :mod:`.app`.
 """
@@ -29,7 +29,6 @@ from flwr_gossip.server_free.runs.reader import (
     CONFIG,
     METRICS,
     REMOVED,
-    STOP,
     RunConfig,
     Tail,
     read_config,
@@ -40,7 +39,6 @@ from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE, is_held
 from flwr_gossip.server_free.support.logs import format_list, printable, sanitize, time_text
 from flwr_gossip.server_free.support.names import identity_of, name_in
 from flwr_gossip.server_free.support.platforms import is_windows
-from flwr_gossip.server_free.support.shells import shell_line
 from flwr_gossip.tools.deploy.commands import revoke_site
 from flwr_gossip.tools.deploy.sites import has_coordinator
 
@@ -104,7 +102,7 @@ def _echo(line: str) -> None:
 
 def _newest_run() -> Path:
     """Return the most recently written run in ``$FLWR_GOSSIP_RUNS``, or else in ``./runs``."""
-    parent = _runs_folder()
+    parent = runs_folder()
     newest = _newest(parent)
     if newest is None:
         raise RunError(
@@ -114,7 +112,7 @@ def _newest_run() -> Path:
     return newest
 
 
-def _runs_folder() -> Path:
+def runs_folder() -> Path:
     return Path(os.environ.get(RUNS_VARIABLE) or "runs").expanduser().absolute()
 
 
@@ -125,7 +123,7 @@ def _newest(parent: Path) -> Path | None:
 
 def _await_run() -> Path:
     """Return the newest run if it is active; otherwise print its age and wait for the next run."""
-    parent = _runs_folder()
+    parent = runs_folder()
     last = _newest(parent)
     if last and is_held(last) is not False and read_config(last).status == "running":
         return last
@@ -186,47 +184,6 @@ def _follow(folder: Path, show: Show, prints_progress: bool) -> EndRow | RunConf
         time.sleep(POLL_S)
 
 
-def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None) -> None:
-    """End a run early, with the global model saved.
-
-    RUN is the folder that a run prints when it starts. It can be left out if only one run is active
-    in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
-
-    In a deployment, the nodes stop within two rounds, or three quick ones, if the ServerApp can
-    call their peers. Otherwise they finish the rounds that they were given; the command says how
-    long that takes. Then the run ends as after its last round: all nodes get the final model, and
-    it is evaluated and saved.
-
-    Works with serverless, Gossip and Teleportation, but not with num_active="auto". From another
-    machine than the ServerApp's, use flwr stop.
-    """
-    folder, config = _active_run(run)
-    name = config.strategy.get("name")
-    if config.runtime == "vectorized":
-        name = "a vectorized simulation"
-    elif config.plan_json and name != "TeleportationSearch":
-        name = None
-    if name:
-        raise RunError(
-            f"{name} cannot end early, only serverless, Gossip and Teleportation can. To abort "
-            f"the run in {folder}, press Ctrl-C where it was started."
-        )
-    (folder / STOP).touch()
-    when = "the rounds in progress, usually within a minute or two"
-    if pending := read_pending(folder):
-        remaining_s = pending.seconds_left(time.time())
-        expected = f"in about {time_text(remaining_s)}" if remaining_s > 0 else "which is overdue"
-        when = f"round {pending.last}, {expected}"
-    if config.runtime == "deployment":
-        when = (
-            f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
-        )
-    _echo(
-        f"The run in {folder} ends after {when}. The final model is then evaluated and saved there."
-    )
-    _echo(f"To wait for it: {shell_line(['flwr-gossip', 'watch', folder])}")
-
-
 def remove_node(
     site: Annotated[str, typer.Argument(metavar="SITE")],
     run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
@@ -248,7 +205,7 @@ def remove_node(
         revoke_site(site)
         return
     try:
-        folder, config = _active_run(run)
+        folder, config = active_run(run)
     except RunError as error:
         advice = " To remove the site from the deployment, add --revoke." * has_coordinator()
         raise RunError(f"{error}{advice}") from None
@@ -266,7 +223,7 @@ def remove_node(
     )
 
 
-def _active_run(run: Path | None) -> tuple[Path, RunConfig]:
+def active_run(run: Path | None) -> tuple[Path, RunConfig]:
     folder = (_only_active_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
     if config.status != "running" or is_held(folder) is False:
@@ -277,7 +234,7 @@ def _active_run(run: Path | None) -> tuple[Path, RunConfig]:
 def _only_active_run() -> Path:
     if is_windows():  # no lock shows which run is active
         raise RunError("on Windows, give the folder that the run printed when it started.")
-    parent = _runs_folder()
+    parent = runs_folder()
     configs = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
     active = sorted(str(p.parent.relative_to(parent)) for p in configs if is_held(p.parent))
     if len(active) != 1:
@@ -358,7 +315,7 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
     """
     folders = [folder.expanduser().absolute()]
     if folder == Path():
-        folders += [_runs_folder(), sites_folder()]
+        folders += [runs_folder(), sites_folder()]
         folders = [f for f in folders if os.access(f, os.R_OK | os.X_OK)] or folders[-1:]
     models = {path: info for f in folders for path, info in list_models(f).items()}
     if not models:
