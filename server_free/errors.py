@@ -8,6 +8,7 @@ GossipError
 ├── ModError                       the ClientApp lacks gossip_mod or misuses it
 ├── ModelError(ValueError)         arrays that cannot be mixed: names, shapes, dtypes, NaN
 ├── RunError(ValueError)           a run folder is missing, damaged or not writable
+├── RunStopped                     the user has stopped a run that has no model to return
 ├── CheckpointError                a checkpoint is damaged, in use or belongs to another run
 ├── FlowerVersionError             Flower has removed or changed something that a feature needs
 ├── NoNodesLeft                    every node failed or stopped responding
@@ -34,6 +35,7 @@ __all__ = [
     "PlanMismatch",
     "RosterError",
     "RunError",
+    "RunStopped",
     "WireError",
     "one_line",
 ]
@@ -69,6 +71,10 @@ class ModelError(GossipError, ValueError):
 
 class RunError(GossipError, ValueError):
     """A run folder is missing, damaged or not writable."""
+
+
+class RunStopped(GossipError):
+    """The user has stopped a run that has no model to return, as before its first round."""
 
 
 class CheckpointError(GossipError):

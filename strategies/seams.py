@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import Protocol
 
 from flwr.app import Message, MetricRecord, RecordDict
@@ -85,8 +86,8 @@ class AddOn:
 class Supervision(Protocol):
     """The ServerApp's view of the command ``flwr-gossip run``, which resubmits a run that dies."""
 
-    def is_stop_requested(self) -> bool:
-        """Return whether the user has pressed Ctrl-C at the command."""
+    folder: Path
+    """The folder in which the command asks for a stop."""
 
     def stoppable(self) -> AbstractContextManager[None]:
         """Notify the command that, within the block, the run polls for stop requests."""

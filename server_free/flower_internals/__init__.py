@@ -36,7 +36,7 @@ from .endings import is_exit_of_flower, is_flowers_handler, is_from_superlink, i
 from .error_replies import REFUSES, ErrorCode, refuses_app, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import find_function, is_flowers, missing, warn_missing
-from .loop_log import QuietRounds, without_routine_lines
+from .loop_log import EmptyRounds, QuietRounds, without_routine_lines
 from .mods import (
     ClientAppCallable,
     Mod,
@@ -77,6 +77,7 @@ from .sizes import content_bytes
 __all__ = [
     "REFUSES",
     "ClientAppCallable",
+    "EmptyRounds",
     "ErrorCode",
     "Mod",
     "OldCaller",

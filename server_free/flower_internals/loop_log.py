@@ -1,7 +1,7 @@
 """Logging filters for Flower's server loops, such as ``Strategy.start``.
 
 They hide routine lines in simulations, name the site in a logged error reply, and silence the
-rounds that a resumed run skips.
+rounds that a resumed or a stopped run skips.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ _SETTINGS = ("summary", "log_strategy_start_info")
 
 _ERROR_REPLY = "Received error in reply from node %d"
 _NODE_ID = re.compile(r"node (\d+)")
+_ROUND = re.compile(r"\[ROUND (\d+)")
 _SUMMARY_FORMATS = ("\t%s", "%s")
 _LOOP_FILES = ("strategy.py", "server.py", "default_workflows.py")
 
@@ -133,3 +134,42 @@ class QuietRounds:
         if record.getMessage().startswith((f"[ROUND {self._last + 1}", "[SUMMARY]")):
             self._thread = None  # removing a filter is unsafe while the logger iterates over them
         return self._thread is None
+
+
+class EmptyRounds:
+    """Hides Flower's INFO lines about the rounds after an early end, in the calling thread.
+
+    The old API's loops cannot be left, so they go on without clients. Their summary then gets the
+    number of rounds that were trained. ``last`` returns that number, or None without an early end.
+    """
+
+    def __init__(self, last: Callable[[], int | None]) -> None:
+        self._last = last
+        self._thread = get_ident()
+        self._round = 0
+
+    def begin(self) -> None:
+        """Begin to filter, ahead of any filter that hides the rounds' headers."""
+        logger = logging.getLogger(LOGGER)
+        logger.filters = [self, *logger.filters]
+
+    def end(self) -> None:
+        """Stop filtering. The list is replaced, since the logger may be iterating over it."""
+        logger = logging.getLogger(LOGGER)
+        logger.filters = [other for other in logger.filters if other is not self]
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether a line is logged."""
+        if record.thread != self._thread or record.levelno != logging.INFO:
+            return True
+        if not _is_flowers(record):
+            return True
+        text, last = str(record.msg), self._last()
+        if text.startswith("[ROUND") and (header := _ROUND.match(record.getMessage())):
+            self._round = int(header[1])
+        elif text == "[SUMMARY]":
+            self._round = 0
+        elif text.startswith("Run finished %s") and isinstance(record.args, tuple):
+            record.args = record.args if last is None else (last, *record.args[1:])
+            self.end()
+        return last is None or self._round <= last

@@ -9,7 +9,6 @@ calls that are not *due* (as after a resume) and to let a plan or seed pick the 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,6 +24,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import content_of, record_with
 from flwr_gossip.server_free.flower_internals.polling import known_timeout, start_without_polling
 from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.loop.evaluating import EvaluateFn
 from flwr_gossip.strategies.loop.start_arguments import OnRound, ShouldStop
 from flwr_gossip.strategies.results import METRICS, GossipResult
@@ -37,6 +37,7 @@ from .strategy_grid import StrategyGrid, model_key
 from .strategy_info import Setting, unwrapped
 
 _TRAIN, _EVALUATE, _SERVER = METRICS
+_INTERRUPTED: Any = object()
 _START = [*signature(Strategy.start).parameters][1:]
 _FIRST_ARGUMENTS: tuple[Callable[[object], bool], ...] = (
     lambda grid: hasattr(grid, "get_node_ids"),
@@ -106,11 +107,15 @@ class MessageApiStrategy(Facade):
             flower_run.open(real_grid, content, methods, **run_arguments)
             if not flower_run.is_open:
                 return _close_without_rounds(flower_run)
-            returned = _call_with(swaps, strategy.start, args, kwargs)
+            returned = _INTERRUPTED
+            with flower_run.interruptible():  # a loop of the project may wait for nodes
+                returned = _call_with(swaps, strategy.start, args, kwargs)
             has_custom_model = (
                 isinstance(returned, Result) and "start" in info.overridden and returned.arrays
             )
         result = flower_run.close(content_of(returned.arrays) if has_custom_model else None)
+        if returned is _INTERRUPTED:
+            return result
         if type(returned) is not Result:
             return returned
         if has_custom_model:
@@ -243,10 +248,6 @@ def _call_with(
     )
 
 
-class _Ended(BaseException):
-    """Breaks out of Flower's loop once the run is over, past any ``except Exception``."""
-
-
 @dataclass
 class _ForFlowersLoop(Strategy):
     """Forwards the calls of Flower's loop to the strategy if they are due."""
@@ -265,7 +266,7 @@ class _ForFlowersLoop(Strategy):
         flower_run, round = self.flower_run, self.grid.round_of(server_round)
         if not flower_run.is_due(round):
             if round > flower_run.run.state.plan.num_rounds:
-                raise _Ended
+                raise Interrupted
             return []
         with self.grid.sampling(round):
             messages = self._configure(self.strategy.configure_train, server_round, *args)
@@ -395,7 +396,7 @@ def _start(
     loop = subclass(strategy, flower_run, grid, arguments.get("evaluate_fn"))
     if loop.evaluate_fn:
         arguments["evaluate_fn"] = loop.evaluate
-    with suppress(_Ended):
+    with flower_run.interruptible():
         return start_without_polling(original, loop, **arguments)  # type: ignore[no-any-return]
     return loop.result  # type: ignore[no-any-return]
 

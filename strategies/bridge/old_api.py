@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from logging import WARNING
 from threading import get_ident
+from time import monotonic
 from typing import Any
 from unittest.mock import patch
 
@@ -41,8 +42,10 @@ from flwr_gossip.server_free.messages import OLD_METRICS, OLD_RESULT
 from flwr_gossip.server_free.migrations.pickles import state_of_release
 from flwr_gossip.server_free.options.needs_server import SECAGG_WORKFLOW
 from flwr_gossip.server_free.support.logs import format_list, log
+from flwr_gossip.server_free.support.patching import wrapped
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.strategies.control.grid import Hooks, intercepting
+from flwr_gossip.strategies.control.stopping import current_stop
 from flwr_gossip.strategies.control.superlink import joining_first_model
 from flwr_gossip.strategies.loop.training_run import Checkpointer
 from flwr_gossip.strategies.results import GossipResult
@@ -60,6 +63,10 @@ from .strategy_info import Setting, StrategyInfo, is_central_dp, unwrapped
 
 _TIMEOUT_S = 12 * 3600.0
 """Without a ``round_timeout``, Flower waits until its message expires."""
+
+_DAY_S = 86400.0
+"""Flower's default wait for clients."""
+_WAIT_STEP_S = 0.5
 
 _KEYS = ("arrays", "config")
 _NUMPY = "numpy.ndarray"
@@ -418,6 +425,7 @@ class _Run:
             self.server.parameters = _parameters(flower_run.result.arrays)
         flower_run.arguments.resuming.restore_history(self.caller.history)
         flower_run.skip_earlier_log()
+        flower_run.enter(wrapped(old.SimpleClientManager.wait_for, _wait_for_clients))
         flower_run.enter(self.caller.running(parameters, close))
         flower_run.end_with(self.grid, partial(is_serving, get_ident()))
 
@@ -428,7 +436,8 @@ class _Run:
             self.flower_run.strategy.strategy_info.setting.has_own_server and is_trained
         )
         result = self.flower_run.close(
-            self.server.parameters.tensors or None if has_own_server else None
+            self.server.parameters.tensors or None if has_own_server else None,
+            summarizes=isinstance(self.caller, WorkflowCaller),
         )
         if is_trained and not has_own_server:
             self.server.parameters = _parameters(result.arrays)
@@ -458,7 +467,12 @@ class _Run:
         flower_run.reach(round)
         if not flower_run.is_due(round, evaluating):
             return []
-        proxies, sent = self._configure(round, parameters, manager, evaluating)
+        configured = None
+        with flower_run.interruptible():
+            configured = self._configure(round, parameters, manager, evaluating)
+        if configured is None:
+            return []
+        proxies, sent = configured
         if evaluating:
             replies = flower_run.evaluate(sent, self.timeout_s) if sent else []
         else:
@@ -624,6 +638,18 @@ class _WatchedFitRes(old.FitRes):  # type: ignore[misc, name-defined]
         if name == "num_examples" and isinstance(self.metrics, WatchedValues):
             return self.metrics.read(name, super().__getattribute__(name))
         return super().__getattribute__(name)
+
+
+def _wait_for_clients(
+    original: Method, /, manager: Any, num_clients: int, timeout: float | None = _DAY_S
+) -> bool:
+    """Wait for clients as Flower's manager does, but in steps, so that a stop can interrupt."""
+    deadline = monotonic() + (_DAY_S if timeout is None else timeout)
+    while not original(manager, num_clients, min(_WAIT_STEP_S, deadline - monotonic())):
+        if monotonic() >= deadline:
+            return False
+        current_stop().poll()
+    return True
 
 
 def _result(reply: Reply) -> Any:

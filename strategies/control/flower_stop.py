@@ -1,4 +1,4 @@
-"""Graceful shutdown after ``flwr stop``, so that a deployed run still returns its model.
+"""Turns ``flwr stop`` into a request to :class:`.Stop`, so that the run still returns its model.
 
 After the stop, the SuperLink refuses all calls of the ServerApp, and Flower's SIGINT handler would
 end the process within five seconds; see :mod:`...server_free.flower_internals.endings`. Flower
@@ -13,7 +13,6 @@ import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from logging import WARNING
 from types import FrameType
 from typing import Any
 
@@ -21,52 +20,36 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from flwr_gossip.server_free.flower_internals import is_flowers_handler, is_refusal
-from flwr_gossip.server_free.support.logs import log
 
 from .channel import Channel, is_own_grid
-from .grid import using
+from .grid import Hooks, using
+from .stopping import Stop
 
 _ANSWER_S = 8.0
 """Timeout for the SuperLink's refusal. Flower sleeps for six seconds in the first refused call."""
 
-_SHORTEN_S = 15.0
-"""Grace period in which a run without leases tells the peers to end their segment."""
-
-_LONGEST_S = 7200.0
-"""Grace period for any other run: two rounds with the default ``timeout``."""
-
-_AFTERWARDS_S = 120.0
-"""Seconds that the app's code after ``start`` gets, for example to save the model."""
-
 
 class FlowerStop(Channel):
-    """Replaces Flower's SIGINT handler, and the grid too once the SuperLink refuses calls.
-
-    Attributes
-    ----------
-    is_requested : bool
-        True once the SuperLink has refused a call inside :meth:`armed`.
-    """
+    """Replaces Flower's SIGINT handler, and the grid too once the SuperLink refuses calls."""
 
     def __init__(
-        self, below: Channel, flower_handler: Callable[[int, FrameType | None], object]
+        self, below: Channel, flower_handler: Callable[[int, FrameType | None], object], stop: Stop
     ) -> None:
         super().__init__(below.grid, below)
-        self.is_requested = False
+        self.stop = stop
         self._flower_handler = flower_handler
         self._node_ids: list[int] = []
         self._parent = os.getppid()
-        self._can_end: Callable[[], bool] | None = None
         self._is_probing = False
         self._gives_way = False
 
     def __call__(self, signum: int, frame: FrameType | None) -> None:
         """Handle SIGINT, which Flower raises after a stop, but also if the parent process dies."""
-        if self._gives_way:
+        if self._gives_way or self.stop.is_aborted:
             self._flower_handler(signum, frame)
-        elif self.is_requested:
+        elif self.stop.is_revoked:
             return  # other threads of Flower may notice the stop too
-        elif self._can_end is None or os.getppid() != self._parent:
+        elif not self.stop.keeps_model or os.getppid() != self._parent:
             self._flower_handler(signum, frame)  # if the parent has died, the sites must train on
         elif not self._is_probing:
             self._is_probing = True
@@ -74,38 +57,13 @@ class FlowerStop(Channel):
 
     @contextmanager
     def handling(self) -> Iterator[None]:
-        """Replace Flower's handler during the block, and for a grace period after a stop."""
+        """Replace Flower's handler during the block, and after a stop until the process ends."""
         flower_handler = signal.signal(signal.SIGINT, self)
         try:
             yield
         finally:
-            if self.is_requested:
-                self.give_way_after(_AFTERWARDS_S)
-            elif signal.getsignal(signal.SIGINT) is self:
+            if signal.getsignal(signal.SIGINT) is self and not self.stop.is_revoked:
                 signal.signal(signal.SIGINT, flower_handler)
-
-    @contextmanager
-    def armed(self, can_end: Callable[[], bool]) -> Iterator[None]:
-        """During the block, turn a stop into ``is_requested``, which the caller must poll.
-
-        ``can_end`` returns whether the run can finish without the SuperLink.
-        """
-        self._can_end = can_end
-        try:
-            yield
-        finally:
-            self._can_end = None
-
-    def give_way_after(self, seconds: float) -> None:
-        """Let Flower end the process if it is still running after ``seconds``."""
-        timer = threading.Timer(seconds, self.give_way)
-        timer.daemon = True
-        timer.start()
-
-    def give_way(self) -> None:
-        """Let Flower end the process."""
-        self._gives_way = True
-        os.kill(os.getpid(), signal.SIGINT)
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes that are online; after the stop, the last known list."""
@@ -124,22 +82,18 @@ class FlowerStop(Channel):
     @property
     def is_needed(self) -> bool:
         """True after a stop, so that the rest of Flower's old loop meets no refusals either."""
-        return self.is_requested
+        return self.stop.is_revoked
 
     def _unless_stopped(self, call: Callable[[], Iterable[Any]], fallback: list[Any]) -> list[Any]:
-        if self.is_requested:
+        if self.stop.is_revoked:
             return fallback
         try:
             return list(call())
         except BaseException as error:  # one of Flower's errors is not an Exception
             # A refusal takes seconds, during which the run may have noticed the stop and ended.
-            can_end = self._can_end
-            if not (is_refusal(error) and (can_end is not None or self.is_requested)):
+            if not (is_refusal(error) and (self.stop.keeps_model or self.stop.is_revoked)):
                 raise
-        if can_end is not None and not self.is_requested:
-            self.is_requested = True
-            log(WARNING, "Flower has stopped the run. It ends after the rounds in progress.")
-            self.give_way_after(_LONGEST_S if can_end() else _SHORTEN_S)
+        self.stop.revoke()
         return fallback
 
     def _find_cause(self) -> None:
@@ -152,23 +106,33 @@ class FlowerStop(Channel):
         thread = threading.Thread(target=probe, daemon=True)
         thread.start()
         thread.join(_ANSWER_S)
-        if not self.is_requested:
-            self.give_way()
+        if not self.stop.is_revoked:
+            self._gives_way = True
+            os.kill(os.getpid(), signal.SIGINT)
 
 
 @contextmanager
-def open_channel(grid: Grid) -> Iterator[None]:
-    """Let runs add layers, such as leases, and hooks to ``grid`` during the block.
+def open_channel(grid: Grid, stop: Stop) -> Iterator[None]:
+    """Let runs add layers and hooks to ``grid`` during the block, and pass requests to ``stop``.
 
     The first layer is a :class:`FlowerStop` if Flower has started this process for the app.
     """
+
+    def polled(node_ids: list[int]) -> list[int]:
+        stop.poll()
+        return node_ids
+
     handler = signal.getsignal(signal.SIGINT)
     is_main = threading.current_thread() is threading.main_thread()
-    is_deployed = not is_own_grid(grid)
     with ExitStack() as stack:
         patch = stack.enter_context(using(grid))
+        if is_own_grid(grid):
+            stack.enter_context(stop.heeding_signals())
+            stop.client_calls = lambda: set(getattr(grid, "_running", {}).copy().values())
+        elif isinstance(handler, FlowerStop) and handler.stop.is_revoked:  # in an earlier start
+            stop.request()
         # On top of another thread's leases, a ``FlowerStop`` would hide and not protect them.
-        applies = is_main and is_deployed and not patch.has_layers
-        if applies and callable(handler) and is_flowers_handler(handler):
-            stack.enter_context(patch.layer(FlowerStop, handler).handling())
+        elif is_main and not patch.has_layers and callable(handler) and is_flowers_handler(handler):
+            stack.enter_context(patch.layer(FlowerStop, handler, stop).handling())
+        stack.enter_context(patch.hooked(Hooks(node_ids=polled)))
         yield

@@ -31,6 +31,7 @@ from .grid import Stopwatch
 from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
 from .machine.lease_config import LeaseConfig
+from .stopping import Stop, current_stop
 
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.
@@ -200,9 +201,15 @@ class Leases(Channel):
 
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
+        stop = current_stop()
+        with stop.waiting_for("the sites to start their ClientApps"):
+            self._wait_for_turn(stop)
+
+    def _wait_for_turn(self, stop: Stop) -> None:
         wait_log = WaitLog()
         while not self._manager.wait_for(lambda control: not control.is_starting, _POLL_S):
             self._box.check()
+            stop.check()
             with self.step() as control:
                 missing = control.missing()
                 suspects = control.worth_probing()
@@ -210,6 +217,7 @@ class Leases(Channel):
                 wait_log.restart()
                 continue
             names = format_list([site.name for site in missing.values()])
+            stop.still_waiting_for(f"{names} to start the ClientApp")
             wait_log.update(
                 f"still waiting for {names} to start the ClientApp and receive the model (or to "
                 "finish another run's turn)"

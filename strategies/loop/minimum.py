@@ -68,7 +68,7 @@ class Minimum:
         if self._can_grow() and self._is_short() and not self._has_waited:
             save_models()
             self._wait(is_stopped)
-            # A run that is stopped at its very beginning always trains one segment first.
+            # At its very beginning, the run has no model to end with; its first order raises.
             if is_stopped() and run.state.last > run.spec.resumed:
                 return False
         self._has_waited = self._is_short()

@@ -21,11 +21,12 @@ from logging import DEBUG, INFO, WARNING
 from msgspec import structs
 
 from flwr_gossip.server_free.algorithms.registry import warn_of_bias
-from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
+from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable, RunStopped
 from flwr_gossip.server_free.messages import FROM_SCRATCH, MIXER_FAILED
 from flwr_gossip.server_free.plans import holders
 from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.support.logs import format_list, log, warn_once
+from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
@@ -100,13 +101,14 @@ def run_segments(
     hooks = Hooks(strategy, run, arguments)
     evaluate = evaluate or (lambda policy: _evaluate(hooks, policy))
     loop = SegmentLoop(strategy, run, arguments, policy, evaluate, is_stop_requested)
-    while not run.state.is_over:
-        loop.train(policy, hooks.train_records)
-        if loop.pauses:
-            evaluate(policy)
-        next_policy = steer(policy)
-        loop.complete(is_done=next_policy is None)
-        policy = next_policy or policy
+    with loop.interruptible():
+        while not run.state.is_over:
+            loop.train(policy, hooks.train_records)
+            if loop.pauses:
+                evaluate(policy)
+            next_policy = steer(policy)
+            loop.complete(is_done=next_policy is None)
+            policy = next_policy or policy
     hooks.close()
 
 
@@ -153,6 +155,23 @@ class SegmentLoop:
         self._prepared_after = -1  # the round after which the members were last decided
         self._stop_checked_after = -1  # the round after which should_stop was last called
         self._warned: set[str] = set()
+        run.stop.rescue = self.rescue
+
+    @contextmanager
+    def interruptible(self) -> Iterator[None]:
+        """End the run with the model that it has, if a stop ends the block."""
+        try:
+            yield
+        except (Interrupted, RunStopped):
+            if not self.run.stop.keeps_model:
+                raise
+            self.complete(is_done=True)
+
+    def rescue(self) -> None:
+        """Fetch the mean of a plan's latest round, before the sites are freed."""
+        run = self.run
+        if not run.spec.orders_models and run.state.result.served_round < run.state.last:
+            mix_again(run, with_mean=True)
 
     @property
     def pauses(self) -> bool:
@@ -294,6 +313,9 @@ class SegmentLoop:
     def complete(self, is_done: bool = False) -> None:
         """End the run if requested, and have the segment logged, recorded and checkpointed."""
         run, state = self.run, self.run.state
+        if run.stop.has_freed_sites:
+            self._end_without_sites()
+            return
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
         if state.is_over:
@@ -461,6 +483,20 @@ class SegmentLoop:
         if is_done or user_stops or addon_stops:
             return True
         return run.runtime.time.is_out_of_time() or self.is_stop_requested() or self._is_stuck()
+
+    def _end_without_sites(self) -> None:
+        """End the run with the model that the ServerApp has. The checkpoint stays as it is."""
+        run, state = self.run, self.run.state
+        if not state.last or state.result.served_round < state.last:
+            raise RunStopped(
+                f"the run was stopped after round {state.last}, and has freed its sites without "
+                "that round's model. Resume it from its checkpoint, if it has one."
+            )
+        if not state.is_over:
+            log(INFO, "Stopping early after round %d", state.last)
+            run.apply(ProgressChange(plan=replace(state.plan, num_rounds=state.last)))
+        verdict = self._provenance.verdict(run.spec, state, run.answers, 0)
+        run.apply(ProgressChange(verdict=verdict))
 
     def _stop_early(self) -> None:
         """End the run with the current round: fetch and evaluate the models as after the last."""

@@ -15,6 +15,7 @@ from flwr.serverapp import Grid
 from flwr_gossip.server_free.flower_internals import announced_replies, refuses_app, unavailable
 from flwr_gossip.strategies.control.channel import Channel
 from flwr_gossip.strategies.control.grid import Stopwatch, channel_of
+from flwr_gossip.strategies.control.stopping import current_stop
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that
@@ -101,7 +102,7 @@ class PendingMessages:
         """Poll until the timeout, and yield each poll's new replies, which may be none.
 
         The caller leaves the loop earlier if it expects no more replies, and may push messages in
-        it. The time of an outage does not count.
+        it. The time of an outage does not count. Raises like :meth:`.Stop.check`.
         """
         deadline = time.monotonic() + timeout_s
         return self.poll_until(lambda: deadline)
@@ -109,7 +110,9 @@ class PendingMessages:
     def poll_until(self, deadline: Callable[[], float]) -> Iterator[list[Message]]:
         """Like :meth:`poll`, until a time on the monotonic clock that the caller may move."""
         stopwatch, interval_s = Stopwatch(self.grid), _FAST_S
+        stop = current_stop()
         while True:
+            stop.check()
             # Read the clock before the replies. If this process was suspended past the deadline,
             # the replies that arrived meanwhile still count.
             now = stopwatch.now()

@@ -44,7 +44,8 @@ def test_watch_and_stop_tell_the_time_of_a_long_segment(tmp_path, monkeypatch, c
                 clock = {"time": time.time, "monotonic": time.monotonic, "sleep": interrupt}
                 patch.setattr(run_commands, "time", type("Clock", (), clock))
                 run_commands.watch_run(folder)
-            stop.stop_run(folder)
+                patch.setattr(stop, "_WAIT_S", 0.0)
+                stop.stop_run(folder)
         metrics = MetricRecord({"num-examples": 1})
         content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
         return Message(content, reply_to=msg)

@@ -6,7 +6,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 from unittest.mock import MagicMock, Mock
 
@@ -14,11 +14,12 @@ import httpx
 import pytest
 
 from flwr_gossip.server_free.runs.life_cycle import end_row
-from flwr_gossip.strategies.control import flower_stop
+from flwr_gossip.strategies.control import stopping
 from flwr_gossip.strategies.control.channel import Channel
 from flwr_gossip.strategies.control.flower_stop import open_channel
 from flwr_gossip.strategies.control.grid import channel_of, using
-from flwr_gossip.strategies.loop import stop_requests
+from flwr_gossip.strategies.control.stopping import Stop, Stoppable
+from flwr_gossip.strategies.loop import training_run
 
 WAIT_S = 60.0
 
@@ -47,8 +48,8 @@ def exited(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
         event.set()
 
     handler.__module__ = "flwr.supercore.exit.signal_handler"
-    monkeypatch.setattr(flower_stop, "_SHORTEN_S", 0.0)
-    monkeypatch.setattr(flower_stop, "_AFTERWARDS_S", threading.TIMEOUT_MAX / 2)
+    monkeypatch.setattr(stopping, "_SHORTEN_S", 0.0)
+    monkeypatch.setattr(stopping, "_EXIT_S", 3600.0)
     before = signal.signal(signal.SIGINT, handler)
     yield event
     signal.signal(signal.SIGINT, before)
@@ -59,28 +60,32 @@ def has_happened(event: threading.Event) -> bool:
     return any(event.wait(0.01) for _ in range(int(WAIT_S * 100)))
 
 
+def training(stop: Stop, has_leases: bool = True) -> AbstractContextManager[None]:
+    stop.is_starting = False
+    return stop.training(Stoppable(lambda: 1, lambda: has_leases, lambda: None, 0))
+
+
 @pytest.mark.parametrize("has_leases", [True, False])
 def test_a_refusal_is_a_request_to_stop(exited: threading.Event, has_leases: bool) -> None:
     grid: Any = Link()
-    with open_channel(grid):
-        stop: Any = signal.getsignal(signal.SIGINT)
-        with stop.armed(lambda: has_leases):
-            grid.get_node_ids()
-            grid.status = 500
-            with pytest.raises(httpx.HTTPStatusError):
-                grid.pull_messages(["a"])
-            grid.status = 401
-            assert grid.pull_messages(["a"]) == []
-            assert (grid.get_node_ids(), grid.push_messages(["a"])) == ([1, 2], [None])
-            assert stop.is_requested
-            if has_leases:
-                signal.raise_signal(signal.SIGINT)
-                assert not exited.is_set()
-            else:
-                assert has_happened(exited)
+    with stopping.stopping() as stop, open_channel(grid, stop), training(stop, has_leases):
+        grid.get_node_ids()
+        grid.status = 500
+        with pytest.raises(httpx.HTTPStatusError):
+            grid.pull_messages(["a"])
+        grid.status = 401
+        assert grid.pull_messages(["a"]) == []
+        assert (grid.get_node_ids(), grid.push_messages(["a"])) == ([1, 2], [None])
+        assert stop.is_requested()
+        if has_leases:
+            signal.raise_signal(signal.SIGINT)
+            assert not exited.is_set()
+        else:
+            assert has_happened(exited)
+    stop.is_revoked = False  # ends its thread, which otherwise waits for Flower's exit
 
 
-def test_a_call_that_is_refused_only_after_the_stopped_run_is_no_error(exited, monkeypatch) -> None:
+def test_a_call_that_is_refused_only_after_the_stopped_run_is_no_error(exited) -> None:
     def refused_slowly() -> list[int]:
         grid.pull_messages(["a"])  # meanwhile, another thread hears of the stop
         run.close()
@@ -88,9 +93,9 @@ def test_a_call_that_is_refused_only_after_the_stopped_run_is_no_error(exited, m
 
     grid: Any = Link()
     grid.status, grid.get_node_ids = 401, refused_slowly
-    monkeypatch.setattr(flower_stop.FlowerStop, "give_way_after", Mock())
-    with open_channel(grid), ExitStack() as run:
-        run.enter_context(signal.getsignal(signal.SIGINT).armed(lambda: True))
+    stop = Stop()
+    with open_channel(grid, stop), ExitStack() as run:
+        run.enter_context(training(stop))
         assert grid.get_node_ids() == []
 
 
@@ -98,18 +103,18 @@ def test_a_call_that_is_refused_only_after_the_stopped_run_is_no_error(exited, m
 def test_flower_ends_the_process_otherwise(exited, monkeypatch, cause: str) -> None:
     grid: Any = Link()
     flowers = signal.getsignal(signal.SIGINT)
-    with open_channel(grid):
-        stop: Any = signal.getsignal(signal.SIGINT)
+    stop = Stop()
+    with open_channel(grid, stop):
         if cause == "the parent has died":
             grid.status = 401
             monkeypatch.setattr(os, "getppid", lambda: -1)
         if cause == "no run is open":
             signal.raise_signal(signal.SIGINT)
         else:
-            with stop.armed(lambda: True):
+            with training(stop):
                 signal.raise_signal(signal.SIGINT)
         assert has_happened(exited)
-        assert not stop.is_requested
+        assert not stop.is_requested()
     assert signal.getsignal(signal.SIGINT) is flowers
     assert vars(grid).keys() <= {"status"}
 
@@ -123,20 +128,23 @@ def test_it_does_not_hide_the_channel_of_a_run_in_another_thread(exited) -> None
     grid: Any = Link()
     with using(grid) as patch:
         theirs = patch.layer(type("Leases", (Channel,), {"__init__": lambda *_: None}))
-        with open_channel(grid):
+        with open_channel(grid, Stop()):
             assert channel_of(grid) is theirs
 
 
 def test_a_stop_ends_the_run_and_revokes_its_training(exited, monkeypatch) -> None:
     grid: Any = Link()
-    grid.status, training = 401, MagicMock(is_stop_requested=lambda: False)
-    monkeypatch.setattr(stop_requests, "supervisions", [training])
-    monkeypatch.setattr(flower_stop.FlowerStop, "give_way_after", Mock())
-    with open_channel(grid):
+    grid.status, supervision, stop = 401, MagicMock(), Stop()
+    monkeypatch.setattr(training_run, "supervisions", [supervision])
+    run = Mock(stop=stop, runtime=Mock(leases=None))
+    with open_channel(grid, stop):
         with pytest.raises(httpx.HTTPStatusError):  # no run would heed the request yet
             grid.get_node_ids()
-        with stop_requests.stop_requests(Mock(leases=None), []) as is_stopped:
+        with training_run.TrainingRun.stoppable(run) as is_stopped:
+            stop.begin_rounds()
             assert not is_stopped()
             grid.get_node_ids()
             assert is_stopped()
-    training.revoke.assert_called_once()
+    supervision.revoke.assert_called_once()
+    with open_channel(grid, following := Stop()):
+        assert following.is_requested()

@@ -112,6 +112,7 @@ def test_nodes_that_were_stopped_alone_are_no_baseline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    monkeypatch.setattr("flwr_gossip.tools.cli.stop._WAIT_S", 0.0)
     calls = Calls()
 
     def stop(node: int, round: int) -> None:

@@ -21,7 +21,6 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from flwr_gossip.tools.cli.stop import stop_run
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from support.reference import dense
 
@@ -31,6 +30,7 @@ INTERRUPTED = """
 import signal, sys, time
 from support.apps import play, quadratic_app
 from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies.control.stopping import current_stop
 
 # A shell lets programs in the background ignore Ctrl-C, and the tests may be one.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -38,7 +38,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 def train(node, round):
     if round == 3 and node == 1:
         print("round 3", flush=True)
-        while signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
+        while not current_stop().is_requested():
             time.sleep(0.01)
         print("pressed", flush=True)
         time.sleep(float(sys.argv[2]))
@@ -182,7 +182,7 @@ def test_a_run_that_was_stopped_by_command_can_go_on(
 
     def stop(node: int, round: int) -> None:
         if node == 0 and round == last:
-            stop_run(folder)
+            (folder / "stop").touch()
 
     def run(num_rounds: int = 6, **options: Any) -> GossipResult:
         options |= {"evaluate_every": 2, "final_average": final_average, "rounds_per_message": 1}

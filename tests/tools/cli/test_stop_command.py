@@ -1,6 +1,6 @@
 """``flwr-gossip stop`` finds the active run, and says why a run cannot be stopped.
 
-``test_simulate_command.py`` and ``tests/strategies/loop/test_should_stop.py`` stop real runs.
+``test_simulate_command.py`` and ``tests/strategies/control/test_stopping.py`` stop real runs.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ FEDAVG = {"name": "FedAvg", "description": "FedAvg", "settings": {}}
 @pytest.fixture
 def parent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+    monkeypatch.setattr("flwr_gossip.tools.cli.stop._WAIT_S", 0.0)
     write_sample(tmp_path / "ended")
     write_sample(tmp_path / "killed", RUNNING)
     return tmp_path
@@ -58,6 +60,23 @@ def test_the_active_run_is_asked_to_end(start: Start) -> None:
     assert (folder / "stop").exists()
 
 
+def test_a_second_stop_aborts(start: Start) -> None:
+    folder = start("now")
+    assert "To abort it, repeat this command." in stop()[1]
+    assert not (folder / "abort").exists()
+    assert f"Aborting the run in {folder}" in stop()[1]
+    assert (folder / "abort").exists()
+
+
+@pytest.mark.parametrize("path", ["joining", "home/gossip/trainings/before-start"])
+def test_a_run_without_a_description_is_found(parent: Path, path: str) -> None:
+    folder = RunFolder(parent / path)
+    code, output = stop()
+    folder.release()
+    assert code == 0 and "ends at once if it is still starting" in output
+    assert (folder.path / "stop").exists()
+
+
 def test_a_deployment_ends_sooner(start: Start) -> None:
     start("now", replace(RUNNING, runtime="deployment"))
     assert "ends after two more rounds at most. If the ServerApp cannot" in stop()[1]
@@ -83,7 +102,6 @@ def test_a_run_that_has_ended_cannot_be_stopped(name: str, parent: Path) -> None
     ("changes", "name"),
     [
         ({"strategy": FEDAVG, "plan_json": ""}, "FedAvg"),
-        ({"strategy": FEDAVG | {"name": "TeleportationSearch"}}, "TeleportationSearch"),
         ({"runtime": "vectorized"}, "a vectorized simulation"),
     ],
 )

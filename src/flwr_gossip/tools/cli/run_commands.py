@@ -1,7 +1,7 @@
 """The commands ``flwr-gossip watch``, ``remove``, ``report`` and ``models``.
 
-They work on run folders and saved models. ``remove`` reaches a running ServerApp through a file that
-it writes into its run folder.
+They work on run folders and saved models. ``remove`` reaches a running ServerApp through a file
+that it writes into its run folder.
 
 The public functions with Typer's annotations are the commands; see :mod:`.app`.
 """
@@ -102,7 +102,7 @@ def _echo(line: str) -> None:
 
 def _newest_run() -> Path:
     """Return the most recently written run in ``$FLWR_GOSSIP_RUNS``, or else in ``./runs``."""
-    parent = runs_folder()
+    parent = _runs_folder()
     newest = _newest(parent)
     if newest is None:
         raise RunError(
@@ -112,7 +112,7 @@ def _newest_run() -> Path:
     return newest
 
 
-def runs_folder() -> Path:
+def _runs_folder() -> Path:
     return Path(os.environ.get(RUNS_VARIABLE) or "runs").expanduser().absolute()
 
 
@@ -123,7 +123,7 @@ def _newest(parent: Path) -> Path | None:
 
 def _await_run() -> Path:
     """Return the newest run if it is active; otherwise print its age and wait for the next run."""
-    parent = runs_folder()
+    parent = _runs_folder()
     last = _newest(parent)
     if last and is_held(last) is not False and read_config(last).status == "running":
         return last
@@ -224,19 +224,26 @@ def remove_node(
 
 
 def active_run(run: Path | None) -> tuple[Path, RunConfig]:
-    folder = (_only_active_run() if run is None else run.expanduser()).absolute()
+    """Return the folder and the config of a run; raise ``RunError`` if it has ended."""
+    folder = (only_active_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
     if config.status != "running" or is_held(folder) is False:
         raise RunError(f"the run in {folder} has ended already.")
     return folder, config
 
 
-def _only_active_run() -> Path:
+def active_folders() -> list[Path]:
+    """Return the folders of the active runs. A run that waits for its nodes has an empty one."""
+    parent = _runs_folder()
+    return sorted(filter(is_held, [*parent.glob("*/"), *parent.glob(f"*/{ALONE}/")]))
+
+
+def only_active_run() -> Path:
+    """Return the folder of the active run; raise ``RunError`` unless there is exactly one."""
     if is_windows():  # no lock shows which run is active
         raise RunError("on Windows, give the folder that the run printed when it started.")
-    parent = runs_folder()
-    configs = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
-    active = sorted(str(p.parent.relative_to(parent)) for p in configs if is_held(p.parent))
+    parent = _runs_folder()
+    active = [str(folder.relative_to(parent)) for folder in active_folders()]
     if len(active) != 1:
         which = (
             f"{len(active)} runs are active, {format_list(active)}"
@@ -315,7 +322,7 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
     """
     folders = [folder.expanduser().absolute()]
     if folder == Path():
-        folders += [runs_folder(), sites_folder()]
+        folders += [_runs_folder(), sites_folder()]
         folders = [f for f in folders if os.access(f, os.R_OK | os.X_OK)] or folders[-1:]
     models = {path: info for f in folders for path, info in list_models(f).items()}
     if not models:

@@ -96,8 +96,8 @@ def simulate_app(
 
     A table replaces Flower's routine lines about each round. Set FLWR_LOG_LEVEL=INFO to see them.
 
-    With Gossip and Teleportation, Ctrl-C ends the run after the rounds in progress and saves
-    the global model. So do SIGTERM and a closed terminal. A second Ctrl-C aborts it at once.
+    With serverless, Gossip and Teleportation, Ctrl-C ends the run after the rounds in progress and
+    saves the global model. So do SIGTERM and a closed terminal. A second Ctrl-C aborts the run.
     """
     if (workers > 1 and ray) or (not ray and (shards or gpus_per_shard)):
         raise ValueError(

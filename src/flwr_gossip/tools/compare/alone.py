@@ -24,7 +24,6 @@ from flwr_gossip.strategies.loop.contract import SegmentStrategy
 from flwr_gossip.strategies.loop.evaluating import evaluate_at_nodes
 from flwr_gossip.strategies.loop.segments import run_segments
 from flwr_gossip.strategies.loop.start_arguments import Resuming, StartArguments
-from flwr_gossip.strategies.loop.stop_requests import stop_requests
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.records.recording import Recording
 from flwr_gossip.strategies.records.run_log import RunLog
@@ -127,7 +126,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
     with (
         closing(alone_args.recording),
         open_run(strategy, together.roster, plan, alone_args, policy, kind) as run,
-        stop_requests(run.runtime, alone_args.recording.written) as is_stop_requested,
+        run.stoppable() as is_stop_requested,
     ):
         run_segments(strategy, run, alone_args, policy, is_stop_requested=is_stop_requested)
         if is_stop_requested() and run.state.last < plan.num_rounds:

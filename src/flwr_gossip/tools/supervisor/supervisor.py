@@ -24,7 +24,7 @@ from flwr_gossip.addons.resume.supervised.notes import (
 from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.files import delete_folder
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
-from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.runs.reader import ABORT, STOP
 from flwr_gossip.server_free.support.logs import time_text
 from flwr_gossip.tools.deploy.installed_apps import remove_if_partial
 
@@ -40,6 +40,8 @@ _ASK_S = 60.0
 """Seconds between two queries to the SuperLink while the log flows; each starts a process."""
 _RETRY_S = 3.0
 _LAST_LINES_S = 10.0
+_ABORT_S = 20.0
+"""Seconds in which an aborted ServerApp ends, unless native code blocks all its threads."""
 _REMINDER_S = 30.0
 """A wait is mentioned again after this time, and whenever that has doubled."""
 
@@ -146,13 +148,16 @@ class Supervisor:
         """Return how the training has ended; raises ``GaveUp`` and ``FlwrError``."""
         deaths = 0
         if self._record.content.is_stopping:  # the earlier command may not have got through
-            self._stop(is_urgent=False)
+            self._stop()
         while True:
             if not self._record.content.run_id and not self._submit():
                 return RunEnd("aborted")
             ending, has_progress = self._follow()
             self._job.note_results()
-            if ending.kind == "died" and self._record.content.is_stopping:
+            # The file also shows a stop by `flwr-gossip stop`.
+            is_stopping = self._record.content.is_stopping or (self._folder / STOP).exists()
+            if ending.kind == "died" and is_stopping:
+                self._stop_in_flower()  # the sites find out from there that the run is gone
                 ending = RunEnd("aborted")
             self._close(ending)
             if ending.kind != "died":
@@ -256,7 +261,8 @@ class Supervisor:
         """Wait for a ServerApp on this machine, whose run is over for Flower."""
         self._terminal.echo(
             f"Flower has ended run {self.run_id} and its log. Waiting for its ServerApp, which may "
-            "be saving the model."
+            "be saving the model, or wait for a site or for its own code. To abort, press Ctrl-C "
+            "twice."
         )
         started_at, remind_after_s = time.monotonic(), _REMINDER_S
         while True:
@@ -288,29 +294,33 @@ class Supervisor:
             # Flower takes a minute to notice, and would still deliver the run's messages. Until
             # this is written, "stopped" could only be the user's doing.
             self._record.update(run_id="")
-            with suppress(FlwrError):
-                self._flwr.stop(self.run_id)
-        (self._folder / STOP).unlink(missing_ok=True)
+            self._stop_in_flower()
+        for name in (STOP, ABORT):
+            (self._folder / name).unlink(missing_ok=True)
         self._record.update(run_id="", is_stopping=False)
 
     def _pass_on_interrupts(self) -> None:
-        """Ask the ServerApp to stop at the first Ctrl-C, and Flower at the second one."""
-        count = self._terminal.interrupts()
-        if count == self._interrupts:
+        """Stop the run at the first Ctrl-C, and abort it at the second one."""
+        count, earlier = self._terminal.interrupts(), self._interrupts
+        if count == earlier:
             return
         self._interrupts = count
         self._record.update(is_stopping=True)
-        self._stop(is_urgent=count > 1)
+        if not earlier:
+            self._stop()
         if count > 1:
-            raise KeyboardInterrupt
+            self._abort()
 
-    def _stop(self, is_urgent: bool) -> None:
+    def _has_server_app(self) -> bool:
         seen = look(self._folder, self.run_id)
-        if not is_urgent and seen and seen.is_alive and seen.state == "training":
+        return seen is not None and seen.is_alive
+
+    def _stop(self) -> None:
+        if self._has_server_app():
             (self._folder / STOP).touch()  # unlike flwr stop, this lets the log go on
             self._terminal.echo(
                 "Stopping after the rounds in progress; the model is kept. Press Ctrl-C again to "
-                "leave at once."
+                "abort."
             )
             return
         self._terminal.echo(f"Stopping run {self.run_id}.")
@@ -318,6 +328,22 @@ class Supervisor:
             self._flwr.stop(self.run_id)
         except FlwrError as error:
             self._terminal.echo(str(error))
+
+    def _abort(self) -> None:
+        """End a ServerApp on this machine; raise ``KeyboardInterrupt`` to leave any other."""
+        if self._has_server_app():
+            (self._folder / ABORT).touch()
+            self._terminal.echo("Aborting; the last checkpoint stays.")
+            self._pause(_ABORT_S, until=lambda: not self._has_server_app())
+            if not self._has_server_app():
+                return
+            self._terminal.echo("The ServerApp has not ended yet. If it stays, end its process.")
+        self._stop_in_flower()
+        raise KeyboardInterrupt
+
+    def _stop_in_flower(self) -> None:
+        with suppress(FlwrError):  # the run may be over, or the SuperLink away
+            self._flwr.stop(self.run_id)
 
     def _runs(self) -> list[FlowerRun]:
         """Return the SuperLink's runs, once it answers."""
@@ -353,7 +379,9 @@ class Supervisor:
         self._has_answered = True
         return runs
 
-    def _pause(self, seconds: float) -> None:
+    def _pause(self, seconds: float, until: Callable[[], bool] = lambda: False) -> None:
         end = time.monotonic() + seconds
         while time.monotonic() < end and self._terminal.interrupts() == self._interrupts:
+            if until():
+                return
             time.sleep(min(_POLL_S, seconds))

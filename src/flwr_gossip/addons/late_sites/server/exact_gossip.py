@@ -46,15 +46,16 @@ class ExactGossip:
     def run(self) -> None:
         """Train to the end of the run."""
         run, loop = self._run, self._loop
-        while not run.state.is_over:
-            loop.prepare()
-            self._train(run.state.last + 1)
-            if loop.policy.evaluates(run.state.last, run.state.plan.num_rounds):
-                self._evaluate()
-            self._steps.end_round()
-            if run.checkpointer.is_saving:
-                self._steps.make_resumable(self._model)
-            loop.complete()
+        with loop.interruptible():
+            while not run.state.is_over:
+                loop.prepare()
+                self._train(run.state.last + 1)
+                if loop.policy.evaluates(run.state.last, run.state.plan.num_rounds):
+                    self._evaluate()
+                self._steps.end_round()
+                if run.checkpointer.is_saving:
+                    self._steps.make_resumable(self._model)
+                loop.complete()
         self._hooks.close()
 
     def _train(self, round: int) -> None:

@@ -19,11 +19,13 @@ from flwr_gossip.server_free.errors import (
     ModError,
     PlanError,
     RosterError,
+    RunStopped,
     causes,
     one_line,
 )
 from flwr_gossip.server_free.flower_internals import is_exit_of_flower, is_from_superlink
 from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.strategies.control.stopping import stopping
 
 from .notes import LOST_SUPERLINK, SITES_UNUSABLE
 from .training import SupervisedTraining, TrainingStopped, working_on
@@ -42,7 +44,7 @@ def supervised(reference: str, training: str) -> ServerApp:
 
     @app.main()
     def main(grid: Grid, context: Context) -> None:
-        with working_on(training) as current:
+        with working_on(training) as current, stopping(current.folder):
             _attempt(current, inner, grid, context)
 
     return app
@@ -57,6 +59,9 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
     try:
         _call(app, grid, context)
         training.finish()
+    except RunStopped as error:  # as after an abort, the checkpoints stay
+        log(WARNING, "%s", one_line(error))
+        return
     except Exception as error:
         if any(is_from_superlink(cause) or is_exit_of_flower(cause) for cause in causes(error)):
             raise GossipError(f"{LOST_SUPERLINK}: {one_line(error)}") from error

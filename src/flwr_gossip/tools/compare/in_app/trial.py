@@ -236,7 +236,7 @@ class _JudgedRun:
     def _stop(self) -> None:
         if timing := timing_of(self._grid):
             timing.trips.clock.end_now()
-        else:
+        elif self._probe.local_updates:  # a run that is stopped earlier has no result
             (self._run_folder() / STOP).touch()
 
     def _evaluate_new(self) -> None:
