@@ -316,6 +316,7 @@ class SegmentLoop:
         if run.stop.has_freed_sites:
             self._end_without_sites()
             return
+        run.stop.check()  # an aborted run writes no further checkpoint
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
         if state.is_over:

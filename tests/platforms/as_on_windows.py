@@ -68,8 +68,11 @@ def main() -> None:
             return train({})
 
     def stop() -> str:
-        said = []
-        client = shifting_app(lambda *_: said.append(command("stop", "stopped")))
+        def stop_once(*_: int) -> None:  # a second stop would abort
+            said.append("" if said else command("stop", "stopped"))
+
+        said: list[str] = []
+        client = shifting_app(stop_once)
         play(Gossip("ring", folder="stopped", rounds_per_message=1), client, 2, 9)
         assert len(said) < 18, said
         return said[0]
