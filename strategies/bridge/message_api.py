@@ -107,9 +107,8 @@ class MessageApiStrategy(Facade):
             flower_run.open(real_grid, content, methods, **run_arguments)
             if not flower_run.is_open:
                 return _close_without_rounds(flower_run)
-            returned = _INTERRUPTED
-            with flower_run.interruptible():  # a loop of the project may wait for nodes
-                returned = _call_with(swaps, strategy.start, args, kwargs)
+            start = partial(_call_with, swaps, strategy.start, args, kwargs)
+            returned = flower_run.unless_interrupted(start, _INTERRUPTED)
             has_custom_model = (
                 isinstance(returned, Result) and "start" in info.overridden and returned.arrays
             )
@@ -396,9 +395,9 @@ def _start(
     loop = subclass(strategy, flower_run, grid, arguments.get("evaluate_fn"))
     if loop.evaluate_fn:
         arguments["evaluate_fn"] = loop.evaluate
-    with flower_run.interruptible():
-        return start_without_polling(original, loop, **arguments)  # type: ignore[no-any-return]
-    return loop.result  # type: ignore[no-any-return]
+    start = partial(start_without_polling, original, loop, **arguments)
+    result: Result = flower_run.unless_interrupted(start, loop.result)
+    return result
 
 
 def _configure_drawn(

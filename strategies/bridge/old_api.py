@@ -467,9 +467,8 @@ class _Run:
         flower_run.reach(round)
         if not flower_run.is_due(round, evaluating):
             return []
-        configured = None
-        with flower_run.interruptible():
-            configured = self._configure(round, parameters, manager, evaluating)
+        configure = partial(self._configure, round, parameters, manager, evaluating)
+        configured = flower_run.unless_interrupted(configure, None)
         if configured is None:
             return []
         proxies, sent = configured

@@ -20,6 +20,8 @@ lease ends
 The leases of converted ``start_client`` scripts, whose state is in their processes, end only with
 the run or after a failure.
 
+After ``flwr stop`` or an abort, :mod:`.stopping` may end all leases earlier.
+
 A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
 each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
 Without a checkpoint, ``Context.state`` and private layers are then as they were when the crashed

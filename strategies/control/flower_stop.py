@@ -62,7 +62,7 @@ class FlowerStop(Channel):
         try:
             yield
         finally:
-            if signal.getsignal(signal.SIGINT) is self and not self.stop.is_revoked:
+            if not self.stop.is_revoked and signal.getsignal(signal.SIGINT) is self:
                 signal.signal(signal.SIGINT, flower_handler)
 
     def get_node_ids(self) -> list[int]:

@@ -14,6 +14,7 @@ from flwr_gossip.server_free.errors import OrderNotTaken, PlanError
 from flwr_gossip.server_free.messages.reports import Measured, ModelFacts, Report
 from flwr_gossip.server_free.topologies import from_matrix
 from flwr_gossip.strategies import search
+from flwr_gossip.strategies.control.stopping import Stop
 from flwr_gossip.strategies.loop import accounting, evaluating, minimum, segments, training_run
 from flwr_gossip.strategies.loop.collected import Collected
 from flwr_gossip.strategies.loop.fetching import collect_mean, with_stored_start
@@ -310,6 +311,7 @@ def test_a_node_that_the_strategy_leaves_out_does_not_train():
 def test_rounds_that_will_be_repeated_with_all_arrays_are_not_recorded(trained, count):
     run, add_rounds = Mock(runtime=Mock(leases=None), _is_outdated=lambda *_: False), Mock()
     underway = Mock(ended=Mock(rounds=range(1, 3), trained=trained))
+    run.stop = Stop()
     run.carrier.carry_out = lambda order, records, briefing, meanwhile: meanwhile(underway)
     order = SegmentOrder(first=1, last=9, tasks={})
     TrainingRun._send(run, order, Mock(), Mock(attempt=1), add_rounds)
