@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from flwr_gossip.server_free.runs.writer import is_held
 from harness.local_processes import Program, program_path, read, start
 from support.local_flower import SuperLink
 from support.local_servers import environment
@@ -51,8 +52,8 @@ def call(deployment: SuperLink, program: str, *words: str) -> None:
     assert command.process.wait(WAIT_S) == 0, read(command.log)
 
 
-def have_ended(folder: Path, pattern: str) -> bool:
-    for file in folder.glob(pattern):
+def have_clients_ended(folder: Path) -> bool:
+    for file in folder.glob("client-*"):
         try:
             os.kill(int(file.name.partition("-")[2]), 0)
         except ProcessLookupError:
@@ -74,7 +75,8 @@ def test_a_second_ctrl_c_ends_a_server_app_that_hangs(reach: Reach, deployment, 
     command.wait_ready(lambda: "such as evaluate_fn. To abort" in read(command.log), WAIT_S)
     command.process.send_signal(signal.SIGINT)
     assert command.process.wait(WAIT_S) == 128 + signal.SIGINT, read(command.log)
-    wait_until(lambda: have_ended(tmp_path, "client-*") and have_ended(tmp_path, "server-*"))
+    assert is_held(tmp_path / "run") is False  # a live ServerApp would lock it
+    wait_until(lambda: have_clients_ended(tmp_path))
     checkpoint = re.findall(r"The run's checkpoint: (\S+)", read(command.log))[0]
     assert any(Path(checkpoint).iterdir())
 
@@ -82,7 +84,7 @@ def test_a_second_ctrl_c_ends_a_server_app_that_hangs(reach: Reach, deployment, 
 def test_flwr_stop_frees_the_sites_during_an_evaluation(reach: Reach, deployment, tmp_path) -> None:
     command = reach("evaluating")
     call(deployment, "flwr", "stop", re.findall(r"Started run (\d+)", read(command.log))[0], "here")
-    command.wait_ready(lambda: have_ended(tmp_path, "client-*"), WAIT_S)
+    command.wait_ready(lambda: have_clients_ended(tmp_path), WAIT_S)
     (tmp_path / "hold").unlink()
     assert command.process.wait(WAIT_S) == 0, read(command.log)
     assert float(read(tmp_path / "result")) == pytest.approx(2.0)

@@ -28,7 +28,6 @@ def train(message: Message, context: Context) -> Message:
 @server.main()
 def main(grid: Grid, context: Context) -> None:
     folder = Path(str(context.run_config["folder"]))
-    (folder / f"server-{os.getpid()}").touch()
 
     def hold(state: str) -> None:
         while context.run_config["state"] == state and (folder / "hold").exists():
