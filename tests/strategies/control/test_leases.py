@@ -34,6 +34,7 @@ from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.control import leases, reply_box
+from flwr_gossip.strategies.control.grid import patch_of
 from flwr_gossip.strategies.control.lease_manager import LeaseManager
 from flwr_gossip.strategies.control.machine import control, gate
 from flwr_gossip.strategies.control.machine import lease_config as terms
@@ -658,7 +659,7 @@ def test_a_grid_with_fewer_workers_than_nodes_has_no_leases() -> None:
 
 def test_a_simulation_has_no_leases() -> None:
     def look() -> None:
-        assert "push_messages" not in vars(grid)
+        assert not patch_of(grid).has_layers
 
     with Flower(quadratic_app(), 2, max_workers=2) as grid:
         assert_exact(train(grid, meanwhile=look))
