@@ -1,7 +1,7 @@
-"""The commands ``flwr-gossip watch``, ``stop``, ``remove``, ``report`` and ``models``.
+"""The commands ``flwr-gossip watch``, ``remove``, ``report`` and ``models``.
 
-They work on run folders and saved models. ``stop`` and ``remove`` reach a running ServerApp through
-files that they write into its run folder.
+They work on run folders and saved models. ``remove`` reaches a running ServerApp through a file
+that it writes into its run folder.
 
 The public functions with Typer's annotations are the commands; see :mod:`.app`.
 """
@@ -29,7 +29,6 @@ from flwr_gossip.server_free.runs.reader import (
     CONFIG,
     METRICS,
     REMOVED,
-    STOP,
     RunConfig,
     Tail,
     read_config,
@@ -40,7 +39,6 @@ from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE, is_held
 from flwr_gossip.server_free.support.logs import format_list, printable, sanitize, time_text
 from flwr_gossip.server_free.support.names import identity_of, name_in
 from flwr_gossip.server_free.support.platforms import is_windows
-from flwr_gossip.server_free.support.shells import shell_line
 from flwr_gossip.tools.deploy.commands import revoke_site
 from flwr_gossip.tools.deploy.sites import has_coordinator
 
@@ -186,47 +184,6 @@ def _follow(folder: Path, show: Show, prints_progress: bool) -> EndRow | RunConf
         time.sleep(POLL_S)
 
 
-def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None) -> None:
-    """End a run early, with the global model saved.
-
-    RUN is the folder that a run prints when it starts. It can be left out if only one run is active
-    in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
-
-    In a deployment, the nodes stop within two rounds, or three quick ones, if the ServerApp can
-    call their peers. Otherwise they finish the rounds that they were given; the command says how
-    long that takes. Then the run ends as after its last round: all nodes get the final model, and
-    it is evaluated and saved.
-
-    Works with serverless, Gossip and Teleportation, but not with num_active="auto". From another
-    machine than the ServerApp's, use flwr stop.
-    """
-    folder, config = _active_run(run)
-    name = config.strategy.get("name")
-    if config.runtime == "vectorized":
-        name = "a vectorized simulation"
-    elif config.plan_json and name != "TeleportationSearch":
-        name = None
-    if name:
-        raise RunError(
-            f"{name} cannot end early, only serverless, Gossip and Teleportation can. To abort "
-            f"the run in {folder}, press Ctrl-C where it was started."
-        )
-    (folder / STOP).touch()
-    when = "the rounds in progress, usually within a minute or two"
-    if pending := read_pending(folder):
-        remaining_s = pending.seconds_left(time.time())
-        expected = f"in about {time_text(remaining_s)}" if remaining_s > 0 else "which is overdue"
-        when = f"round {pending.last}, {expected}"
-    if config.runtime == "deployment":
-        when = (
-            f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
-        )
-    _echo(
-        f"The run in {folder} ends after {when}. The final model is then evaluated and saved there."
-    )
-    _echo(f"To wait for it: {shell_line(['flwr-gossip', 'watch', folder])}")
-
-
 def remove_node(
     site: Annotated[str, typer.Argument(metavar="SITE")],
     run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
@@ -248,7 +205,7 @@ def remove_node(
         revoke_site(site)
         return
     try:
-        folder, config = _active_run(run)
+        folder, config = active_run(run)
     except RunError as error:
         advice = " To remove the site from the deployment, add --revoke." * has_coordinator()
         raise RunError(f"{error}{advice}") from None
@@ -266,20 +223,27 @@ def remove_node(
     )
 
 
-def _active_run(run: Path | None) -> tuple[Path, RunConfig]:
-    folder = (_only_active_run() if run is None else run.expanduser()).absolute()
+def active_run(run: Path | None) -> tuple[Path, RunConfig]:
+    """Return the folder and the config of a run; raise ``RunError`` if it has ended."""
+    folder = (only_active_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
     if config.status != "running" or is_held(folder) is False:
         raise RunError(f"the run in {folder} has ended already.")
     return folder, config
 
 
-def _only_active_run() -> Path:
+def active_folders() -> list[Path]:
+    """Return the folders of the active runs. A run that waits for its nodes has an empty one."""
+    parent = _runs_folder()
+    return sorted(filter(is_held, [*parent.glob("*/"), *parent.glob(f"*/{ALONE}/")]))
+
+
+def only_active_run() -> Path:
+    """Return the folder of the active run; raise ``RunError`` unless there is exactly one."""
     if is_windows():  # no lock shows which run is active
         raise RunError("on Windows, give the folder that the run printed when it started.")
     parent = _runs_folder()
-    configs = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
-    active = sorted(str(p.parent.relative_to(parent)) for p in configs if is_held(p.parent))
+    active = [str(folder.relative_to(parent)) for folder in active_folders()]
     if len(active) != 1:
         which = (
             f"{len(active)} runs are active, {format_list(active)}"
