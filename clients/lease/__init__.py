@@ -4,6 +4,7 @@
 """
 
 from .serving import (
+    check_run,
     has_lease,
     if_server_is_silent,
     is_dismissed,
@@ -12,6 +13,7 @@ from .serving import (
 )
 
 __all__ = [
+    "check_run",
     "has_lease",
     "if_server_is_silent",
     "is_dismissed",

@@ -14,7 +14,6 @@ import msgspec
 from flwr.app import ConfigRecord, Metadata, RecordDict
 
 from flwr_gossip.server_free.connectivity.quorum import PauseState
-from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.messages.leases import Absences
 from flwr_gossip.server_free.messages.reports import PauseReport
@@ -24,6 +23,7 @@ from flwr_gossip.server_free.peers.types import LeftBehind
 from flwr_gossip.server_free.support.logs import log, node_list, time_text
 
 from .serving import (
+    check_run,
     expect_call,
     has_lease,
     is_dismissed,
@@ -34,9 +34,6 @@ from .serving import (
 
 REMINDER_S = 300.0
 """Seconds between two log lines about one pause."""
-
-ABANDONED_S = 60.0
-"""Seconds until a pause aborts after the ServerApp hangs up. The next run needs the SuperNode."""
 
 REJOIN_S = 120.0
 """Seconds until a pause aborts after the ServerApp has gone on without the node.
@@ -57,9 +54,14 @@ def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
         frozenset(run.nodes.voters),
         _PauseReporter(metadata).on_pause,
         unheard=lambda: _absences(metadata).unheard,
-        failed=lambda: _absences(metadata).failed,
+        failed=lambda: _poll_failed(metadata),
         is_hung_up=lambda: is_hung_up(metadata),
     )
+
+
+def _poll_failed(metadata: Metadata) -> frozenset[int]:
+    check_run(metadata)  # every wait for another node polls this, also in a pause
+    return _absences(metadata).failed
 
 
 def _absences(metadata: Metadata) -> Absences:
@@ -68,20 +70,20 @@ def _absences(metadata: Metadata) -> Absences:
 
 
 def check_still_awaited(metadata: Metadata) -> None:
-    """Raise ``LeftBehind`` if the ServerApp no longer waits for the message being handled."""
+    """Raise ``PeerError`` if the run is gone, and ``LeftBehind`` if it goes on without the node."""
+    check_run(metadata)
     if is_dismissed(metadata):
         raise LeftBehind("the ServerApp went on without it")
 
 
 class _PauseReporter:
-    """Logs and reports a pause, and aborts it if the ServerApp has gone on or hung up."""
+    """Logs and reports a pause, and aborts it if the ServerApp has gone on."""
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata
         self._sent: PauseState | None = None
         self._started_at: float | None = None
         self._logged_at = -math.inf
-        self._abandoned_at = math.inf
         self._dismissed_at = math.inf
 
     def on_pause(self, pause: PauseState | None) -> frozenset[int]:
@@ -92,7 +94,7 @@ class _PauseReporter:
             if send_interim(self._metadata, RecordDict({RECORD: ConfigRecord(report.to_values())})):
                 self._sent = pause
         self._log(pause)
-        self._check_server(pause)
+        expect_call(self._metadata)  # on every poll, since an error may end the pause
         return _absences(self._metadata).given_up
 
     def _log(self, pause: PauseState | None) -> None:
@@ -114,14 +116,3 @@ class _PauseReporter:
             self._dismissed_at = min(self._dismissed_at, now)
         if pause is None or now > self._dismissed_at + REJOIN_S:
             check_still_awaited(self._metadata)
-
-    def _check_server(self, pause: PauseState | None) -> None:
-        # A relay that dies closes the ServerApp's connection too.
-        if pause is None or pause.lacks_relay or not is_hung_up(self._metadata):
-            self._abandoned_at = math.inf
-            expect_call(self._metadata)  # on every poll, since an error may end the pause
-            return
-        now = time.monotonic()
-        self._abandoned_at = min(self._abandoned_at, now)
-        if now > self._abandoned_at + ABANDONED_S:
-            raise PeerError(f"its ServerApp has ended while it was pausing: {pause.cause}")

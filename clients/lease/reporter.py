@@ -16,7 +16,7 @@ from flwr_gossip.clients.reports import interim_report
 from flwr_gossip.clients.seams import RoundSaver
 from flwr_gossip.server_free.messages.requests import SegmentRequest
 
-from .serving import has_lease, send_interim
+from .serving import count_round, has_lease, send_interim
 
 if TYPE_CHECKING:
     from flwr_gossip.clients.session import Session
@@ -64,6 +64,7 @@ class InterimReporter:
 
     def add(self, outcome: RoundOutcome) -> None:
         """Report a round now or in the next batch. The last round is left to the final reply."""
+        count_round(self._metadata)
         if outcome.round >= self._last:
             return
         exchange = self._session.exchange

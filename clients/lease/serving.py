@@ -1,7 +1,8 @@
 """The client's message loop during a lease, which avoids starting a ClientApp for every message.
 
 It takes the ServerApp's messages from an inbox at the local peer, calls the ClientApp, and sends
-the replies back, until the ServerApp ends the lease or goes silent.
+the replies back, until the ServerApp ends the lease or goes silent. :mod:`.run_watch` ends a
+message whose run is gone.
 """
 
 from __future__ import annotations
@@ -9,9 +10,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from logging import WARNING
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from flwr.app import ConfigRecord, Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
@@ -26,15 +27,23 @@ from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.support.garbage import frozen_imports
 from flwr_gossip.server_free.support.logs import log
 
+from .run_watch import Interrupted, RunWatch, interrupting
+
 if TYPE_CHECKING:
     from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 
 _POLL_S = 0.5
 """Seconds between checks of how long the ServerApp has been silent."""
 
-_in_work: dict[str, tuple[OrderInbox, int]] = {}
-"""Message id -> inbox and sequence number, for each lease message being handled."""
 
+class _Work(NamedTuple):
+    inbox: OrderInbox
+    number: int
+    watch: RunWatch
+
+
+_in_work: dict[str, _Work] = {}
+"""Message id -> its lease and sequence number, for each lease message being handled."""
 
 _left_to_do: dict[str, Callable[[], None]] = {}
 """Message id -> the callback of :func:`if_server_is_silent`, until that message is answered."""
@@ -54,13 +63,26 @@ def is_dismissed(metadata: Metadata) -> bool:
     The node can rejoin the run only when that message has ended.
     """
     entry = _in_work.get(metadata.message_id)
-    return entry is not None and entry[0].is_dismissed(entry[1])
+    return entry is not None and entry.inbox.is_dismissed(entry.number)
+
+
+def check_run(metadata: Metadata) -> None:
+    """Raise ``PeerError`` if the run of the message being handled is gone."""
+    entry = _in_work.get(metadata.message_id)
+    if entry is not None and (reason := entry.watch.why_gone()):
+        raise PeerError(reason)
+
+
+def count_round(metadata: Metadata) -> None:
+    """Record that the message being handled has finished a round."""
+    if entry := _in_work.get(metadata.message_id):
+        entry.watch.count_round()
 
 
 def received_notices(metadata: Metadata) -> list[bytes]:
     """Return the ServerApp's notices about the message being handled, oldest first."""
     entry = _in_work.get(metadata.message_id)
-    return [] if entry is None else entry[0].notices(entry[1])
+    return [] if entry is None else entry.inbox.notices(entry.number)
 
 
 def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
@@ -81,9 +103,9 @@ def expect_call(metadata: Metadata) -> None:
 
 
 def is_hung_up(metadata: Metadata) -> bool:
-    """Return whether the connection of the lease was closed, as when the ServerApp has ended."""
+    """Return whether the lease has ended or its connection was closed, as when a run is gone."""
     entry = _in_work.get(metadata.message_id)
-    return entry is not None and entry[0].is_hung_up
+    return entry is not None and (entry.inbox.is_hung_up or entry.inbox.ended_at < math.inf)
 
 
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
@@ -94,7 +116,7 @@ def send_interim(metadata: Metadata, content: RecordDict) -> bool:
     entry = _in_work.get(metadata.message_id)
     if entry is None:
         return False
-    inbox, number = entry
+    inbox, number, _ = entry
     try:
         inbox.report(number, b"".join(pack(message_with(content, metadata))), is_final=False)
     except PeerError:  # too much is queued already
@@ -139,6 +161,10 @@ class _Lease:
     _reply: bytes = b""  # the last one, until the ServerApp has it
     _if_silent: Callable[[], None] | None = None
     _paused_at: float = -math.inf
+    _watch: RunWatch = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._watch = RunWatch(self.inbox, self.request.hung_up_s)
 
     def serve(self) -> LeaseReply:
         from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded
@@ -146,15 +172,16 @@ class _Lease:
         inbox = self.inbox
         ending: Ending
         try:
-            while self._answer_next() or self._handle_silence():
-                if inbox.is_delivered:
-                    self._reply = b""
+            with interrupting(self._watch):
+                while self._answer_next() or self._handle_silence():
+                    if inbox.is_delivered:
+                        self._reply = b""
             ending = "silent"
             reason = f"the ServerApp has been silent for {self._patience_s():g} s"
         except LeaseEnded:
             ending = "told"
             reason = ""
-        except GossipError as error:
+        except (GossipError, Interrupted) as error:
             ending = "cut"
             reason = one_line(error)
         if reason:
@@ -171,7 +198,8 @@ class _Lease:
     def _handle_silence(self) -> bool:
         """Run the silence callback if it is due, and return whether to keep waiting."""
         silent_s, patience_s = self.inbox.silent_s, self._patience_s()
-        if time.monotonic() < self._paused_at + self.request.hung_up_s:
+        expects_call = time.monotonic() < self._paused_at + self.request.hung_up_s
+        if expects_call and not self._watch.why_gone():
             return True
         if self._if_silent is None or silent_s < min(self.request.call_s, patience_s):
             return silent_s < patience_s
@@ -198,9 +226,10 @@ class _Lease:
         if isinstance(message.content.get(INITIAL_RECORD), ConfigRecord):
             del message.content[INITIAL_RECORD]  # else Flower warns of the other type
             message.content[INITIAL_RECORD] = self.attached.pop(INITIAL_RECORD)
-        _in_work[message.metadata.message_id] = self.inbox, number
+        _in_work[message.metadata.message_id] = _Work(self.inbox, number, self._watch)
         try:
-            self._reply = b"".join(_reply_of(self.app, message, self.ctxt))
+            with self._watch.working():
+                self._reply = b"".join(_reply_of(self.app, message, self.ctxt))
         finally:
             del _in_work[message.metadata.message_id]
             self._if_silent = _left_to_do.pop(message.metadata.message_id, None)

@@ -56,7 +56,8 @@ class LeaseRequest(Payload, frozen=True, kw_only=True):
     silence_s : float
         Seconds without a word from the ServerApp after which an idle client ends the lease.
     hung_up_s : float
-        The same timeout if the ServerApp's connection was closed.
+        The same timeout if the ServerApp's connection was closed. A busy client then ends its
+        message if it finishes no round in this time, or in twice the time of its recent rounds.
     return_s : float
         Seconds for which the client's own peer may be unavailable.
     """

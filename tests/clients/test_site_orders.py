@@ -1,5 +1,6 @@
 """A site's answers to single orders: what it refuses, saves and keeps, and when it gives up."""
 
+import math
 from concurrent.futures import Future
 from dataclasses import replace
 from types import SimpleNamespace
@@ -22,7 +23,7 @@ from flwr_gossip.clients import (
 )
 from flwr_gossip.clients.exchange import ModelMetadata
 from flwr_gossip.clients.exchange.mean import MeanExchange
-from flwr_gossip.clients.lease import pauses, reporter, serving
+from flwr_gossip.clients.lease import pauses, reporter, run_watch, serving
 from flwr_gossip.clients.outcomes import Progress
 from flwr_gossip.clients.repetitions import repeatable, take_copy
 from flwr_gossip.clients.session import context_of
@@ -151,9 +152,10 @@ def site(tmp_path, monkeypatch):
 @pytest.fixture
 def inbox(monkeypatch):
     """Let the orders seem to come over a lease."""
-    inbox = Mock(is_hung_up=False, silent_s=0.0)
+    inbox = Mock(is_hung_up=False, silent_s=0.0, deserted_s=0.0, ended_at=math.inf)
     inbox.is_dismissed.return_value, inbox.notices.return_value = False, []
-    monkeypatch.setattr(serving, "_in_work", {METADATA.message_id: (inbox, 1)})
+    work = serving._Work(inbox, 1, run_watch.RunWatch(inbox, 10))
+    monkeypatch.setattr(serving, "_in_work", {METADATA.message_id: work})
     monkeypatch.setattr(serving, "_left_to_do", {})
     monkeypatch.setattr(serving, "_paused_at", {})
     return inbox
@@ -528,7 +530,7 @@ LEASE = LeaseRequest(
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
-    for module in (pauses, serving):
+    for module in (pauses, run_watch, serving):
         monkeypatch.setattr(module, "time", clock)
     return clock
 
@@ -573,19 +575,6 @@ def test_a_site_that_was_left_behind_pauses_for_two_more_minutes_at_most(inbox, 
         look(now, pause)
 
 
-def test_a_pause_outlasts_its_server_by_a_minute_unless_the_relay_is_down(inbox, look):
-    look(0)
-    inbox.is_hung_up = True
-    look(100)
-    look(200, structs.replace(PAUSE, lacks_relay=True))
-    look(300)
-    look(400, None)
-    look(500)
-    look(559)
-    with pytest.raises(PeerError, match="its ServerApp has ended"):
-        look(561)
-
-
 def serve(app, inbox, clock):
     """Give a lease one order, and then nothing but silence; return its reply."""
     orders = iter([(1, b"".join(pack(message_with(RecordDict(), METADATA))))])
@@ -618,6 +607,51 @@ def test_after_a_long_pause_the_server_has_time_to_call_again(inbox, clock, look
 
     serve(app, inbox, clock)
     assert clock.now == 500 + LEASE.hung_up_s
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize(("is_told", "seconds"), [(True, 2), (False, 10)])
+def test_a_wait_in_a_run_that_is_gone_ends_with_its_lease(
+    inbox, clock, is_paused, is_told, seconds
+):
+    def app(message, context):
+        callbacks = pauses.pausing(RUN, METADATA)
+        inbox.is_hung_up, inbox.ended_at = not is_told, clock.now if is_told else math.inf
+        assert callbacks.is_hung_up()
+        for _ in range(100):  # as a fetch polls them
+            clock.now += 1
+            inbox.silent_s = inbox.deserted_s = inbox.deserted_s + 1
+            callbacks.failed()
+            if is_paused:
+                callbacks.on_pause(PAUSE)
+
+    ending = serve(app, inbox, clock)
+    assert "its ServerApp" in unpack(ending.reply).error.reason
+    assert inbox.deserted_s == seconds
+    assert is_told or clock.now == seconds + 2  # no time for another call
+
+
+def test_a_site_publishes_no_update_that_has_outlasted_its_run(site, inbox):
+    def training():
+        inbox.ended_at = -math.inf
+        return model(1)
+
+    site.training = training
+    with serving._in_work[METADATA.message_id].watch.working():
+        assert "has ended the run" in site.answer(segment()).failure
+    assert site.trained == [8]
+    assert ModelId(8, 0, 0) not in site.shelf
+
+
+def test_a_site_whose_rounds_end_trains_on_without_its_server(site, inbox, clock):
+    def training():
+        clock.now += 9
+        return model(1)
+
+    site.training, inbox.deserted_s = training, 1000.0
+    with serving._in_work[METADATA.message_id].watch.working():
+        assert not site.answer(segment()).failure
+    assert site.trained == [8, 9]
 
 
 def test_the_work_for_a_silence_is_done_once_and_not_before_it(inbox, clock):

@@ -7,6 +7,7 @@ large order may be split into *stripes*, which travel on parallel connections.
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import threading
 from collections import deque
@@ -55,6 +56,7 @@ class OrderConnections:
         max_bytes: int = DEFAULT_MAX_BYTES,
     ) -> None:
         self._identity = identity
+        self._parent = os.getppid()
         self._tokens = tokens or {}
         self._silence_s = silence_s
         self._max_bytes = max_bytes
@@ -173,11 +175,14 @@ class OrderConnections:
                 stripe.end()
 
     def close(self) -> None:
-        """End all connections; further calls do nothing."""
+        """End all connections, and with them the clients' work; further calls do nothing."""
         if self._loop.is_closed:  # also in a forked child
             return
-        for node in list(self._current):
-            self.end(node)
+        # Flower ends a ServerApp whose parent has died, as with the SuperLink. That is an outage of
+        # the coordinator, through which the sites train on.
+        if os.getppid() == self._parent:
+            for node in list(self._current):
+                self.end(node)
         with self._changed:
             self._changed.wait_for(lambda: all(c.problem for c in self._unfinished), FAREWELL_S)
         self._loop.close(self._disconnect)

@@ -63,6 +63,10 @@ class OrderInbox:
     ----------
     is_hung_up : bool
         True if the ServerApp has closed its connection, as it does when it is killed.
+    deserted_s : float
+        How long the ServerApp has stayed away since, although the local peer could be called.
+    ended_at : float
+        The monotonic time at which the ServerApp ended the lease, or infinity.
 
     Raises
     ------
@@ -77,13 +81,16 @@ class OrderInbox:
         self._invitation = Invitation.decode(invitation)
         self._return_s = return_s
         self._stream = Stream(self._invitation.key, self._invitation.max_bytes, gives_orders=False)
-        self._changed = threading.Condition()  # guards the next eight fields
+        self._changed = threading.Condition()  # guards the next eleven fields
         self._orders: deque[StreamMessage] = deque()
         self._error: PeerError | None = None  # raised after the last order
         self._is_open: bool = False
         self._is_called = False
         self._last_seen_at = time.monotonic()
         self.is_hung_up = False
+        self.deserted_s = 0.0
+        self._deserted_at = math.inf
+        self.ended_at = math.inf
         self._dismissed = 0
         self._notices: deque[StreamMessage] = deque(maxlen=_MAX_NOTICES)
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
@@ -266,13 +273,21 @@ class OrderInbox:
                     self._dispatch(accepted.message)
                 elif envelope.notice == pb.LEFT:
                     self.is_hung_up |= time.monotonic() - self._last_seen_at < _HANG_UP_S
+                self._count_desertion(self.is_hung_up and envelope.notice == pb.CRASHED)
                 self._changed.notify_all()
+
+    def _count_desertion(self, is_deserted: bool) -> None:
+        # Only the peer's heartbeats advance this time, so it is never out of date after a stall.
+        now = time.monotonic()
+        self._deserted_at = min(self._deserted_at, now) if is_deserted else math.inf
+        self.deserted_s = max(0.0, now - self._deserted_at)
 
     def _dispatch(self, message: StreamMessage | None) -> None:
         self._is_called = True
         self.is_hung_up = False
         self._last_seen_at = time.monotonic()
         if message and message.content == Content.END:
+            self.ended_at = self._last_seen_at
             self._fail(LeaseEnded("the ServerApp has ended the lease"))
         elif message and message.content == Content.DISMISSAL:
             self._dismissed = message.number

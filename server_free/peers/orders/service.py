@@ -8,8 +8,10 @@ ends are notified when they are joined again, and then retransmit.
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -38,13 +40,18 @@ FORK_S = 60.0
 """A client that has left for a fork counts as crashed unless it is back by then."""
 LINGER_S = 30.0
 """How long a closed inbox is remembered, for a ServerApp that is just redialling."""
+RELAY_RETURN_S = 40.0
+"""How long after this site the ServerApp may find its way back to a relay that was down."""
 
 
 class _End:
     """One end of an inbox: the ServerApp's or the client's call, with its outgoing queue."""
 
-    def __init__(self, context: Any) -> None:
+    def __init__(
+        self, context: Any, heartbeat: Callable[[], pb.Notice] = lambda: pb.HEARTBEAT
+    ) -> None:
         self._context = context
+        self._heartbeat = heartbeat
         self._frames: deque[pb.Envelope] = deque()
         self._notices: dict[pb.Notice, None] = {}  # an ordered set
         self._has_work = asyncio.Event()
@@ -85,7 +92,7 @@ class _End:
         if self._frames:
             self._has_room.set()
             return self._frames.popleft()
-        notice = next(iter(self._notices), pb.HEARTBEAT)
+        notice = next(iter(self._notices)) if self._notices else self._heartbeat()
         self._notices.pop(notice, None)
         return pb.Envelope(notice=notice)
 
@@ -97,12 +104,23 @@ class _Registration:
     server: str  # the ServerApp's certificate
     client_id: bytes
     site: Site
+    relay_run: str  # the name of the lease's run at the relays, if it has any
     client: _End | None = None
     caller: _End | None = None
     attempt: int = 0  # the number of the newest accepted call, against replays
     excused: int = 0  # visits (`Sit` calls) up to this number may end without a crash
     outcome: pb.Notice | None = None  # LEFT or CRASHED
     timer: asyncio.Task[None] | None = None
+    lacked_relay_at: float = -math.inf
+
+    def client_heartbeat(self) -> pb.Notice:
+        """Return ``CRASHED`` while the ServerApp stays away, unless a relay may be to blame."""
+        if self.caller or not self.attempt:
+            return pb.HEARTBEAT
+        now = time.monotonic()
+        if self.site.lacks_relay(self.relay_run):
+            self.lacked_relay_at = now
+        return pb.HEARTBEAT if now < self.lacked_relay_at + RELAY_RETURN_S else pb.CRASHED
 
     def announce(self) -> None:
         """Notify the ServerApp that the client is gone, or both ends that they are joined."""
@@ -160,10 +178,10 @@ class InboxRegistry(OrdersServicer, DesksServicer):
         inbox = await self._open(visit)
         if inbox.client:
             inbox.client.hang_up()
-        inbox.client = end = _End(context)
+        inbox.client = end = _End(context, inbox.client_heartbeat)
         if inbox.timer and visit.number > inbox.excused:
             inbox.timer.cancel()
-        end.notify(pb.HEARTBEAT)  # the inbox is open
+        end.notify(inbox.client_heartbeat())  # the inbox is open
         inbox.announce()
 
         async def read() -> None:
@@ -233,9 +251,11 @@ class InboxRegistry(OrdersServicer, DesksServicer):
             name_of(visit.server)
         except ValueError as error:
             raise ValueError(f"the certificate of the ServerApp is not valid: {error}") from None
-        inbox = _Registration(visit.server, visit.client, Site(self._peer_address))
-        if visit.tickets:
-            await inbox.site.join([Ticket.decode(ticket) for ticket in visit.tickets])
+        tickets = [Ticket.decode(ticket) for ticket in visit.tickets]
+        relay_run = tickets[0].run if tickets else ""
+        inbox = _Registration(visit.server, visit.client, Site(self._peer_address), relay_run)
+        if tickets:
+            await inbox.site.join(tickets)
         self._inboxes[visit.desk] = inbox
         return inbox
 

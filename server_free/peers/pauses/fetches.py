@@ -122,17 +122,21 @@ class PausingFetches:
             self._resume(id)
 
     async def _attempt(self, requested: RequestedModel, timeouts: FetchTimeouts) -> Model | Missing:
-        """Fetch a model; retry once if the holder's client has ended and the ServerApp hung up.
+        """Fetch a model; keep trying if the holder's client has ended and the ServerApp hung up.
 
-        A fault at the coordinator can end all SuperNodes, a few seconds apart. The last nodes must
-        not use that time to train without the first, so they wait as long as for a silent peer.
+        The clients of a run that is gone end one after another, and a fault at the coordinator can
+        end all SuperNodes. The last nodes must not use that time to train without the first, since
+        a resumed run would keep these rounds. So they wait as long as for a node that is training.
         """
-        answer = await self._peers.fetch(requested, timeouts)
-        has_ended = isinstance(answer, Missing) and answer.kind == "gone"
-        if has_ended and requested.id.round >= self._context.first and self._is_hung_up():
-            await asyncio.sleep(min(timeouts.silence_s, timeouts.ceiling_s))
-            return await self._peers.fetch(requested, timeouts)
-        return answer
+        pause_s, waited_s = min(timeouts.silence_s, timeouts.ceiling_s), 0.0
+        is_of_segment = requested.id.round >= self._context.first
+        while True:
+            answer = await self._peers.fetch(requested, timeouts)
+            has_ended = isinstance(answer, Missing) and answer.kind == "gone" and is_of_segment
+            if not (has_ended and self._is_hung_up() and waited_s < timeouts.ceiling_s):
+                return answer
+            await asyncio.sleep(pause_s)
+            waited_s += pause_s
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
         """Return the unreachable ``nodes``; a client without a vote waits while it is cut off.

@@ -13,9 +13,9 @@ from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId,
 
 
 @pytest.mark.parametrize(
-    ("is_hung_up", "round", "waits"), [(True, 5, [7.0]), (False, 5, []), (True, 2, [])]
+    ("is_hung_up", "round", "waits"), [(True, 5, [7.0] * 3), (False, 5, []), (True, 2, [])]
 )
-def test_it_gets_the_time_of_a_silent_peer_once(is_hung_up, round, waits, monkeypatch):
+def test_it_gets_the_time_of_a_node_that_trains(is_hung_up, round, waits, monkeypatch):
     id = ModelId(round, 1, 1)
     gone = Missing(id, "gone", "SystemExit: 0")
     peers = Mock(fetch=AsyncMock(return_value=gone))
@@ -26,6 +26,6 @@ def test_it_gets_the_time_of_a_silent_peer_once(is_hung_up, round, waits, monkey
 
     fetch = fetches.PausingFetches(pausing, Mock(), peers, shared).fetch
     wanted = RequestedModel(id, 0, ReceiveWindow(), 0, {})
-    assert asyncio.run(fetch(wanted, FetchTimeouts(silence_s=7.0))) == gone
+    assert asyncio.run(fetch(wanted, FetchTimeouts(silence_s=7.0, ceiling_s=20.0))) == gone
     assert [call.args[0] for call in sleep.call_args_list] == waits
     assert peers.fetch.call_count == 1 + len(waits)

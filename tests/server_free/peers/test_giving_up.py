@@ -613,7 +613,7 @@ async def test_after_a_pause_an_ended_neighbour_may_mean_that_both_were_left(sit
         await site.fetch()
 
 
-@pytest.mark.parametrize(("is_hung_up", "seconds"), [(False, 0), (True, 10)])
+@pytest.mark.parametrize(("is_hung_up", "seconds"), [(False, 0), (True, 40)])
 @skipping_time
 async def test_without_a_server_app_nobody_hurries_past_an_ended_client(
     site: Site, is_hung_up: bool, seconds: int

@@ -15,6 +15,7 @@ from flwr.supernode import start_client_internal
 from flwr_gossip.server_free.flower_internals.supernode import awaits_reply
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.support import process_tree
 from flwr_gossip.tools.deploy import probes, watchdog
 from flwr_gossip.tools.deploy.installed_apps import remove_earlier, remove_if_partial
 from flwr_gossip.tools.deploy.programs import Program, next_pause
@@ -108,8 +109,8 @@ def test_a_frozen_child_is_killed_and_takes_its_program_along(tmp_path, monkeypa
 @pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="needs /proc")
 def test_a_check_finds_new_children_without_reading_all_processes_again(monkeypatch):
     watchdog.process_tree(os.getpid())
-    status = MagicMock(wraps=watchdog._status)
-    monkeypatch.setattr(watchdog, "_status", status)
+    status = MagicMock(wraps=process_tree._status)
+    monkeypatch.setattr(process_tree, "_status", status)
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         assert child.pid in [process.pid for process in watchdog.process_tree(os.getpid())]
     assert child.pid not in [process.pid for process in watchdog.process_tree(os.getpid())]

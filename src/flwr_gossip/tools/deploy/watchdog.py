@@ -9,22 +9,22 @@ any time, and time hardly counts while a process computes or waits for a process
   if its SuperExec hangs, or if it waits for a dead ClientApp.
 
 These times are up to ten times as long while the process is busy. A SuperNode whose main loop or
-heartbeat ends is noticed at once; see :mod:`.supernode_main`.
+heartbeat ends is noticed at once; see :mod:`.supernode_main`. An app that hangs in a run which is
+gone is ended from within its own process, by :mod:`flwr_gossip.clients.lease.run_watch`.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import signal
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
 from pathlib import Path
+
+from flwr_gossip.server_free.support.process_tree import ProcessStatus, process_tree
 
 from .programs import Program
 
@@ -35,20 +35,6 @@ _PROBE_S = 15.0
 _BUSY_SHARE = 0.1  # not 0, since an endless loop is busy too
 
 _SUPEREXEC = "flower-superexe"  # Linux keeps 15 characters
-_STATUS = re.compile(
-    r"Name:\t(.*?)\n.*?State:\t(.).*?PPid:\t(\d+).*\nvoluntary_ctxt_switches:\t(\d+)", re.DOTALL
-)
-
-
-@dataclass(frozen=True, slots=True)
-class ProcessStatus:
-    """A process, with the ``state`` of its main thread as in ps(1), and how often that woke up."""
-
-    pid: int
-    parent: int
-    name: str
-    state: str
-    wakeups: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,42 +121,6 @@ class Watchdog:
                 with suppress(OSError):  # its parent deals with that as with any crash
                     os.kill(symptom.pid, signal.SIGKILL)
             time.sleep(CHECK_S)
-
-
-def process_tree(root: int) -> list[ProcessStatus]:
-    """Return a process and its descendants; none without Linux's /proc."""
-    children = defaultdict(list)
-    with suppress(OSError), os.scandir("/proc") as folders:
-        for folder in folders:
-            if folder.name.isdigit():
-                with suppress(OSError):  # it has ended
-                    children[_parent(folder.name, folder.inode())].append(int(folder.name))
-    tree = []
-    pids = [root]
-    for pid in pids:  # the loop also reaches what it adds
-        with suppress(OSError):
-            process = _status(pid)
-            if pid == root or process.parent in pids:  # an orphan has another parent by now
-                tree.append(process)
-                pids.extend(children.pop(pid, []))
-    return tree
-
-
-@lru_cache(maxsize=8192)
-def _parent(pid: str, inode: int) -> int:
-    """Read a parent only once: a machine may have thousands of processes, and many watchdogs.
-
-    The inode of its folder tells a process from an earlier one with the same number.
-    """
-    return _status(int(pid)).parent
-
-
-def _status(pid: int) -> ProcessStatus:
-    match = _STATUS.match(Path(f"/proc/{pid}/status").read_text(errors="replace"))
-    if not match:
-        raise ProcessLookupError(pid)
-    name, state, parent, wakeups = match.groups()
-    return ProcessStatus(pid, int(parent), name, state, int(wakeups))
 
 
 def _is_busy(pid: int) -> bool:

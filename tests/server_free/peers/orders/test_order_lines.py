@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import numpy as np
@@ -172,9 +174,47 @@ def test_a_client_tells_a_closed_connection_from_one_that_has_timed_out(
     with desk._changed:
         desk._changed.wait_for(lambda: desk.is_hung_up, 0.2 if was_silent else LONGEST_S)
     assert desk.is_hung_up != was_silent
+    with desk._changed:
+        desk._changed.wait_for(lambda: desk.deserted_s, 0.0 if was_silent else LONGEST_S)
+    assert bool(desk.deserted_s) != was_silent
     lines.invite(NODE + 1, address_of(host))  # which resumes the loop
     exchange(lines, desk, b"back")
-    assert not desk.is_hung_up
+    assert not (desk.is_hung_up or desk.deserted_s)
+
+
+def test_a_peer_blames_the_server_app_only_if_its_relay_has_long_been_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(service, "time", clock := Mock())
+    site = Mock()
+    inbox = service._Registration("", b"", site, "run")
+
+    def is_blamed(now: float, lacks_relay: bool = False) -> bool:
+        clock.monotonic.return_value, site.lacks_relay.return_value = now, lacks_relay
+        return inbox.client_heartbeat() == pb.CRASHED
+
+    assert not is_blamed(0)  # it has not called yet
+    inbox.attempt = 1
+    assert is_blamed(1)
+    assert not (is_blamed(1000, lacks_relay=True) or is_blamed(1039))
+    assert is_blamed(1040)
+    inbox.caller = Mock()
+    assert not is_blamed(1041)
+
+
+@pytest.mark.parametrize("is_orphan", [False, True])
+def test_a_server_app_that_dies_with_its_superlink_does_not_end_the_run(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch, is_orphan: bool
+) -> None:
+    lines, desk = open_line(stack, stack.enter_context(PeerHost()))
+    monkeypatch.setattr(f"{OrderInbox.__module__}._HANG_UP_S", LONGEST_S)
+    monkeypatch.setattr(f"{OrderConnections.__module__}.FAREWELL_S", 0 if is_orphan else LONGEST_S)
+    if is_orphan:
+        lines._parent = -1
+    lines.close()
+    with desk._changed:
+        assert desk._changed.wait_for(lambda: desk.is_hung_up, LONGEST_S)
+    assert (desk.ended_at == math.inf) == is_orphan
 
 
 def test_a_lease_ends_after_its_orders_and_the_next_one_counts_anew(stack: ExitStack) -> None:
