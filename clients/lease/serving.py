@@ -181,7 +181,10 @@ class _Lease:
         except LeaseEnded:
             ending = "told"
             reason = ""
-        except (GossipError, Interrupted) as error:
+        except Interrupted:
+            ending = "cut"
+            reason = self._watch.why_gone()
+        except GossipError as error:
             ending = "cut"
             reason = one_line(error)
         if reason:

@@ -2,10 +2,12 @@
 
 import math
 import os
+import signal
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,9 +16,10 @@ import pytest
 from flwr_gossip.clients.lease import run_watch, serving
 from flwr_gossip.clients.lease.run_watch import Interrupted, RunWatch, interrupting
 from flwr_gossip.server_free.peers.orders.connections import OrderConnections
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
-from support.apps import initial, over_grpc, peers, quadratic_app
+from support.apps import initial, over_grpc, quadratic_app
 from support.patience import wait_until
 
 NEVER = math.inf
@@ -78,7 +81,7 @@ def test_an_app_that_hangs_is_interrupted_although_it_catches_errors(gone_run, c
 
 def test_an_app_in_a_live_run_is_not_interrupted_by_a_stray_signal(gone_run, caplog):
     with interrupting(gone_run):
-        run_watch.signal.raise_signal(run_watch.signal.SIGURG)
+        signal.raise_signal(signal.SIGURG)
     assert "still busy" not in caplog.text
 
 
@@ -119,7 +122,9 @@ def test_an_app_that_ignores_the_interruption_ends_with_its_descendants():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "options", [{"topology": "ring"}, {"topology": "complete"}, {"secure": True}], ids=str
+    "options",
+    [{"topology": "ring"}, {"topology": "complete"}, {"topology": "complete", "secure": True}],
+    ids=str,
 )
 @pytest.mark.usefixtures("small_parts")
 def test_healthy_sites_stop_waiting_for_a_hanging_one(monkeypatch, options):
@@ -135,20 +140,18 @@ def test_healthy_sites_stop_waiting_for_a_hanging_one(monkeypatch, options):
             hangs.set()
             is_released.wait(200)
 
-    def run():
-        with suppress(Exception):  # it loses its sites
-            Gossip(fraction_evaluate=0.0, **options).start(grid, initial("float64"), 20)
-
     monkeypatch.setattr(OrderConnections, "invite", noting)
     earlier = set(serving._in_work)
     app = quadratic_app(before_train=before_train)
-    with peers(4) as hosts, InProcessGrid(app, 4, **over_grpc(hosts)) as grid:
-        server = threading.Thread(target=run, daemon=True)
-        server.start()
+    strategy = Gossip(fraction_evaluate=0.0, **options)
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(own_key=True)) for _ in range(4)]
+        grid = stack.enter_context(InProcessGrid(app, 4, **over_grpc(hosts)))
+        pool = stack.enter_context(ThreadPoolExecutor(1))
+        run = pool.submit(strategy.start, grid, initial("float64"), 20)
         try:
-            assert hangs.wait(200)
+            wait_until(lambda: hangs.is_set() or (run.done() and run.result()))
             opened[0].close()  # as an abort does
             wait_until(lambda: len(serving._in_work.keys() - earlier) == 1)
         finally:
             is_released.set()
-            server.join(200)
