@@ -3,6 +3,8 @@
 The request carries a mark: ``EXPIRING`` lets the stored models expire, ``RELEASED`` deletes all but
 the final model, and ``CLEARED`` deletes that too. Records of privacy budgets and secure sums always
 stay. A site that saves models keeps its store unless its final model is on disk.
+
+The request may instead name earlier trainings, which the peer then marks as ``DROPPED``.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from flwr_gossip.server_free.peers.late_models import (
     final_metadata,
     release_id,
 )
-from flwr_gossip.server_free.peers.types import CLEARED, EXPIRING, RELEASED
+from flwr_gossip.server_free.peers.types import CLEARED, DROPPED, EXPIRING, RELEASED
 from flwr_gossip.server_free.runs.saved_models import has_whole_model
 from flwr_gossip.server_free.support.logs import log
 
@@ -34,6 +36,11 @@ def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
     """Forward the request's mark to the local peer, or report that the final model is missing."""
     run, node, mark = request.run, request.node, request.checkpoint
     peer = local_peer_address(request, ctxt)
+    if request.dropped:
+        for training in request.dropped:
+            context = replace(context_of(request), training=training, checkpoint=DROPPED)
+            connect(peer, replace(context, relays=None)).close()
+        return Report()
     has_private = any(spec.shape == (0,) for spec in run.signature)  # they travel as empty arrays
     if folder := describe(peer).save_models:
         if not has_whole_model(Path(folder), node, run.training, request.round, request.digest):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from functools import cached_property, lru_cache
-from typing import Any, ClassVar
+from typing import Annotated, Any, ClassVar
 
 import msgspec
 
@@ -27,6 +27,9 @@ from flwr_gossip.server_free.sites.membership import Membership
 from . import SERVER, Arrived, ExchangeOptions, MeanParts, MeanTeam, Payload, encoded, read
 
 _MAX_SETUP_BYTES = 1 << 30
+
+MAX_DROPPED = 256
+_TrainingName = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 
 
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -311,7 +314,7 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
 
     If ``save_as`` is :data:`.late_models.RELEASE`, the client only lets its peer delete stored
     models, and ``checkpoint`` is a mark that says which. Without a ``digest``, each site has a
-    final model of its own.
+    final model of its own. With ``dropped``, the request concerns only these earlier trainings.
     """
 
     KIND: ClassVar[str] = "evaluation"
@@ -326,6 +329,7 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     collect: bool = False
     save_as: str = ""
     save_in: str = ""
+    dropped: Annotated[tuple[_TrainingName, ...], msgspec.Meta(max_length=MAX_DROPPED)] = ()
 
     @property
     def last(self) -> int:

@@ -112,11 +112,12 @@ NEVER_STORED = (Kind.MASKED, Kind.INITIAL_PART)
 """The kinds that stay off the disk."""
 
 
-EXPIRING, RELEASED, CLEARED = -2, -3, -4
+EXPIRING, RELEASED, CLEARED, DROPPED = -2, -3, -4, -5
 """Special values of ``RunContext.checkpoint``: the peer treats the training as not checkpointed.
 
 ``RELEASED`` also deletes the node's models, except for its accounts and the final model.
-``CLEARED`` deletes the final model too.
+``CLEARED`` deletes the final model too. ``DROPPED`` comes from a later run, and registers nothing;
+see :meth:`.Trainings.drop`.
 """
 
 SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)

@@ -134,6 +134,12 @@ def is_secret(name: str, value: object) -> bool:
     return bool(_SECRET_NAME.search(words) or (has_text and _SECRET_TEXT_NAME.search(words)))
 
 
+def may_be_secret(name: str, value: object) -> bool:
+    """Return whether a setting must stay out of a printed command, which may have long paths."""
+    parts = re.split(r"[/\\{} ]", value) if isinstance(value, str) else []
+    return is_secret(name, value) or not all(map(_is_plain, parts))
+
+
 def _is_plain(text: str) -> bool:
     if _HIDDEN.fullmatch(text):  # a report reads what was recorded
         return True

@@ -163,6 +163,16 @@ def has_whole_model(folder: Path, node: int, training: str, round: int, digest: 
     )
 
 
+def saving_nodes(folder: Path, training: str) -> set[int]:
+    """Return the nodes that have saved a final model of a training, with their private layers."""
+    matches = (
+        re.search(r"-node-(\d+)$", path.stem)
+        for path, saved in list_models(folder).items()
+        if saved.is_whole and saved.training == training
+    )
+    return {int(match[1]) for match in matches if match}
+
+
 def sites_folder() -> Path:
     """Return the default parent folder for final models, with a subfolder for each peer."""
     return flower_home().absolute() / "gossip" / "models"

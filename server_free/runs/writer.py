@@ -32,7 +32,7 @@ RUNS_VARIABLE = "FLWR_GOSSIP_RUNS"
 _MAX_ATTEMPTS = 10_000
 
 FOLDER_LINE = "The run's folder: "
-"""Precedes the path in a run's log, where ``flwr-gossip run --local`` reads it."""
+"""Precedes the path in a run's log."""
 
 
 def now() -> str:

@@ -186,6 +186,8 @@ class EvaluationOrder(
     """The name of the strategy, if nodes save the model."""
     model: ModelOrder | None = None
     """The model to evaluate, if the plan does not decide on it."""
+    dropped: tuple[str, ...] = ()
+    """Earlier trainings that nobody will continue, so that the sites can delete their models."""
 
     @staticmethod
     def of_slots(round: int, slots: Mapping[int, int]) -> EvaluationOrder:

@@ -54,7 +54,10 @@ FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "p
 IGNORABLE = {
     "run folder": {"usage", "app"},  # they are only shown
     "checkpoint": {"model.change_from"},  # without it, a mean travels whole
-    "supervised training": {"hashes", "hashes.code", "hashes.data", "results"},  # it begins anew
+    "supervised training": {
+        *("hashes", "hashes.code", "hashes.data", "results"),  # it begins anew
+        *("has_round", "was_stopped", "began", "runs", "starts.N.stored_as"),  # for --continue
+    },
 }
 """Format -> new fields without which the last release still reads a format rightly."""
 

@@ -1,6 +1,7 @@
 """``flwr-gossip coordinator``, ``join``, ``sites``, ``remove`` and ``run --local``, on loopback."""
 
 import re
+import shlex
 import signal
 import ssl
 import tomllib
@@ -14,6 +15,7 @@ from harness.local_processes import free_port, private_folder, read
 from support.commands import CALL_S, ONLINE, READY, Operator, wait_for
 from support.local_servers import ONE_PORT
 from support.needs_nginx import require_nginx
+from support.script_projects import write
 
 pytestmark = [
     pytest.mark.slow,
@@ -46,6 +48,63 @@ def test_the_app_of_new_runs_on_local_sites_as_in_a_simulation():
         assert list(folder.glob("gossip/local/[!.]*")) == []
         assert len(list(folder.glob("runs/*/site-?/*.safetensors"))) == 3
         assert digest(code, log) == digest(*user.call("simulate", "my-app", "--nodes", "3"))
+
+
+STOPPING_PROJECT = """
+[project]
+name = "trial"
+version = "1.0.0"
+[tool.flwr.app]
+publisher = "me"
+[tool.flwr.app.components]
+serverapp = "trial:server"
+clientapp = "trial:client"
+"""
+STOPPING_APP = """
+from pathlib import Path
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAdam
+from flwr_gossip import gossip_mod, serverless
+
+client, server = ClientApp(mods=[gossip_mod]), ServerApp()
+
+@client.train()
+def train(message, context):
+    (model,) = message.content["arrays"].to_numpy_ndarrays()
+    arrays = ArrayRecord([(model + context.node_config["partition-id"] + 1) / 2])
+    metrics = MetricRecord({"num-examples": 1})
+    return Message(RecordDict(dict(arrays=arrays, metrics=metrics)), reply_to=message)
+
+@server.main()
+def main(grid, context):
+    def evaluate(round, arrays):
+        with open("log.csv", "a") as log:
+            print(round, file=log)
+        if round == 2:
+            for training in Path().glob("gossip/local/*/gossip/trainings/*"):
+                (training / "stop").touch()  # as Ctrl-C does
+
+    Path("log.csv").write_text("")
+    strategy = serverless(FedAdam(fraction_evaluate=0))
+    strategy.start(grid, ArrayRecord([np.zeros(3)]), 8, evaluate_fn=evaluate)
+"""
+
+
+def test_a_stopped_local_run_continues_to_the_digest_of_an_unbroken_one():
+    with private_folder() as folder:
+        user = Operator(folder)
+        write(folder / "app", {"pyproject.toml": STOPPING_PROJECT, "trial.py": STOPPING_APP})
+        code, log = user.call("run", "app", "--local", "2")
+        stopped = digest(code, log)
+        command = log.splitlines()[-1].partition(": flwr-gossip ")[2]
+        continued = digest(*user.call(*shlex.split(command)))
+        rounds = "".join(path.read_text() for path in sorted(folder.glob("log*.csv"))).split()
+        assert rounds == [str(round) for round in range(9)]
+        assert list(folder.glob("gossip/local/[!.]*")) == []
+        assert stopped != continued == digest(*user.call("simulate", "app", "--nodes", "2"))
 
 
 @pytest.mark.skipif(not ONE_PORT, reason="a revocation takes this Flower a minute to show")

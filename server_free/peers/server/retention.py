@@ -16,6 +16,7 @@ its client's ``Context.state``, stay until the peer exits or another run needs t
 store they stay permanently if the run has a checkpoint. Otherwise their files are deleted on
 eviction, or a week after their last use, when the peer starts or another run begins.
 ``flwr-gossip run`` has them deleted as soon as it has finished; see :meth:`.Trainings.release`.
+Those of a stopped run stay until :meth:`.Trainings.drop`.
 
 Beyond its limit, a peer needs up to 256 MB for files that it reuses, and a buffer for each
 connection. The system may page out large models that are in a store, but they count toward the

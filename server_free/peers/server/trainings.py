@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from logging import INFO
 
@@ -186,6 +186,23 @@ class Trainings:
         self.disk.remove(training, dropped)
         return_free_memory()
 
+    def drop(self, training: str, saving_nodes: Collection[int]) -> None:
+        """Give up the checkpoint of a training that nobody will continue.
+
+        Its models are deleted at once if its nodes are among the ``saving_nodes``, which have a
+        final model on disk. Otherwise they expire like those of any run without a checkpoint.
+        """
+        with self.lock:
+            state = self.states.get(training)
+            if state is None or state.attached or not state.checkpointed:
+                return
+            state.checkpoint = -1
+            self.disk.save_state(training, state)
+            nodes = {id.node for id in state.ids() if id != INITIAL}
+            if self.store and saving_nodes and nodes.issubset(saving_nodes):
+                self._keep_only_accounts(training, self.store)
+        return_free_memory()
+
     def close_outdated(self) -> None:
         """Delete the trainings without a checkpoint that have been idle for ``MAX_AGE_S``.
 
@@ -195,14 +212,17 @@ class Trainings:
             return
         oldest = time.monotonic() - MAX_AGE_S
         for name, state in list(self.states.items()):
-            if state.used_at >= oldest or state.attached or state.checkpointed:
-                continue
-            if self.store.keep_only_accounts(name):
-                state.drop(lambda id: id.kind != Kind.ACCOUNT)
-                state.members = NO_MEMBERS  # or their certificates would be trusted for good
-            else:
-                log(INFO, "store: deleted training %s, which has no checkpoint", name)
-                self.close(name)
+            if state.used_at < oldest and not (state.attached or state.checkpointed):
+                self._keep_only_accounts(name, self.store)
+
+    def _keep_only_accounts(self, training: str, store: Store) -> None:
+        state = self.states[training]
+        if store.keep_only_accounts(training):
+            state.drop(lambda id: id.kind != Kind.ACCOUNT)
+            state.members = NO_MEMBERS  # or their certificates would be trusted for good
+        else:
+            log(INFO, "store: deleted training %s, which has no checkpoint", training)
+            self.close(training)
 
     def remove_orphan(self, training: str, id: ModelId) -> None:
         """Delete the file of ``id`` if the model was written in vain.

@@ -18,6 +18,7 @@ from flwr_gossip.addons.resume.supervised import release, training
 from flwr_gossip.clients import gossip_mod, last_model
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.arrays.serialization import encode
+from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.server import trainings
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -58,9 +59,9 @@ class Sites:
         self.hosts[node].stop()
         self.hosts[node] = self.start(node, self.hosts[node].address, **options)
 
-    def run(self, strategy, app=None, arrays=None, **start):
+    def run(self, strategy, app=None, arrays=None, name="one", **start):
         app, arrays = app or quadratic_app(), initial() if arrays is None else arrays
-        with training.working_on("one"):
+        with training.working_on(name):
             grid = over_grpc(self.hosts)
             return play(strategy, app, len(self.hosts), ROUNDS, arrays, grid=grid, **start)
 
@@ -252,6 +253,30 @@ def test_nothing_is_deleted_unless_the_end_is_recorded(sites):
 def test_a_run_that_the_superlink_may_have_forgotten_keeps_its_models(sites):
     sites.run(Gossip(), on_round=Mock(side_effect=lambda *_: training.current_training().revoke()))
     assert all(kinds >= ALL for kinds in sites.all_kept())
+
+
+def press_ctrl_c(*_):
+    (training.current_training().folder / "stop").touch()
+
+
+def test_the_sites_keep_only_the_last_stopped_run_and_all_final_models(sites):
+    sites.restart(2, saves=False)
+    for name in ("12345678-first", "12345678-second"):
+        strategy = Gossip(private=["b"], rounds_per_message=1)
+        sites.run(strategy, name=name, on_round=Mock(side_effect=press_ctrl_c))
+    for node, expected in enumerate([[True], [True], [False, True]]):
+        states = sites.hosts[node].mailbox.trainings.states.values()
+        assert [state.checkpointed for state in states] == expected
+        assert sites.kept(node) >= ALL
+    assert len(list_models(sites.folder / "0")) == 2
+
+
+def test_a_deployments_checkpoint_is_refused_in_a_simulation(sites, tmp_path):
+    grid = over_grpc(sites.hosts)
+    named = grid | {"node_config": lambda n: grid["node_config"](n) | {"peer-name": f"site-{n}"}}
+    play(Gossip(checkpoint=tmp_path / "own"), quadratic_app(), NODES, 1, grid=named)
+    with pytest.raises(RosterError, match=r"site-0.*a simulation cannot resume it"):
+        play(Gossip(resume=tmp_path / "own"), quadratic_app(), NODES, 2)
 
 
 def test_a_node_releases_only_its_own_part_of_a_shared_peer(sites):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 import os
+import random
+import re
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +24,7 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 from safetensors.numpy import load_file
 
+from flwr_gossip.addons.resume.supervised.dropping import drop
 from flwr_gossip.addons.resume.supervised.notes import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.addons.resume.supervised.server_app import supervised
 from flwr_gossip.addons.resume.supervised.training import working_on
@@ -430,26 +434,100 @@ def test_a_stopped_training_never_counts_as_completed(lab: Lab, error, has_folde
     assert lab.state == state
     stop.unlink()
     lab.attempt(main)
-    assert (lab.trained, lab.state) == ([], "stopped")
+    assert (lab.trained[0] > 1, lab.state) == (True, "stopped")
 
 
-def test_a_stopped_model_that_could_not_be_saved_is_written_later(lab: Lab, tmp_path) -> None:
-    stop = lab.folder / "stop"
-
+def test_a_stopped_model_that_could_not_be_saved_keeps_its_checkpoint(lab: Lab, tmp_path) -> None:
     def main(grid: Any) -> Any:
-        strategy = gossip(folder=tmp_path / "run")
-        result = strategy.start(grid, initial("float64"), ROUNDS, on_round=lambda *_: stop.touch())
-        models.append(to_vector(result.arrays).tolist())
+        return stopped_start(lab, gossip(folder=tmp_path / "run"), grid)
 
-    models: list[list[float]] = []
     with (
         patch.object(writer, "write_model", side_effect=OSError(28, "No space left on device")),
         pytest.raises(RunError, match="its checkpoint stays"),
     ):
         lab.attempt(main)
-    stop.unlink()
-    lab.attempt(main)
-    assert (lab.trained, lab.state, saved_models(tmp_path)) == ([], "stopped", models[:1])
+    assert not drop(lab.folder)
+    model = go_on(lab, lambda grid: lab.start(gossip(folder=tmp_path / "run"), grid))
+    assert (lab.state, saved_models(tmp_path)) == ("completed", [model])
+
+
+def stopped_start(lab: Lab, strategy: Any, grid: Any) -> None:
+    """Start a strategy, and ask for a stop once its first round is complete."""
+    press = Mock(side_effect=lambda *_: (lab.folder / "stop").touch())
+    strategy.start(grid, initial("float64"), ROUNDS, on_round=press)
+
+
+def go_on(lab: Lab, main: Main) -> Any:
+    (lab.folder / "stop").unlink(missing_ok=True)  # as the command does
+    return lab.attempt(main)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        gossip,
+        lambda: serverless(FedAvg()),
+        lambda: serverless(FedAdam(fraction_train=0.5)),
+        lambda: serverless(LoggingAdam(fraction_train=0.5)),
+    ],
+)
+def test_a_stopped_training_continues_to_the_same_model(lab: Lab, make: Any, caplog) -> None:
+    def main(grid: Any, stops: bool = False) -> Any:
+        random.seed(0)  # Flower's sampling
+        return stopped_start(lab, make(), grid) if stops else lab.start(make(), grid)
+
+    lab.num_nodes = 4
+    expected = lab.attempt(main, is_supervised=False)
+    for _ in range(2):
+        go_on(lab, partial(main, stops=True))
+        assert lab.state == "stopped"
+    assert go_on(lab, main) == expected
+    rounds = [int(n) for n in re.findall(r"Resuming after round (\d+)", caplog.text)]
+    assert 0 < rounds[0] < ROUNDS
+
+
+def test_a_training_that_is_stopped_in_its_second_start_continues_there(lab: Lab) -> None:
+    def main(grid: Any, stops: bool = False) -> Any:
+        first = lab.start(gossip(), grid)
+        second = (partial(stopped_start, lab) if stops else lab.start)(gossip(momentum=0.5), grid)
+        return first, second, lab.start(gossip(momentum=0.1), grid)
+
+    expected = lab.attempt(main, is_supervised=False)
+    lab.attempt(partial(main, stops=True))
+    trained = list(lab.trained)
+    assert go_on(lab, main) == expected
+    assert trained + lab.trained == 3 * [1, 2, 3, 4, 5]
+
+
+def test_a_stop_drops_only_the_stopped_trainings_of_its_series(lab: Lab) -> None:
+    states = {"one-old": "stopped", "one-dead": "training", "one-bad": "failed", "two": "stopped"}
+    for name, state in states.items():
+        with working_on(name) as training:
+            training.update(state=state, has_round=True)
+    lab.attempt(lambda grid: stopped_start(lab, gossip(), grid))
+    assert {path.name for path in lab.folder.parent.iterdir()} == {"one", *states} - {"one-old"}
+
+
+@pytest.mark.parametrize("mode", ["w", "a"])
+def test_a_resume_keeps_the_content_of_the_apps_log(lab: Lab, tmp_path, monkeypatch, mode) -> None:
+    def main(grid: Any) -> Any:
+        with Path("out/log.csv").open(mode) as file:
+            print(rows.pop(), file=file)
+        return lab.start(gossip(), grid)
+
+    rows = ["third", "second", "first"]
+    (tmp_path / "work/out").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "work")
+    for dies in (2, 2, 0):
+        lab.attempt(main, dies)
+    overwritten = {
+        "log.before-resume-1.csv": "first\n",
+        "log.before-resume-2.csv": "second\n",
+        "log.csv": "third\n",
+    }
+    files = {path.name: path.read_text() for path in Path("out").iterdir()}
+    assert files == (overwritten if mode == "w" else {"log.csv": "first\nsecond\nthird\n"})
+    assert {path.name for path in lab.folder.iterdir()} == {NOTE, ".lock"}
 
 
 @pytest.mark.slow
@@ -538,9 +616,14 @@ def test_two_attempts_never_run_together(lab: Lab, monkeypatch) -> None:
 
 
 def test_only_ended_trainings_are_swept(lab: Lab) -> None:
-    for name in ("completed", "running", "failed"):
+    for name in ("completed", "running", "failed", "stopped", "revoked"):
         with working_on(name) as training:
-            training.update(state=name)
+            training.update(state=name, has_round=name != "revoked")
         os.utime(training.folder / NOTE, (0, 0))
     lab.attempt(lambda _: None)
-    assert {path.name for path in lab.folder.parent.iterdir()} == {"running", "failed", "one"}
+    assert {path.name for path in lab.folder.parent.iterdir()} == {
+        "running",
+        "failed",
+        "stopped",
+        "one",
+    }

@@ -7,16 +7,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from flwr_gossip.addons.resume.supervised.training import working_on
 from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.flower_internals.bundles import passing_names
-from flwr_gossip.server_free.runs.writer import FOLDER_LINE
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.tools.deploy.local_folders import local_folder
+from flwr_gossip.tools.deploy.programs import flower_variables
 from flwr_gossip.tools.supervisor.app_copy import App
+from flwr_gossip.tools.supervisor.submission import TrainingKey, open_submission
 from support.apps import play, shifting_app
 
 PROJECT = '[tool.flwr.app]\npublisher = "me"\n'
-SUBMISSION = "gossip/submissions/1/submission.json"
 INSTALLED = "gossip/sites/site-0-abcd/apps/me.app.1"
 OUTPUTS = {
     "gossip/models/site-0-abcd/final.safetensors": "model",
@@ -41,9 +42,9 @@ def said():
 def deploy(tmp_path, monkeypatch, said):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
 
-    def deploy(code="code", options="", patterns=""):
+    def deploy(code="code", options="", patterns="", continues=False):
         app = App({"app.py": code.encode(), "pyproject.toml": (PROJECT + patterns).encode()})
-        return local_folder(tmp_path.resolve() / "app", app, options, [{}], said.append)
+        return local_folder(tmp_path.resolve() / "app", app, options, [{}], said.append, continues)
 
     return deploy
 
@@ -54,10 +55,21 @@ def write(folder, files):
         (folder / name).write_text(text)
 
 
-def train(sites, folder):
-    play(Gossip(folder=folder, fraction_evaluate=0), shifting_app(), 2, 1)
-    sites.read_log(f"INFO :      {FOLDER_LINE}{folder}")
-    write(sites.path, OUTPUTS | {SUBMISSION: ""})
+def submission_of(sites):
+    return open_submission(TrainingKey(sites._record.app, "", "", ""))
+
+
+def train(sites, folder, was_stopped=False):
+    with flower_variables(sites.path), submission_of(sites) as record:
+        record.update(was_stopped=was_stopped)
+        with working_on(record.content.training):
+            play(Gossip(folder=folder, fraction_evaluate=0), shifting_app(), 2, 1)
+    write(sites.path, OUTPUTS)
+
+
+def finish(sites):
+    for record in sites.path.glob("gossip/submissions/*/*.json"):
+        record.unlink()
 
 
 def moved(folder: Path):
@@ -74,16 +86,34 @@ def test_a_deployment_stays_until_its_run_has_finished(deploy, tmp_path, said):
     assert (first.path.parent / ".gitignore").read_text().splitlines()[-1] == "*"
     with deploy() as second:
         assert second.path == first.path
-        (second.path / SUBMISSION).unlink()
+        finish(second)
     assert moved(tmp_path / "run") == KEPT
     assert said[-1].endswith(str(tmp_path / "run"))
     assert not first.path.exists()
 
 
 def test_a_run_that_has_not_trained_leaves_nothing(deploy):
-    with deploy() as sites:
-        write(sites.path, {SUBMISSION: ""})
+    with deploy() as sites, flower_variables(sites.path), submission_of(sites) as record:
+        record.update()
     assert not sites.path.exists()
+
+
+def test_only_the_last_stopped_run_stays_and_needs_the_flag(deploy, tmp_path, said):
+    with pytest.raises(PlanError, match="finds no stopped run"), deploy(continues=True):
+        pass
+    with deploy() as first:
+        train(first, tmp_path / "first", was_stopped=True)
+    assert moved(tmp_path / "first") == KEPT
+    with deploy() as second:
+        assert second.path != first.path and "with --continue" in said[-1]
+        train(second, tmp_path / "second", was_stopped=True)
+    assert "is dropped" in said[-1] and not first.path.exists()
+    assert moved(tmp_path / "first") == KEPT
+    with pytest.raises(PlanError, match="has other code"), deploy("other", continues=True):
+        pass
+    with deploy(continues=True) as continued:
+        assert continued.path == second.path
+        assert (continued.path / INSTALLED / "out/head.npy").exists()
 
 
 def test_what_cannot_be_moved_stays_for_the_next_command(deploy, runs, monkeypatch):
@@ -101,7 +131,8 @@ def test_another_run_leaves_an_unfinished_one_alone(deploy, tmp_path, said, chan
     with deploy() as old:
         train(old, tmp_path / "run")
     with deploy(**{change: "other"}):
-        assert f"other {change} stays in {old.path}" in said[-1]
+        assert f"stays in {old.path}" in said[-1]
+        assert ("other code" in said[-1]) == (change == "code")
     with deploy(patterns='fab-include = ["**/*.py", "/a.yaml"]') as same:
         assert same.path == old.path and all((same.path / name).exists() for name in OUTPUTS)
 
@@ -113,7 +144,7 @@ def test_the_moved_files_stay_out_of_the_bundle(deploy, tmp_path, name):
     with deploy() as sites:
         train(sites, tmp_path / "app/run")
         write(sites.path, {f"{INSTALLED}/{name}": "a row"})
-        (sites.path / SUBMISSION).unlink()
+        finish(sites)
     assert (tmp_path / "app/run/site-0/files" / name).exists()
     rules = (tmp_path / "app/.gitignore").read_bytes()
     assert passing_names([f"run/site-0/files/{name}", "app.py"], rules, {}) == ["app.py"]

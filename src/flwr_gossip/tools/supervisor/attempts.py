@@ -25,8 +25,8 @@ _EXCEPTION = "failed with exception"
 """Occurs in a run's details if its ServerApp has raised an exception, but not if it has died."""
 
 _UNSEEN = (
-    "Its log ends with the stop, so this machine cannot see whether the model was saved. If not, "
-    "resume from the checkpoint that the log names, which stays for at least a week."
+    "Its log ends with the stop, so this machine cannot see whether the model was saved. "
+    "If not, continuing the run saves it."
 )
 
 

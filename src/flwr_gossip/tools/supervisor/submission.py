@@ -1,21 +1,28 @@
 """Records an unfinished training, so that repeating ``flwr-gossip run`` continues it.
 
 A *training* comprises the Flower runs that the command submits for the same app and options, until
-the app finishes. The record is a file on the command's machine.
+the app finishes. The record is a file on the command's machine. Once the training has been stopped,
+that file has another name, so that only ``--continue`` finds it.
 """
 
 from __future__ import annotations
 
 import hashlib
-import secrets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
-from flwr_gossip.addons.resume.supervised.notes import read_stored, write_stored
-from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.addons.resume.supervised.dropping import new_name
+from flwr_gossip.addons.resume.supervised.notes import (
+    NOTE,
+    Note,
+    read_stored,
+    trainings_folder,
+    write_stored,
+)
+from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import delete_folder, flower_home, private_folder
 from flwr_gossip.server_free.migrations.formats import SUPERVISION
 from flwr_gossip.server_free.runs.writer import now
@@ -65,76 +72,164 @@ class Submission(msgspec.Struct, frozen=True):
     """The app when the training began. Releases before 0.15 did not record it."""
     results: dict[str, bytes] = {}
     """The data files that were rewritten during a run, with the content that they had before."""
+    has_round: bool | None = None
+    """True if a checkpoint is known to have a round. Releases before 0.15 did not record it."""
+    was_stopped: bool = False
+    """True from the first stop on, also while the training is being continued."""
     format: int = SUPERVISION.number
+
+    @property
+    def precedence(self) -> tuple[bool, str]:
+        """The order for ``--continue``. A run that no command follows may have been stopped too."""
+        return self.was_stopped or bool(self.run_id and self.has_round), self.began
 
 
 class SubmissionFile:
-    """The record of one request, which this process has locked; see :func:`open_submission`."""
+    """The record of one training, which this process has locked; see :func:`open_submission`."""
 
-    def __init__(self, folder: Path, request: TrainingKey, hashes: AppHashes | None) -> None:
-        self.folder = folder
-        stored = read_stored(folder / _FILE, Submission)
+    def __init__(self, path: Path, request: TrainingKey, hashes: AppHashes | None) -> None:
+        self.path = path
+        stored = read_stored(path, Submission)
         self.is_new = stored is None
-        self.content = stored or Submission(request, secrets.token_hex(8), now())
+        self.content = stored or _new_submission(request)
         if self.content.hashes is None:
             self.content = msgspec.structs.replace(self.content, hashes=hashes)
+
+    @property
+    def has_round(self) -> bool:
+        """True if the training has stored a round."""
+        return _has_round(self.content)
 
     def update(self, **changes: object) -> None:
         """Change fields, and write the record; raises ``OSError``."""
         self.content = msgspec.structs.replace(self.content, **changes)
-        write_stored(self.folder / _FILE, self.content)
+        path = self.path.with_name(_file_name(self.content))
+        write_stored(path, self.content)
+        if path != self.path:
+            self.delete()
+            self.path = path
 
     def delete(self) -> None:
         """Forget the training, so that the same command begins a new one."""
-        (self.folder / _FILE).unlink(missing_ok=True)
-
-    def others(self) -> list[Submission]:
-        """Return the same app's unfinished trainings with other files, options or SuperLink."""
-        key = self.content.request
-        return [other for other in _unfinished(key.app) if other.request != key]
+        self.path.unlink(missing_ok=True)
 
 
-def continued_request(
-    request: TrainingKey, has_same_app: Callable[[Submission], bool]
-) -> TrainingKey:
-    """Return the key of the unfinished training that a request continues, or else its own."""
-    trainings = _unfinished(request.app)
-    if any(training.request == request for training in trainings):
-        return request
-    for training in reversed(trainings):
+def _new_submission(request: TrainingKey) -> Submission:
+    earlier = [s for s in recorded(request.app) if s.request.connection == request.connection]
+    name = new_name(earlier[-1].training if earlier else "")
+    return Submission(request, name, now(), has_round=False)
+
+
+def _has_round(submission: Submission) -> bool:
+    folder = trainings_folder() / submission.training
+    if submission.has_round is None:
+        return not folder.exists() or any(folder.glob("*/run.jsonl"))
+    note = read_stored(folder / NOTE, Note)
+    return submission.has_round or (note is not None and note.has_round)
+
+
+def continued_training(
+    request: TrainingKey, has_same_app: Callable[[Submission], bool], has_flag: bool
+) -> Submission | None:
+    """Return the training that a request continues, with or without the flag ``--continue``.
+
+    With the flag, raises ``PlanError`` if there is none.
+    """
+
+    def is_same(training: Submission) -> bool:
         has_same_options = msgspec.structs.replace(training.request, files=request.files) == request
-        if has_same_options and has_same_app(training):
-            return training.request
-    return request
+        return training.request == request or (has_same_options and has_same_app(training))
+
+    trainings = recorded(request.app)
+    if not has_flag:
+        unfinished = [one for one in trainings if not one.was_stopped and is_same(one)]
+        return max(unfinished, key=lambda one: (one.request == request, one.began), default=None)
+    begun = [one for one in trainings if one.has_round or one.run_id]
+    begun.sort(key=lambda one: one.precedence)
+    if same := [one for one in begun if is_same(one)]:
+        return same[-1]
+    causes = [(one.began, differences(one.request, request)) for one in begun]
+    raise nothing_to_continue(request.app, causes, "at a SuperLink. For a local one, add --local N")
 
 
-def _unfinished(app: str) -> list[Submission]:
-    """Return the unfinished trainings of the app in a folder, the oldest first."""
+def nothing_to_continue(app: str, others: Sequence[tuple[str, str]], where: str) -> PlanError:
+    """Return the error for ``--continue``; ``others`` has the runs' starts and differences."""
+    if not others:
+        return PlanError(
+            f"--continue finds no stopped run of {app} in {flower_home()} that has stored a round "
+            f"{where}. To begin a new run, leave out --continue."
+        )
+    began, cause = others[-1]
+    return PlanError(
+        f"--continue cannot go on with the run of {began}, which has {cause}. That run is kept: "
+        "undo the change to continue it, or leave out --continue to begin a new run."
+    )
+
+
+def differences(earlier: TrainingKey, request: TrainingKey) -> str:
+    """Return what an earlier training has that keeps a request from continuing it."""
+    causes = {
+        "other files": earlier.files != request.files,
+        "another run config or federation": earlier.options != request.options,
+        f"another SuperLink ({earlier.connection or 'the default one'})": (
+            earlier.connection != request.connection
+        ),
+    }
+    return " and ".join(name for name, differs in causes.items() if differs)
+
+
+def recorded(app: str) -> list[Submission]:
+    """Return the unfinished and stopped trainings of the app in a folder, the oldest first."""
     submissions = []
-    for path in _records_folder().glob(f"*/{_FILE}"):
+    for path in _records_folder().glob("*/*.json"):
         with suppress(RunError):  # its own command reports that
-            submission = read_stored(path, Submission)
-            if submission and submission.request.app == app:
-                submissions.append(submission)
+            stored = read_stored(path, Submission)
+            if stored and stored.request.app == app:
+                submissions.append(msgspec.structs.replace(stored, has_round=_has_round(stored)))
     return sorted(submissions, key=lambda submission: submission.began)
+
+
+def forget(submission: Submission) -> None:
+    """Delete the record of another training."""
+    folder = _folder_of(submission.request)
+    (folder / _file_name(submission)).unlink(missing_ok=True)
+    with suppress(RunError), locked(folder, 0.0, _RUNNING):  # or its command deletes it
+        _delete_if_empty(folder)
 
 
 def _records_folder() -> Path:
     return flower_home() / "gossip" / "submissions"
 
 
+def _folder_of(request: TrainingKey) -> Path:
+    name = hashlib.sha256(repr(request).encode(errors="replace")).hexdigest()[:16]
+    return _records_folder() / name
+
+
+def _file_name(submission: Submission) -> str:
+    return f"stopped-{submission.training}.json" if submission.was_stopped else _FILE
+
+
+def _delete_if_empty(folder: Path) -> None:
+    if not any(folder.glob("*.json")):
+        delete_folder(folder)
+
+
 @contextmanager
 def open_submission(
-    request: TrainingKey, hashes: AppHashes | None = None
+    request: TrainingKey, hashes: AppHashes | None = None, continued: Submission | None = None
 ) -> Iterator[SubmissionFile]:
-    """Lock and read the record of a request; raises ``RunError`` if another process has it."""
-    name = hashlib.sha256(repr(request).encode(errors="replace")).hexdigest()[:16]
+    """Lock and read the record of a request, or that of the training which it has ``continued``.
+
+    Raises ``RunError`` if another process has it.
+    """
+    request = continued.request if continued else request
     field = "the folder for unfinished runs"
-    parent = private_folder(_records_folder(), field)
-    folder = private_folder(parent / name, field)
+    private_folder(_records_folder(), field)
+    folder = private_folder(_folder_of(request), field)
     with locked(folder, 0.0, _RUNNING):
         try:
-            yield SubmissionFile(folder, request, hashes)
+            path = folder / (_file_name(continued) if continued else _FILE)
+            yield SubmissionFile(path, request, hashes)
         finally:
-            if not (folder / _FILE).exists():
-                delete_folder(folder)
+            _delete_if_empty(folder)

@@ -38,6 +38,7 @@ class RunCheckpointer(Checkpointer):
         self._opened = self._checkpoint = checkpoint  # the latter can be given up
         self._own_state = own_state
         self._adoption: Adoption | None = None
+        self._run: TrainingRun | None = None
         self._warned: set[str] = set()
         # One log line notifies flwr-gossip run when the checkpoint gets beyond this round.
         self._to_exceed = checkpoint.round if checkpoint and checkpoint.is_unattended else inf
@@ -63,7 +64,15 @@ class RunCheckpointer(Checkpointer):
             self._checkpoint.add(change)
         if self.round > self._to_exceed:
             self._to_exceed = inf
+            self._note_checkpoint()
             log(INFO, "%s", PROGRESS)
+
+    def _note_checkpoint(self) -> None:
+        run, training = self._run, current_training()
+        if run and training and self._checkpoint:
+            # The first round can change this name, if it changes the shapes of the arrays.
+            stored_as = run.spec.training if run.runtime.deployed else ""
+            training.note_checkpoint(self._checkpoint, stored_as)
 
     def running(self, run: TrainingRun) -> AbstractContextManager[None]:
         """Return a context that stamps the project's messages with the run's position."""
@@ -81,6 +90,8 @@ class RunCheckpointer(Checkpointer):
             checkpoint.begin(self._strategy, run.spec, plan, run.roster.members)
         if training:  # only now, or a death in between would look like a lost checkpoint
             training.note_training()
+        self._run = run
+        self._note_checkpoint()
         if checkpoint and run.spec.settings.secure and run.runtime.sequential:
             text = (
                 "secure is True, but this simulation stores each node's model unmasked in the "

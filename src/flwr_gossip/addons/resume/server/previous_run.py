@@ -133,8 +133,8 @@ class EarlierRun(Resuming):
         # have deleted the models.
         start = training.start_of(saved.folder) if training else None
         has_returned = start is not None and start.has_returned
-        has_ended = start is not None and (start.was_stopped or start.is_released)
-        is_over = state.last >= rounds or is_spent or has_returned or has_ended
+        is_released = start is not None and start.is_released
+        is_over = state.last >= rounds or is_spent or has_returned or is_released
         if stop and not is_over:
             if self._own_state:
                 self._own_state.rewind_to_stop(KeptModels(current) if current else None)

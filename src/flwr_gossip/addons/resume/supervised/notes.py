@@ -23,6 +23,9 @@ NOTE = "training.json"
 PROGRESS = "The checkpoint has new rounds, so flwr-gossip run can go on from there."
 """Logged once in each attempt that has got further than the one before."""
 
+STOPPED = "The run was stopped."
+"""Logged by an attempt that ends after a request to stop."""
+
 FIRST_ATTEMPT = "flwr-gossip run begins this run anew."
 """Logged by an attempt that finds no note of an earlier one."""
 
@@ -48,12 +51,12 @@ class StartNote(msgspec.Struct, frozen=True):
     checkpoint: str
     """Its checkpoint folder, which the app may have named itself."""
     has_returned: bool = False
-    was_stopped: bool = False
-    """True if it has ended early, because the user has pressed Ctrl-C."""
     obstacle: str = ""
     """Why it cannot be resumed, if that has turned out during the run."""
     is_released: bool = False
     """True if the sites may have deleted its models, so that it must not train any further."""
+    stored_as: frozenset[str] = frozenset()
+    """The names under which the sites store the models of an automatic checkpoint."""
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -70,6 +73,12 @@ class Note(msgspec.Struct, frozen=True):
     """
     restarted: frozenset[int] = frozenset()
     """The numbers of the calls that have begun again, so their checkpoints lack earlier work."""
+    began: float = 0.0
+    """The start of the first attempt, in seconds since 1970."""
+    has_round: bool = False
+    """True once a checkpoint has a round."""
+    runs: tuple[str, ...] = ()
+    """The run folders so far; each resume has a new one."""
     format: int = SUPERVISION.number
 
 

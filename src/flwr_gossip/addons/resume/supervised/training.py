@@ -13,7 +13,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from logging import INFO, WARNING
 from pathlib import Path
@@ -31,9 +31,12 @@ from flwr_gossip.strategies.records.recording import Recording
 from flwr_gossip.strategies.seams import supervisions
 from flwr_gossip.strategies.settings import Settings
 
+from .app_logs import restore_logs
+from .dropping import drop_earlier, drop_ended
 from .notes import (
     FIRST_ATTEMPT,
     NOTE,
+    STOPPED,
     Note,
     StartNote,
     State,
@@ -42,8 +45,8 @@ from .notes import (
     write_stored,
 )
 
-_KEPT_S = 7 * 24 * 3600.0
-"""How long the folder of an ended training stays, if the command could not delete it."""
+_CLOCK_S = 2.0
+"""The times of files may be this much behind the clock."""
 
 _NO_CHECKPOINT = "%s, so it has no checkpoint: if its ServerApp dies, it begins again with round 1."
 
@@ -67,7 +70,8 @@ class SupervisedTraining:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.note = read_stored(folder / NOTE, Note) or Note(trained=frozenset())
+        new_note = Note(trained=frozenset(), began=time.time() - _CLOCK_S)
+        self.note = read_stored(folder / NOTE, Note) or new_note
         self.num_starts = 0
         self.ending: State = "completed"
         self.unsaved: list[Path] = []
@@ -107,11 +111,9 @@ class SupervisedTraining:
         self.ending = "revoked"
 
     def finish(self) -> None:
-        """Record that the ServerApp has returned, and delete the automatic checkpoints.
+        """Record that the ServerApp has returned; if it is complete, delete its checkpoints.
 
-        A revoked attempt keeps them: only the command can tell a stop from a SuperLink that has
-        forgotten the run. Raises ``RunError`` if a model is not saved, so that the command keeps
-        the training too.
+        Raises ``RunError`` if a model is not saved, so that the command keeps the training.
         """
         if self.unsaved:
             raise RunError(
@@ -120,7 +122,9 @@ class SupervisedTraining:
                 "same command then writes the model."
             )
         self.update(state=self.ending)
-        if self.ending != "revoked":
+        if self.ending == "stopped":
+            log(INFO, STOPPED)
+        if self.ending == "completed":
             for start_no in self.note.starts:
                 delete_folder(self.folder / str(start_no))
 
@@ -132,6 +136,23 @@ class SupervisedTraining:
         """Note that the nodes are about to train for the current ``start``."""
         if self.note.trained is not None:
             self.update(trained=self.note.trained | {self._start_no})
+
+    def note_checkpoint(self, checkpoint: Checkpoint, stored_as: str) -> None:
+        """Note whether a checkpoint has a round, and its name at the sites, if they store it."""
+        starts = self.note.starts
+        if stored_as and self.is_automatic(checkpoint.folder):
+            start = self.start_of(checkpoint.folder)
+            start = structs.replace(start, stored_as=start.stored_as | {stored_as})
+            starts = starts | {int(checkpoint.folder.name): start}
+        self.update(starts=starts, has_round=self.note.has_round or checkpoint.round > 0)
+
+    def replace_earlier(self) -> None:
+        """Drop the app's earlier stopped trainings if this one takes their place.
+
+        Only the command can tell whether a revoked attempt was stopped, or forgotten by Flower.
+        """
+        if self.ending == "stopped" and self.note.has_round:
+            drop_earlier(self.folder)
 
     def repeats_training(self, settings: Settings, resumes: bool) -> bool:
         """Return whether an earlier attempt of this ``start`` may have trained without a record.
@@ -145,8 +166,7 @@ class SupervisedTraining:
             is_repeated = start_no in previous.starts or start_no not in self.note.starts
         else:
             is_repeated = start_no in previous.trained
-        # A rehearsal has its own budget, and must not block the resume of the run after it.
-        if is_repeated and settings.max_epsilon is not None and not settings.rehearsal:
+        if is_repeated and settings.max_epsilon is not None:
             raise RunError(
                 f"max_epsilon is {settings.max_epsilon:g}, but an earlier attempt of this run may "
                 "have spent that, and has left no checkpoint. To begin again with a second "
@@ -167,9 +187,7 @@ class SupervisedTraining:
 
     def note_release(self, checkpoint: Path) -> bool:
         """Keep later attempts from training on from this checkpoint; return whether that worked."""
-        start = self.start_of(checkpoint)
-        was_stopped = start.was_stopped or self._is_stopped()
-        start = structs.replace(start, is_released=True, was_stopped=was_stopped)
+        start = structs.replace(self.start_of(checkpoint), is_released=True)
         return self.update(starts=self.note.starts | {int(checkpoint.name): start})
 
     def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
@@ -177,7 +195,7 @@ class SupervisedTraining:
         if not self.is_automatic(checkpoint.folder):
             return False
         log(WARNING, _NO_CHECKPOINT, obstacle)
-        start = StartNote(str(checkpoint.folder), obstacle=obstacle)
+        start = structs.replace(self.start_of(checkpoint.folder), obstacle=obstacle)
         self.update(starts=self.note.starts | {int(checkpoint.folder.name): start})
         return True
 
@@ -191,11 +209,20 @@ class SupervisedTraining:
         """
         if self._is_stopped():
             raise TrainingStopped
+        restore_logs(self.folder, is_last=False)
+        self._note_runs([recording.folder.path] if recording.folder else [])
         with self._open(settings, recording, obstacle) as checkpoint:
             yield checkpoint
+        self._note_runs(recording.written)
         is_saved = recording.has_folders and not (recording.lacks_model or self.unsaved)
         if self._is_stopped() and is_saved:  # whatever becomes of the app's own code
             self.update(state=self.ending)
+
+    def _note_runs(self, folders: list[Path]) -> None:
+        # The comparison with training alone has a subfolder of its run's.
+        new = [path for path in folders if not any(map(path.is_relative_to, self.note.runs))]
+        if new:
+            self.update(runs=(*self.note.runs, *map(str, new)))
 
     @contextmanager
     def _open(
@@ -208,9 +235,8 @@ class SupervisedTraining:
         start_no = self.num_starts
         previous = self.note.starts.get(start_no)
         obstacle = obstacle or (previous.obstacle if previous else "")
-        if obstacle or settings.rehearsal:
-            if not settings.rehearsal:
-                log(WARNING, _NO_CHECKPOINT, obstacle)
+        if obstacle:
+            log(WARNING, _NO_CHECKPOINT, obstacle)
             with open_checkpoint(settings, recording.folder) as checkpoint:
                 yield checkpoint
             return
@@ -231,18 +257,14 @@ class SupervisedTraining:
                 self.update(starts=self.note.starts | {start_no: StartNote(str(checkpoint.folder))})
             yield checkpoint
         start = self.note.starts[start_no]
-        if start.was_stopped:
-            self.ending = "stopped"
         is_unsaved = (
             recording.lacks_model and self.is_automatic(checkpoint.folder) and not start.obstacle
         )
         if is_unsaved:
             log(WARNING, "The final model is only in the checkpoint %s.", checkpoint.folder)
             self.unsaved.append(checkpoint.folder)
-        if self.ending != "revoked":
-            start = structs.replace(
-                start, has_returned=not is_unsaved, was_stopped=self._is_stopped()
-            )
+        if not self._is_stopped():
+            start = structs.replace(start, has_returned=not is_unsaved)
             self.update(starts=self.note.starts | {start_no: start})
 
 
@@ -261,7 +283,8 @@ def working_on(name: str) -> Iterator[SupervisedTraining]:
         except ValueError as error:
             raise RunError(f"{error}; FLWR_HOME of the SuperLink decides on it.") from None
         stack.callback(_lock(folder).release)
-        _delete_ended(parent)
+        stack.callback(restore_logs, folder)
+        drop_ended()
         training = SupervisedTraining(folder)
         if not training.note.flower_run:
             log(INFO, FIRST_ATTEMPT)
@@ -280,13 +303,3 @@ def _lock(folder: Path) -> FolderLock:
             if time.monotonic() >= deadline:
                 raise RunError(f"{error}, an earlier ServerApp of this run. End it.") from None
             waiting.update(f"{error}: still waiting for that earlier ServerApp to end")
-
-
-def _delete_ended(parent: Path) -> None:
-    for path in parent.glob(f"*/{NOTE}"):
-        with suppress(OSError, RunError):  # it is in use, or another release has written it
-            note = read_stored(path, Note)
-            is_old = time.time() - path.stat().st_mtime > _KEPT_S
-            if note and note.state in ("completed", "stopped", "revoked") and is_old:
-                FolderLock(path.parent).release()
-                delete_folder(path.parent)
