@@ -56,7 +56,8 @@ IGNORABLE = {
     "checkpoint": {"model.change_from"},  # without it, a mean travels whole
     "supervised training": {
         *("hashes", "hashes.code", "hashes.data", "results"),  # it begins anew
-        *("has_round", "was_stopped", "began", "runs", "starts.N.stored_as"),  # for --continue
+        *("has_round", "was_stopped", "began", "runs", "starts.stored_as"),  # for --continue
+        "starts.was_stopped",  # without it, a stopped run goes on, as --continue asks
     },
 }
 """Format -> new fields without which the last release still reads a format rightly."""

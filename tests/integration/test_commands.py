@@ -69,7 +69,8 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam
 from flwr_gossip import gossip_mod, serverless
 
-client, server = ClientApp(mods=[gossip_mod]), ServerApp()
+client = ClientApp(mods=[gossip_mod])
+server = ServerApp()
 
 @client.train()
 def train(message, context):

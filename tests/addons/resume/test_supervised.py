@@ -447,7 +447,7 @@ def test_a_stopped_model_that_could_not_be_saved_keeps_its_checkpoint(lab: Lab, 
     ):
         lab.attempt(main)
     assert not drop(lab.folder)
-    model = go_on(lab, lambda grid: lab.start(gossip(folder=tmp_path / "run"), grid))
+    model = lab.attempt(lambda grid: lab.start(gossip(folder=tmp_path / "run"), grid))
     assert (lab.state, saved_models(tmp_path)) == ("completed", [model])
 
 
@@ -455,11 +455,6 @@ def stopped_start(lab: Lab, strategy: Any, grid: Any) -> None:
     """Start a strategy, and ask for a stop once its first round is complete."""
     press = Mock(side_effect=lambda *_: (lab.folder / "stop").touch())
     strategy.start(grid, initial("float64"), ROUNDS, on_round=press)
-
-
-def go_on(lab: Lab, main: Main) -> Any:
-    (lab.folder / "stop").unlink(missing_ok=True)  # as the command does
-    return lab.attempt(main)
 
 
 @pytest.mark.parametrize(
@@ -479,9 +474,9 @@ def test_a_stopped_training_continues_to_the_same_model(lab: Lab, make: Any, cap
     lab.num_nodes = 4
     expected = lab.attempt(main, is_supervised=False)
     for _ in range(2):
-        go_on(lab, partial(main, stops=True))
+        lab.attempt(partial(main, stops=True))
         assert lab.state == "stopped"
-    assert go_on(lab, main) == expected
+    assert lab.attempt(main) == expected
     rounds = [int(n) for n in re.findall(r"Resuming after round (\d+)", caplog.text)]
     assert 0 < rounds[0] < ROUNDS
 
@@ -495,7 +490,7 @@ def test_a_training_that_is_stopped_in_its_second_start_continues_there(lab: Lab
     expected = lab.attempt(main, is_supervised=False)
     lab.attempt(partial(main, stops=True))
     trained = list(lab.trained)
-    assert go_on(lab, main) == expected
+    assert lab.attempt(main) == expected
     assert trained + lab.trained == 3 * [1, 2, 3, 4, 5]
 
 

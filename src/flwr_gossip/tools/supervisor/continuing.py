@@ -7,7 +7,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from flwr_gossip.addons.resume.supervised.dropping import drop
-from flwr_gossip.addons.resume.supervised.notes import PROGRESS, STOPPED, trainings_folder
+from flwr_gossip.addons.resume.supervised.notes import (
+    PROGRESS,
+    STOPPED,
+    trainings_folder,
+    was_stopped,
+)
 from flwr_gossip.server_free.runs.redaction import may_be_secret
 from flwr_gossip.server_free.support.shells import shell_line
 from flwr_gossip.server_free.support.validation import CONFIG_PAIR
@@ -56,8 +61,9 @@ def is_stop_unreported(training: Submission) -> bool:
     """Return whether a training was stopped, but no command has seen the end of its run."""
     if not training.run_id:
         return False
-    seen = look(trainings_folder() / training.training, training.run_id)
-    return training.is_stopping or (seen is not None and seen.state in ("stopped", "revoked"))
+    folder = trainings_folder() / training.training
+    has_begun = look(folder, training.run_id) is not None  # or the note is of an earlier stop
+    return training.is_stopping or (has_begun and was_stopped(folder))
 
 
 def introduce(record: SubmissionFile, echo: Callable[[str], None]) -> None:

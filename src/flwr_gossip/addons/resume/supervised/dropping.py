@@ -21,9 +21,8 @@ from flwr_gossip.server_free.messages.requests import MAX_DROPPED
 from flwr_gossip.server_free.support.logs import log
 
 from .app_logs import restore_logs
-from .notes import NOTE, Note, read_stored, trainings_folder
+from .notes import NOTE, Note, read_stored, trainings_folder, was_stopped
 
-_STOPPED = ("stopped", "revoked")
 _SERIES_LENGTH = 8
 _KEPT_S = 7 * 24 * 3600.0
 """How long the name of a dropped training stays, or an ended one that nobody has deleted."""
@@ -68,9 +67,7 @@ def drop_earlier(current: Path) -> None:
     """Drop the other stopped trainings in the series of the folder ``current``."""
     for path in current.parent.glob(f"{current.name[:_SERIES_LENGTH]}*/{NOTE}"):
         with suppress(RunError):  # another release has written it
-            note = read_stored(path, Note)
-            is_stopped = note is not None and note.state in _STOPPED
-            if is_stopped and path.parent != current and drop(path.parent):
+            if path.parent != current and was_stopped(path.parent) and drop(path.parent):
                 log(INFO, "Dropped the checkpoint of the earlier stopped run %s.", path.parent.name)
 
 
@@ -94,7 +91,7 @@ def drop_ended() -> None:
             note = read_stored(path, Note)
             if note is None or not _is_old(path):
                 continue
-            if note.state == "completed" or (note.state in _STOPPED and not note.has_round):
+            if note.state == "completed" or (was_stopped(path.parent) and not note.has_round):
                 drop(path.parent)
 
 

@@ -17,6 +17,7 @@ import msgspec
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import flower_home, to_json, write_atomic
 from flwr_gossip.server_free.migrations.formats import SUPERVISION
+from flwr_gossip.server_free.runs.reader import STOP
 
 NOTE = "training.json"
 
@@ -85,6 +86,14 @@ class Note(msgspec.Struct, frozen=True):
 def trainings_folder() -> Path:
     """Return the folder that has a folder for each training."""
     return (flower_home() / "gossip" / "trainings").absolute()
+
+
+def was_stopped(folder: Path) -> bool:
+    """Return whether the latest attempt in a training's folder was stopped or aborted."""
+    note = read_stored(folder / NOTE, Note)
+    if note is None or note.state == "completed":
+        return False
+    return note.state in ("stopped", "revoked") or (folder / STOP).exists()
 
 
 def write_stored(path: Path, stored: msgspec.Struct) -> None:

@@ -288,6 +288,8 @@ def working_on(name: str) -> Iterator[SupervisedTraining]:
         training = SupervisedTraining(folder)
         if not training.note.flower_run:
             log(INFO, FIRST_ATTEMPT)
+        else:  # a command on another machine cannot delete the requests to the attempt before
+            (folder / STOP).unlink(missing_ok=True)
         supervisions.append(training)
         stack.callback(supervisions.remove, training)
         yield training
