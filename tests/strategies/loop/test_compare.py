@@ -14,7 +14,7 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.reader import ALONE, STOP, read_run
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
-from flwr_gossip.tools.cli.run_commands import stop_run
+from flwr_gossip.tools.cli.stop import stop_run
 from support.apps import Calls, initial, local_update, play, quadratic_app, to_record, to_vector
 
 NODES, ROUNDS = 4, 4
@@ -112,6 +112,7 @@ def test_nodes_that_were_stopped_alone_are_no_baseline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    monkeypatch.setattr("flwr_gossip.tools.cli.stop._WAIT_S", 0.0)
     calls = Calls()
 
     def stop(node: int, round: int) -> None:
