@@ -13,7 +13,6 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import Parameter, signature
-from logging import WARNING
 from math import inf
 from typing import Any, NoReturn
 
@@ -23,7 +22,6 @@ from flwr.serverapp.strategy import FedAvg, FedProx, Result, Strategy
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import content_of, record_with
 from flwr_gossip.server_free.flower_internals.polling import known_timeout, start_without_polling
-from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.loop.evaluating import EvaluateFn
 from flwr_gossip.strategies.loop.start_arguments import OnRound, ShouldStop
@@ -77,14 +75,6 @@ class MessageApiStrategy(Facade):
                 "with round 1. Leave resume out, or move that code to evaluate_fn or on_round."
             )
         run_arguments = dict(arguments, should_stop=should_stop, on_round=on_round)
-        is_rehearsal = flower_run.strategy.settings.rehearsal
-        if is_rehearsal and evaluate_fn and not takes_flowers_arguments(evaluate_fn):
-            text = (
-                "The rehearsal leaves out evaluate_fn, since only the start of %s knows its "
-                "arguments. Its forecast lacks the time and the traffic of that evaluation."
-            )
-            log(WARNING, text, info.name)
-            run_arguments["evaluate_fn"] = None
         if isinstance(strategy, FedProx) and flower_run.strategy.trains_by_itself:
             mu = {"proximal-mu": strategy.proximal_mu}
             # Do not copy the config: the checkpoint must see the strategy's changes to it.
@@ -148,7 +138,7 @@ def _checkpoint_metrics(outcome: Sequence[Change]) -> dict[str, dict[int, Metric
 
 
 def _close_without_rounds(flower_run: FlowerLoopRun) -> GossipResult:
-    """Return the result of a rehearsal, or of a resumed run that was already complete."""
+    """Return the result of a resumed run that was already complete."""
     result = flower_run.close()
     if flower_run.arguments.resuming.state:
         for name, by_round in _checkpoint_metrics(flower_run.arguments.resuming.outcome).items():

@@ -608,7 +608,7 @@ class _Run:
         return pairs if proxies is None else [(proxy, pairs[0][1]) for proxy in proxies]
 
     def _config(self, name: str, round: int) -> ConfigRecord:
-        """Return a config for trainings that bypass the strategy's methods, as in a rehearsal."""
+        """Return a config for trainings that bypass the strategy's methods, as in a search."""
         strategy = self.strategy
         if not self.flower_run.strategy.trains_by_itself:
             return ConfigRecord()

@@ -1,4 +1,4 @@
-"""Detects stragglers, relayed connections and full disks at a deployment's sites.
+"""Detects stragglers, the slowest link, relayed connections and full disks at a deployment's sites.
 
 The ServerApp's roster passes in the nodes' reports. A site is slow if each of its latest local
 updates took over twice the median time of the other sites, plus 0.2 s. So neither a first round
@@ -9,6 +9,7 @@ and change no result, so they are not logged as warnings.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from logging import INFO
@@ -16,7 +17,7 @@ from math import inf
 from statistics import median_low
 
 from flwr_gossip.server_free.messages.reports import Report
-from flwr_gossip.server_free.sites.invited import note_status
+from flwr_gossip.server_free.sites.invited import SlowestLink, note_status
 from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, node_list, time_text, warn_once
 from flwr_gossip.server_free.support.names import node_name
 
@@ -26,6 +27,8 @@ from .joining import Member
 _MIN_UPDATES, _MAX_UPDATES = 3, 10
 """Bounds on the number of recent local updates by which a site is judged."""
 _MARGIN_S = 0.2
+_MIN_TRANSFER_S = 0.05
+"""No link is named if all are faster, since such times mostly show the load of the machines."""
 _REVIEW_INTERVAL_S = 5.0
 
 _SLOW = "Slow site: %s needs %s for a local update, and the others about %s. " + DEADLINE_ADVICE
@@ -45,12 +48,17 @@ class SiteHealth:
     _seconds: dict[int, dict[int, float]] = field(default_factory=dict)  # by node and round
     # reader -> holder -> relayed?
     _routes: dict[int, dict[int, bool]] = field(default_factory=dict)
+    # (reader, holder) -> the mean seconds of a transfer, in each of the latest reports
+    _links: dict[tuple[int, int], deque[float]] = field(default_factory=dict)
     _logged: set[str] = field(default_factory=set)
     _next_review: float = 0.0
 
     def add(self, node: int, report: Report) -> None:
-        """Record the routes and training times in a node's interim or final report."""
+        """Record the routes and times in a node's interim or final report."""
         self._routes.setdefault(node, {}).update(report.traffic.is_relayed)
+        for holder, (count, total_s) in report.measured.links.items():
+            latest = self._links.setdefault((node, holder), deque(maxlen=_MAX_UPDATES))
+            latest.append(total_s / count)
         if not report.rounds or report.trainings.call_s is None:
             return
         seconds = self._seconds.get(node, {})
@@ -67,6 +75,7 @@ class SiteHealth:
         median_s = {node: median_low(by_round.values()) for node, by_round in self._seconds.items()}
         others_s = median_low(sorted(median_s.values())[:-1] or [inf])  # without the slowest site
         self.slow = set()
+        slowest_link = self._slowest_link(members)
         for node, durations in self._seconds.items():
             member, name = members[node], node_name(node)
             if (
@@ -76,8 +85,22 @@ class SiteHealth:
                 self.slow.add(node)
                 times = time_text(median_s[node]), time_text(others_s)
                 warn_once(self._logged, f"slow {node}", _SLOW, name, *times, level=INFO)
-            route, is_slow = self._route(node, member), node in self.slow
-            note_status(member.node_id, route=route, update_s=median_s[node], is_slow=is_slow)
+            note_status(
+                member.node_id,
+                route=self._route(node, member),
+                update_s=median_s[node],
+                is_slow=node in self.slow,
+                slowest_link=slowest_link.get(node),
+            )
+
+    def _slowest_link(self, members: Sequence[Member]) -> dict[int, SlowestLink]:
+        """Return the slowest link under the node that reads over it, or nothing if all are fast."""
+        seconds = {pair: median_low(latest) for pair, latest in self._links.items()}
+        if max(seconds.values(), default=0.0) < _MIN_TRANSFER_S:
+            return {}
+        reader, holder = max(seconds, key=lambda pair: seconds[pair])
+        median_s = median_low(seconds.values())
+        return {reader: SlowestLink(members[holder].node_id, seconds[reader, holder], median_s)}
 
     def _route(self, node: int, member: Member) -> str:
         """Return how a site's latest models have reached their readers; "" if that is not known."""

@@ -192,7 +192,6 @@ class OwnRounds(Gossip):
         lambda: serverless(FedAvg(min_train_nodes=4)),
         lambda: serverless(DifferentialPrivacyServerSideFixedClipping(FedAvg(), 1.0, 1.0, 4)),
         lambda: Gossip(secure=True),
-        lambda: Gossip(rehearsal=True),
         lambda: Gossip(algorithm="gradient-tracking"),
         lambda: Gossip(topologies.ring(4)),
         lambda: Gossip("alone"),

@@ -14,7 +14,7 @@ from flwr_gossip import Gossip, serverless
 from flwr_gossip.server_free.errors import ModError, NoNodesLeft, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import JoinReply
-from flwr_gossip.server_free.messages.reports import Report, TrafficFacts, TrainFacts
+from flwr_gossip.server_free.messages.reports import Measured, Report, TrafficFacts, TrainFacts
 from flwr_gossip.server_free.peers.server import store
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import read_run
@@ -291,6 +291,30 @@ def test_the_table_of_sites_names_the_remedy_while_a_site_trains_slowly(record, 
     assert "Slow" not in table_after([1, 1, 1])
     nodes[1002].status = "unregistered"
     assert "Slow" not in table_after([1, 1, 9])
+
+
+def test_the_table_of_sites_names_the_slowest_link(record, monkeypatch):
+    nodes = {one.node_id: SimpleNamespace(status="online", offline_at="N/A") for one in MEMBERS}
+    monkeypatch.setattr(Flwr, "nodes", lambda self: nodes)
+
+    def table_after(usual_s, from_oslo_to_paris):
+        health = SiteHealth()
+        for round, own_s in enumerate(from_oslo_to_paris, 1):
+            for node in range(3):
+                links = {holder: (2, 2 * usual_s) for holder in range(3) if holder != node}
+                links |= {2: (2, 2 * own_s)} if node == 0 else {}
+                trainings, measured = TrainFacts(call_s=1.0), Measured(links=links)
+                health.add(node, Report(rounds=[round], trainings=trainings, measured=measured))
+        health.review(MEMBERS)
+        return site_table(record.parent)
+
+    assert table_after(0.5, [4, 60, 4]).endswith(
+        "\n\nSlowest link: from oslo to paris. A transfer takes 4 s there, and 0.5 s on the median "
+        "link."
+    )
+    assert "Slow" not in table_after(0.001, [0.004] * 3)
+    nodes[1002].status = "unregistered"
+    assert "Slow" not in table_after(0.5, [4] * 3)
 
 
 @pytest.mark.slow

@@ -22,7 +22,6 @@ from flwr_gossip.addons.resume.supervised.notes import (
     trainings_folder,
 )
 from flwr_gossip.server_free.connectivity import outages
-from flwr_gossip.server_free.files import delete_folder
 from flwr_gossip.server_free.flower_internals.bundles import app_files, build_bundle, files_in
 from flwr_gossip.server_free.runs.reader import ABORT, STOP
 from flwr_gossip.server_free.support.logs import time_text
@@ -285,11 +284,7 @@ class Supervisor:
             time.sleep(_POLL_S)
 
     def _close(self, ending: RunEnd) -> None:
-        """Record the end of a run, and clear away what the training no longer needs."""
-        if ending.kind in ("completed", "stopped"):
-            self._record.delete()
-            delete_folder(self._folder)
-            return
+        """Record the end of a run. The command keeps or deletes the training."""
         if ending.kind == "died":
             # Flower takes a minute to notice, and would still deliver the run's messages. Until
             # this is written, "stopped" could only be the user's doing.

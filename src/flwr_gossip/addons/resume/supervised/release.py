@@ -43,7 +43,7 @@ def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
     if not training:
         return
     training.replace_earlier()
-    if not (run.runtime.deployed and run.spec.has_final_model and state.is_over):
+    if not (run.runtime.deployed and run.spec.has_common_model and state.is_over):
         return
     is_users = checkpoint is not None and not training.is_automatic(checkpoint.folder)
     may_go_on = training.ending != "completed" and run.checkpointer.round >= 0

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import reduce
 from importlib import import_module
 from logging import ERROR, INFO, WARNING
+from pathlib import Path
 
 from flwr.app import Context
 from flwr.serverapp import Grid, ServerApp
@@ -27,7 +28,8 @@ from flwr_gossip.server_free.flower_internals import is_exit_of_flower, is_from_
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.control.stopping import stopping
 
-from .notes import LOST_SUPERLINK, SITES_UNUSABLE
+from .app_logs import copy_logs, protect_logs
+from .notes import LOST_SUPERLINK, SITES_UNUSABLE, STOPPED, trainings_folder
 from .training import SupervisedTraining, TrainingStopped, working_on
 
 
@@ -37,6 +39,7 @@ def supervised(reference: str, training: str) -> ServerApp:
     Its runs get checkpoints in the folder of ``training``, and continue those that are there.
     """
     module, _, name = reference.partition(":")
+    protect_logs(trainings_folder() / training, module)
     inner: object = reduce(getattr, name.split("."), import_module(module))
     if not isinstance(inner, ServerApp):
         raise PlanError(f"serverapp is {reference!r}, which is no ServerApp.")
@@ -45,14 +48,16 @@ def supervised(reference: str, training: str) -> ServerApp:
     @app.main()
     def main(grid: Grid, context: Context) -> None:
         with working_on(training) as current, stopping(current.folder):
+            if project := context.run_config.get("project-dir"):  # converted scripts work there
+                copy_logs(current.folder, Path(str(project)).expanduser())
             _attempt(current, inner, grid, context)
 
     return app
 
 
 def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: Context) -> None:
-    if training.note.state in ("completed", "stopped"):  # the SuperLink died before it was told
-        log(INFO, "An earlier ServerApp has %s this run.", training.note.state)
+    if training.note.state == "completed":  # the SuperLink died before it was told
+        log(INFO, "An earlier ServerApp has completed this run.")
         training.update(flower_run=context.run_id)
         return
     training.update(flower_run=context.run_id, state="running")
@@ -61,6 +66,7 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
         training.finish()
     except RunStopped as error:  # as after an abort, the checkpoints stay
         log(WARNING, "%s", one_line(error))
+        log(INFO, STOPPED)
         return
     except Exception as error:
         if any(is_from_superlink(cause) or is_exit_of_flower(cause) for cause in causes(error)):

@@ -241,7 +241,7 @@ class DirectedSteps:
         """Have the sites that keep final models save ``ref``; return the sites that did not."""
         run, roster = self._run, self._run.roster
         savers = {node for node, member in enumerate(roster.members) if member.join_reply.saves}
-        if not (run.spec.has_final_model and savers):
+        if not (run.spec.has_common_model and savers):
             return set()
         # Sites that are absent now get it later from any node that has taken part in this order.
         nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
