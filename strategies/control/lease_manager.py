@@ -54,12 +54,15 @@ class LeaseManager:
     ----------
     stops : list
         Callbacks that return whether the user has asked to stop a run.
+    ends_work : bool
+        Whether the end of the connections tells busy sites that their run is over.
     """
 
     def __init__(self, below: Channel, connections: OrderConnections, config: LeaseConfig) -> None:
         self.box = ReplyBox()
         self.flower = FlowerChannel(below, self.step)
         self.stops: list[Callable[[], bool]] = []
+        self.ends_work = False
         self._connections = connections
         self._config = config
         # Not the global generator: the project's strategy uses it, and runs may share a seed.
@@ -123,7 +126,7 @@ class LeaseManager:
         self._is_stopped = True
         self._urgent.set()
         self._connections.wake()
-        self._connections.close()
+        self._connections.close(self.ends_work)
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join(timeout_s)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import socket
+import sys
 import time
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -31,7 +32,7 @@ from .grid import Stopwatch
 from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
 from .machine.lease_config import LeaseConfig
-from .stopping import Stop, current_stop
+from .stopping import current_stop
 
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.
@@ -76,6 +77,7 @@ class Leases(Channel):
             identity, tokens, config.call_s, max_bytes=machine_bytes() // 4
         )
         self._manager = LeaseManager(below, connections, config)
+        self._stop = current_stop()
         super().__init__(below.grid, self._manager.flower)
         self.step = self._manager.step
         self.stops = self._manager.stops
@@ -201,15 +203,14 @@ class Leases(Channel):
 
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
-        stop = current_stop()
-        with stop.waiting_for("the sites to start their ClientApps"):
-            self._wait_for_turn(stop)
+        with self._stop.waiting_for("the sites to start their ClientApps"):
+            self._wait_for_turn()
 
-    def _wait_for_turn(self, stop: Stop) -> None:
+    def _wait_for_turn(self) -> None:
         wait_log = WaitLog()
         while not self._manager.wait_for(lambda control: not control.is_starting, _POLL_S):
             self._box.check()
-            stop.check()
+            self._stop.check()
             with self.step() as control:
                 missing = control.missing()
                 suspects = control.worth_probing()
@@ -217,7 +218,7 @@ class Leases(Channel):
                 wait_log.restart()
                 continue
             names = format_list([site.name for site in missing.values()])
-            stop.still_waiting_for(f"{names} to start the ClientApp")
+            self._stop.still_waiting_for(f"{names} to start the ClientApp")
             wait_log.update(
                 f"still waiting for {names} to start the ClientApp and receive the model (or to "
                 "finish another run's turn)"
@@ -228,9 +229,7 @@ class Leases(Channel):
 
     def end(self) -> None:
         """End the leases. Only the project's own messages are still answered."""
-        self.forget(self._box.ids() - self._box.ids_of_project())
-        with self.step() as control:
-            control.end()
+        self._end_without(self._box.ids() - self._box.ids_of_project())
         self._manager.finish(_END_S)
 
     @property
@@ -240,10 +239,17 @@ class Leases(Channel):
 
     def close(self) -> None:
         """End the leases at once."""
-        self.forget(self._box.ids())
+        self._end_without(self._box.ids())
+        self._manager.stop(_END_S)
+
+    def _end_without(self, message_ids: Collection[str]) -> None:
+        # If an error or SIGTERM is ending the ServerApp, and nobody has asked for a stop, busy
+        # sites train on: the coordinator may be restarting, and a resumed run uses their rounds.
+        is_stopped = self._stop.is_aborted or self._stop.is_requested()
+        self._manager.ends_work = is_stopped or sys.exception() is None
+        self.forget(message_ids)
         with self.step() as control:
             control.end()
-        self._manager.stop(_END_S)
 
 
 def _pack_message(message: Message) -> PackedMessage:

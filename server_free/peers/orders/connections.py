@@ -7,7 +7,6 @@ large order may be split into *stripes*, which travel on parallel connections.
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 import threading
 from collections import deque
@@ -56,7 +55,6 @@ class OrderConnections:
         max_bytes: int = DEFAULT_MAX_BYTES,
     ) -> None:
         self._identity = identity
-        self._parent = os.getppid()
         self._tokens = tokens or {}
         self._silence_s = silence_s
         self._max_bytes = max_bytes
@@ -174,13 +172,14 @@ class OrderConnections:
                 del self._stripes[stripe]
                 stripe.end()
 
-    def close(self) -> None:
-        """End all connections, and with them the clients' work; further calls do nothing."""
+    def close(self, ends_work: bool = True) -> None:
+        """End all connections; further calls do nothing.
+
+        Without ``ends_work``, the clients see only a hang-up, as after a crash, and train on.
+        """
         if self._loop.is_closed:  # also in a forked child
             return
-        # Flower ends a ServerApp whose parent has died, as with the SuperLink. That is an outage of
-        # the coordinator, through which the sites train on.
-        if os.getppid() == self._parent:
+        if ends_work:
             for node in list(self._current):
                 self.end(node)
         with self._changed:
