@@ -52,13 +52,15 @@ class RunWatch:
     """The verdict on the run of one lease. Any thread may call :meth:`why_gone`.
 
     A client whose ServerApp has hung up may go without finishing a round for ``patience_s``, or for
-    twice as long as the slowest of its recent rounds.
+    twice as long as the slowest of its recent rounds. The first of these is ``round_s``, which the
+    ServerApp has measured before the lease, since a lease may have time for only one long round.
     """
 
-    def __init__(self, inbox: OrderInbox, patience_s: float) -> None:
+    def __init__(self, inbox: OrderInbox, patience_s: float, round_s: float = 0.0) -> None:
         self._inbox = inbox
-        self._min_patience_s = self._patience_s = patience_s
-        self._rounds_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self._min_patience_s = patience_s
+        self._patience_s = max(patience_s, 2 * round_s)
+        self._rounds_s = deque([round_s], _RECENT_ROUNDS)
         self._progress_at: float | None = None  # None between two messages
         self._reason = ""
 
@@ -92,13 +94,13 @@ class RunWatch:
         return self._reason
 
 
-class Interrupted(BaseException):
+class RunGone(BaseException):
     """Unwinds the app's code in a run that is gone. ``except Exception`` does not catch it."""
 
 
 @contextmanager
 def interrupting(watch: RunWatch) -> Iterator[None]:
-    """Raise ``Interrupted`` in the block and kill its child processes if it outlasts the run.
+    """Raise ``RunGone`` in the block and kill its child processes if it outlasts the run.
 
     An exception, unlike the death of the process, lets Flower reply and save ``Context.state``, so
     the SuperNode is free at once. The models and the privacy count are at the peer in either case.
@@ -111,7 +113,7 @@ def interrupting(watch: RunWatch) -> Iterator[None]:
 
     def on_signal(*_: object) -> None:
         if not is_done.is_set() and (reason := watch.why_gone()):
-            raise Interrupted(reason)
+            raise RunGone(reason)
 
     # Only a signal ends a blocking call. Apps leave this one alone, and it is ignored by default.
     previous = signal.signal(signal.SIGURG, on_signal)

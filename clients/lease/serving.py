@@ -27,7 +27,7 @@ from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.support.garbage import frozen_imports
 from flwr_gossip.server_free.support.logs import log
 
-from .run_watch import Interrupted, RunWatch, interrupting
+from .run_watch import RunGone, RunWatch, interrupting
 
 if TYPE_CHECKING:
     from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
@@ -164,7 +164,7 @@ class _Lease:
     _watch: RunWatch = field(init=False)
 
     def __post_init__(self) -> None:
-        self._watch = RunWatch(self.inbox, self.request.hung_up_s)
+        self._watch = RunWatch(self.inbox, self.request.hung_up_s, self.request.round_s)
 
     def serve(self) -> LeaseReply:
         from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded
@@ -181,7 +181,7 @@ class _Lease:
         except LeaseEnded:
             ending = "told"
             reason = ""
-        except Interrupted:
+        except RunGone:
             ending = "cut"
             reason = self._watch.why_gone()
         except GossipError as error:

@@ -54,6 +54,8 @@ class LeaseManager:
     ----------
     stops : list
         Callbacks that return whether the user has asked to stop a run.
+    round_s : float
+        The seconds of a recent round, which new leases tell their clients.
     ends_work : bool
         Whether the end of the connections tells busy sites that their run is over.
     """
@@ -62,6 +64,7 @@ class LeaseManager:
         self.box = ReplyBox()
         self.flower = FlowerChannel(below, self.step)
         self.stops: list[Callable[[], bool]] = []
+        self.round_s = 0.0
         self.ends_work = False
         self._connections = connections
         self._config = config
@@ -210,7 +213,7 @@ class LeaseManager:
     def _push(self) -> None:
         with self._stepped:
             outbox, self._outbox = self._outbox, []
-        messages = [_message_for(action, invitation, self._config) for action, invitation in outbox]
+        messages = [_message_for(*entry, self._config, self.round_s) for entry in outbox]
         refused = self._pending.push(messages)
         for (action, _), message in zip(outbox, messages, strict=True):
             if message in refused:
@@ -251,7 +254,9 @@ class LeaseManager:
                 self._pending.messages.pop(message_id, None)
 
 
-def _message_for(action: actions.ForFlower, invitation: bytes, config: LeaseConfig) -> Message:
+def _message_for(
+    action: actions.ForFlower, invitation: bytes, config: LeaseConfig, round_s: float
+) -> Message:
     if isinstance(action, actions.Forward):
         return unpack(b"".join(action.message.pieces))
     if isinstance(action, actions.AskWho):
@@ -267,6 +272,7 @@ def _message_for(action: actions.ForFlower, invitation: bytes, config: LeaseConf
         silence_s=config.silence_s,
         hung_up_s=config.hung_up_s,
         return_s=config.peer_timeout_s,
+        round_s=min(round_s, config.timeout_s, MAX_SECONDS),  # it rests on the nodes' reports
     )
     content = RecordDict({RECORD: ConfigRecord(request.to_values())})
     if action.site.initial is not None:

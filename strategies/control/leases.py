@@ -32,7 +32,7 @@ from .grid import Stopwatch
 from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
 from .machine.lease_config import LeaseConfig
-from .stopping import current_stop
+from .stopping import Stop, current_stop
 
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.
@@ -201,16 +201,21 @@ class Leases(Channel):
                 self._outage = None
         return [*events, self._outage.over()] if is_last and self._outage else events
 
+    def expect_rounds(self, seconds: float) -> None:
+        """Tell the clients of new leases how long a round takes, or they take it for a hang."""
+        self._manager.round_s = seconds
+
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
-        with self._stop.waiting_for("the sites to start their ClientApps"):
-            self._wait_for_turn()
+        stop = current_stop()  # runs in several threads share their leases
+        with stop.waiting_for("the sites to start their ClientApps"):
+            self._wait_for_turn(stop)
 
-    def _wait_for_turn(self) -> None:
+    def _wait_for_turn(self, stop: Stop) -> None:
         wait_log = WaitLog()
         while not self._manager.wait_for(lambda control: not control.is_starting, _POLL_S):
             self._box.check()
-            self._stop.check()
+            stop.check()
             with self.step() as control:
                 missing = control.missing()
                 suspects = control.worth_probing()
@@ -218,7 +223,7 @@ class Leases(Channel):
                 wait_log.restart()
                 continue
             names = format_list([site.name for site in missing.values()])
-            self._stop.still_waiting_for(f"{names} to start the ClientApp")
+            stop.still_waiting_for(f"{names} to start the ClientApp")
             wait_log.update(
                 f"still waiting for {names} to start the ClientApp and receive the model (or to "
                 "finish another run's turn)"

@@ -14,13 +14,13 @@ from types import SimpleNamespace
 import pytest
 
 from flwr_gossip.clients.lease import run_watch, serving
-from flwr_gossip.clients.lease.run_watch import Interrupted, RunWatch, interrupting
+from flwr_gossip.clients.lease.run_watch import RunGone, RunWatch, interrupting
 from flwr_gossip.server_free.peers.orders.connections import OrderConnections
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.control.stopping import current_stop
-from support.apps import initial, over_grpc, quadratic_app
+from support.apps import initial, over_grpc, peers, quadratic_app
 from support.patience import wait_until
 
 NEVER = math.inf
@@ -55,6 +55,29 @@ def test_the_time_at_which_a_run_is_gone(monkeypatch, told_at, hung_up_at, round
     assert verdicts == list(range(gone_at or 1000, 1000))
 
 
+@pytest.mark.parametrize(("stalled_s", "is_gone"), [(1799, False), (1800, True)])
+def test_a_new_lease_knows_that_rounds_are_long(monkeypatch, stalled_s, is_gone):
+    now = 0
+    monkeypatch.setattr(run_watch, "time", SimpleNamespace(monotonic=lambda: now))
+    watch = RunWatch(SimpleNamespace(ended_at=NEVER, deserted_s=stalled_s), 20, round_s=900)
+    with watch.working():
+        now = stalled_s
+        assert bool(watch.why_gone()) == is_gone
+
+
+@pytest.mark.slow
+def test_the_server_app_tells_new_leases_the_time_of_a_round(monkeypatch):
+    def watch(inbox, patience_s, round_s):
+        told.append(round_s)
+        return RunWatch(inbox, patience_s, round_s)
+
+    told = []
+    monkeypatch.setattr(serving, "RunWatch", watch)
+    with peers(2) as hosts, InProcessGrid(quadratic_app(), 2, **over_grpc(hosts)) as grid:
+        Gossip(rounds_per_message=1, fraction_evaluate=0.0).start(grid, initial(), 3)
+    assert told[0] == 0 < told[-1]
+
+
 def test_a_client_between_two_messages_is_left_to_end_its_lease():
     assert not RunWatch(SimpleNamespace(ended_at=-NEVER, deserted_s=NEVER), 20).why_gone()
 
@@ -74,7 +97,7 @@ def gone_run(monkeypatch):
 
 
 def test_an_app_that_hangs_is_interrupted_although_it_catches_errors(gone_run, caplog):
-    with pytest.raises(Interrupted, match="over"), interrupting(gone_run), suppress(Exception):
+    with pytest.raises(RunGone, match="over"), interrupting(gone_run), suppress(Exception):
         gone_run.end()
         threading.Event().wait(120)
     assert "still busy in a run that is gone" in caplog.text
