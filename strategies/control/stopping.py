@@ -13,7 +13,7 @@ force if it must. Nothing more is written to the checkpoint.
 
 After ``flwr stop``, the user may have no way to abort. So if the project's code then keeps the
 sites idle, the ServerApp fetches the model and frees them. Should that code return after all, the
-run ends with this model.
+run ends with this model. Code in the middle of a round, which has no model yet, gets more time.
 
 To end a running segment early, the ServerApp calls the peers, directly or through the relay. It
 briefly holds the clients, asks for their progress, and ends the segment with the first round that
@@ -52,8 +52,10 @@ _WAITING_S, _NUM_POLLS = 2.0, 3
 """Project code waits for nodes if it asks for them this long and often within one step."""
 _IDLE_S = 15.0
 """Seconds for which the project's code may keep the sites idle after ``flwr stop``."""
+_MID_ROUND_S = 120.0
+"""The same if freeing the sites loses the model, as before the round is aggregated."""
 _BYTES_PER_S = 20e6
-"""Extends that time for a large model, since this package's own work on it looks the same."""
+"""Extends these times for a large model, since this package's own work on it looks the same."""
 _SHORTEN_S = 15.0
 """Seconds after ``flwr stop`` in which a run without leases tells the peers to end their rounds."""
 _LONGEST_S = 7200.0
@@ -77,6 +79,8 @@ class Stoppable:
 
     round: Callable[[], int]
     """Returns the newest round that was trained."""
+    has_model: Callable[[], bool]
+    """Returns whether the ServerApp has the model of that round."""
     has_leases: Callable[[], bool]
     """Returns whether the run can end without the SuperLink."""
     free_sites: Callable[[], None]
@@ -92,8 +96,6 @@ class Stop:
         True until a :meth:`training` block orders its first round. A search is always starting.
     is_revoked : bool
         True once the SuperLink refuses the ServerApp, as after ``flwr stop``.
-    has_freed_sites : bool
-        True once the run can send no further order.
     rescue : callable
         Fetches the newest model before the sites are freed, while the project's code is running.
     client_calls : callable
@@ -102,14 +104,15 @@ class Stop:
 
     def __init__(self, folder: Path | None = None) -> None:
         self.is_starting = True
-        self.is_revoked = self.is_aborted = self.has_freed_sites = False
+        self.is_revoked = self.is_aborted = False
         self.rescue: Callable[[], None] = lambda: None
         self.client_calls: Callable[[], set[object]] = set
         self._folders = [folder] if folder else []
         self._files = threading.RLock()  # no file is written to a folder that was given up
         self._orders = threading.RLock()  # held by the thread that is using the sites
         self._run: Stoppable | None = None
-        self._is_asked = self._is_pressed = self._is_freeing = False
+        self._is_asked = self._is_pressed = False
+        self._is_freeing = self._has_freed = self._is_mid_round = False
         self._awaited, self._awaited_since = OWN_CODE, time.monotonic()
         self._num_polls, self._polled_since = 0, math.inf
         self._noticed_at = self._abort_at = math.inf
@@ -144,7 +147,10 @@ class Stop:
             yield
         finally:
             with self._files:
-                self.is_requested()
+                # The run may end before the watching thread has seen the request. Without its
+                # file, flwr-gossip run would take that end for a death.
+                if self.is_requested() and self._is_asked:
+                    self._publish("")
                 for path in folders:
                     self._folders.remove(path)
                     for name in (STOP, ABORT):
@@ -195,11 +201,17 @@ class Stop:
         """True while a stop would end the run with a model."""
         return self._run is not None and not self.is_starting
 
+    @property
+    def has_freed_sites(self) -> bool:
+        """True once the run can send no further order. Waits while its model is being rescued."""
+        with self._orders:
+            return self._has_freed
+
     def check(self) -> None:
         """Raise unless the run may go on waiting for its nodes."""
         if self.is_aborted:
             raise KeyboardInterrupt
-        if self.has_freed_sites:
+        if self._has_freed:
             raise RunStopped("the run was stopped, and has freed its sites.")
         if self.is_starting and self.is_requested():
             raise RunStopped("the run was stopped before it had trained a model.")
@@ -225,8 +237,6 @@ class Stop:
             yield
         finally:
             self._run, self.rescue = None, lambda: None
-        if self._is_asked:
-            self._publish("")
 
     def begin_rounds(self) -> None:
         """Note that rounds are about to be ordered; raises like :meth:`check`."""
@@ -303,7 +313,8 @@ class Stop:
         run = self._run
         if run and self.is_revoked and self._awaited is OWN_CODE and not self._is_freeing:
             idle_s = now - max(self._noticed_at, self._awaited_since)
-            if idle_s >= _IDLE_S + run.model_bytes / _BYTES_PER_S:
+            limit_s = _MID_ROUND_S if self._is_mid_round else _IDLE_S
+            if idle_s >= limit_s + run.model_bytes / _BYTES_PER_S:
                 self._is_freeing = True
                 _start_thread(lambda: self._free_sites(run))  # this thread must notice an abort
 
@@ -322,7 +333,10 @@ class Stop:
                 stack.callback(self._orders.release)
                 with suppress(GossipError):  # the checkpoint remains
                     self.rescue()
-            self.has_freed_sites = True
+            if not (run.has_model() or self._is_mid_round):
+                self._is_mid_round, self._is_freeing = True, False
+                return
+            self._has_freed = True
         log(WARNING, "The sites are freed, since the run only waits for %s.", OWN_CODE)
         run.free_sites()
 

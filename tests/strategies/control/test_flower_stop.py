@@ -62,7 +62,7 @@ def has_happened(event: threading.Event) -> bool:
 
 def training(stop: Stop, has_leases: bool = True) -> AbstractContextManager[None]:
     stop.is_starting = False
-    return stop.training(Stoppable(lambda: 1, lambda: has_leases, lambda: None, 0))
+    return stop.training(Stoppable(lambda: 1, lambda: True, lambda: has_leases, lambda: None, 0))
 
 
 @pytest.mark.parametrize("has_leases", [True, False])
@@ -145,6 +145,6 @@ def test_a_stop_ends_the_run_and_revokes_its_training(exited, monkeypatch) -> No
             assert not is_stopped()
             grid.get_node_ids()
             assert is_stopped()
-    supervision.revoke.assert_called_once()
+    supervision.note_stop.assert_called_once_with(True)
     with open_channel(grid, following := Stop()):
         assert following.is_requested()

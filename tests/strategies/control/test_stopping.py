@@ -36,7 +36,7 @@ from flwr_gossip.server_free.errors import RunStopped
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies.control import stopping
-from flwr_gossip.strategies.control.stopping import OWN_CODE, Stop, current_stop
+from flwr_gossip.strategies.control.stopping import OWN_CODE, Stop, Stoppable, current_stop
 from flwr_gossip.tools.cli import stop as command
 from support.apps import initial as first_model
 from support.apps import over_grpc, peers, quadratic_app
@@ -127,6 +127,7 @@ def scene(request: Any, tmp_path: Path, monkeypatch: Any, caplog: Any) -> Iterat
     monkeypatch.setattr(stopping, "_WAITING_S", 0.0)
     for limit in ("_PATIENCE_S", "_SHORTEN_S", "_UNWIND_S", "_EXIT_S", "_IDLE_S", "_AFTERWARDS_S"):
         monkeypatch.setattr(stopping, limit, 3600.0)
+    monkeypatch.setattr(stopping, "_MID_ROUND_S", 3600.0)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may ignore it
     scene = Scene(tmp_path, request.param)
     yield scene
@@ -259,7 +260,8 @@ def test_a_lost_run_frees_its_sites_and_keeps_the_model_of_a_long_evaluation(
         if round == STOP_IN:
             monkeypatch.setattr(stopping, "_IDLE_S", 0.0)
             scene.stop()
-            wait_until(lambda: scene.state.has_freed_sites and not scene.state.client_calls())
+            wait_until(lambda: not scene.state.client_calls())
+            assert scene.state.has_freed_sites
             arrays = model if kind == OLD_API else model.to_numpy_ndarrays()
             read.append(arrays[0].tolist())
 
@@ -272,6 +274,59 @@ def test_a_lost_run_frees_its_sites_and_keeps_the_model_of_a_long_evaluation(
         assert read == [result.arrays.to_numpy_ndarrays()[0].tolist()]
         scene.state.is_revoked = False
         scene.assert_goes_on(kind)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("scene", [FLWR_STOP], indirect=True)
+def test_a_lost_run_waits_longer_for_an_aggregation(scene: Scene, hangs, monkeypatch, caplog):
+    class Slow(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            if server_round == STOP_IN:
+                monkeypatch.setattr(stopping, "_IDLE_S", 0.0)
+                scene.stop()
+                wait_until(lambda: scene.state._is_mid_round)
+                if hangs:
+                    monkeypatch.setattr(stopping, "_MID_ROUND_S", 0.0)
+                    wait_until(lambda: not scene.state.client_calls())
+            return super().aggregate_train(server_round, replies)
+
+    with peers(NODES) as hosts:
+        scene.grid = over_grpc(hosts)
+        if hangs:
+            with pytest.raises(RunStopped, match="has freed its sites"):
+                scene.play(MESSAGE_API, Slow)
+        else:
+            scene.assert_is_stopped(scene.play(MESSAGE_API, Slow), caplog.text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scene", [FLWR_STOP], indirect=True)
+def test_a_lost_run_keeps_the_model_despite_a_slow_on_round(scene: Scene, monkeypatch) -> None:
+    def on_round(round: int, _: Any) -> None:
+        if round == STOP_IN:
+            scene.state = state = current_stop()
+            monkeypatch.setattr(stopping, "_IDLE_S", 0.0)
+            scene.stop()
+            # Which of these happens depends on whether the nodes are rounds ahead.
+            wait_until(lambda: state._is_mid_round or not state.client_calls())
+
+    with peers(NODES) as hosts, InProcessGrid(quadratic_app(), NODES, **over_grpc(hosts)) as grid:
+        result = Gossip(fraction_evaluate=0.0).start(grid, first_model(), 1000, on_round=on_round)
+    assert STOP_IN <= result.served_round == result.plan.num_rounds
+
+
+def test_a_run_does_not_go_on_while_its_model_is_rescued() -> None:
+    def rescue() -> None:
+        reader.start()
+        reader.join(0.2)  # it must not end, however long this takes
+
+    stop, seen = Stop(), []
+    stop.rescue = rescue
+    reader = threading.Thread(target=lambda: seen.append(stop.has_freed_sites), daemon=True)
+    stop._free_sites(Stoppable(lambda: 1, lambda: True, lambda: True, lambda: None, 0))
+    reader.join(100.0)
+    assert seen == [True]
 
 
 @pytest.mark.slow
