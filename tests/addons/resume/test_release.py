@@ -251,7 +251,8 @@ def test_nothing_is_deleted_unless_the_end_is_recorded(sites):
 
 
 def test_a_run_that_the_superlink_may_have_forgotten_keeps_its_models(sites):
-    sites.run(Gossip(), on_round=Mock(side_effect=lambda *_: training.current_training().revoke()))
+    revoke = Mock(side_effect=lambda *_: training.current_training().note_stop(is_revoked=True))
+    sites.run(Gossip(), on_round=revoke)
     assert all(kinds >= ALL for kinds in sites.all_kept())
 
 

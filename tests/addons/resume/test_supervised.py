@@ -9,7 +9,9 @@ import re
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -25,20 +27,28 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from safetensors.numpy import load_file
 
 from flwr_gossip.addons.resume.supervised.dropping import drop
-from flwr_gossip.addons.resume.supervised.notes import NOTE, PROGRESS, Note, read_stored
+from flwr_gossip.addons.resume.supervised.notes import (
+    NOTE,
+    PROGRESS,
+    Note,
+    read_stored,
+    was_stopped,
+)
 from flwr_gossip.addons.resume.supervised.server_app import supervised
 from flwr_gossip.addons.resume.supervised.training import working_on
 from flwr_gossip.server_free.connectivity import outages
-from flwr_gossip.server_free.errors import CheckpointError, RosterError, RunError
+from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, RosterError, RunError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.runs import writer
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
+from flwr_gossip.strategies.control import stopping
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.tools.report import page, read_all
 from support.apps import initial, quadratic_app, to_vector
+from support.patience import wait_until
 from support.subclasses import TrainingTwice
 
 pytestmark = pytest.mark.usefixtures("no_charts")
@@ -381,7 +391,6 @@ def test_a_start_in_a_thread_and_an_app_without_ours_are_told(lab: Lab, caplog) 
 @pytest.mark.slow
 def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Path) -> None:
     def press(round: int, _: Any) -> None:
-        assert lab.state == "training"
         if lab.trained[-1] == 2:
             (lab.folder / "stop").touch()
 
@@ -501,6 +510,66 @@ def test_a_stop_drops_only_the_stopped_trainings_of_its_series(lab: Lab) -> None
             training.update(state=state, has_round=True)
     lab.attempt(lambda grid: stopped_start(lab, gossip(), grid))
     assert {path.name for path in lab.folder.parent.iterdir()} == {"one", *states} - {"one-old"}
+
+
+def test_stops_from_another_machine_keep_two_trainings_at_most(lab: Lab) -> None:
+    for age, name in enumerate(["one-empty", "one-latest", "one-old"]):
+        with working_on(name) as training:
+            training.update(state="revoked", has_round=name != "one-empty")
+        moment = time.time() - 100 * age
+        os.utime(training.folder / NOTE, (moment, moment))
+    with working_on("one") as training:
+        training.update(has_round=True)
+        training.note_stop(is_revoked=True)
+        training.replace_earlier()
+    assert {path.name for path in lab.folder.parent.iterdir()} == {"one", "one-latest"}
+
+
+def test_the_requests_to_an_aborted_attempt_do_not_end_the_next(lab: Lab) -> None:
+    lab.attempt(lambda grid: lab.start(gossip(), grid), dies=2)
+    for request in ("stop", "abort"):
+        (lab.folder / request).touch()
+    with working_on("one"):
+        assert not {"stop", "abort"}.intersection(os.listdir(lab.folder))
+
+
+def test_a_stop_in_the_run_folder_is_never_taken_for_a_death(lab: Lab, tmp_path, monkeypatch):
+    def main(grid: Any) -> None:
+        stop = Mock(side_effect=lambda *_: (tmp_path / "run" / "stop").touch())
+        gossip(folder=tmp_path / "run").start(grid, initial(), ROUNDS, evaluate_fn=stop)
+
+    monkeypatch.setattr(stopping, "_POLL_S", 3600.0)  # the run is quicker than that thread
+    lab.attempt(main)
+    assert (lab.trained, was_stopped(lab.folder)) == ([], True)
+
+
+def test_a_stop_that_finds_no_node_is_no_failure(lab: Lab) -> None:
+    def main(_: Any, stops: bool = False) -> None:
+        if stops:
+            (lab.folder / "stop").touch()
+        raise NoNodesLeft("the ServerApp has not heard its nodes.")
+
+    lab.attempt(partial(main, stops=True))
+    assert (lab.state, was_stopped(lab.folder)) == ("running", True)
+    with pytest.raises(NoNodesLeft):
+        lab.attempt(main)
+    assert lab.state == "failed"
+
+
+def test_a_first_stop_keeps_the_model_of_a_run_in_a_thread(lab: Lab, monkeypatch, caplog) -> None:
+    def press(*_: Any) -> None:
+        (lab.folder / "stop").touch()
+        # One report is this run's. The other is the main thread's, which has not aborted instead.
+        wait_until(lambda: caplog.text.count("the stop is still waiting") >= 2)
+
+    def main(grid: Any) -> Any:
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(gossip().start, grid, initial(), ROUNDS, on_round=press).result()
+
+    monkeypatch.setattr(stopping, "_PATIENCE_S", 0.0)
+    monkeypatch.setattr(stopping.Stop, "_abort", Mock())
+    assert 0 < lab.attempt(main).served_round < ROUNDS
+    assert lab.state == "stopped"
 
 
 @pytest.mark.parametrize("mode", ["w", "a"])

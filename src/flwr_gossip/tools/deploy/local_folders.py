@@ -39,17 +39,18 @@ from flwr_gossip.server_free.runs.reader import CONFIG, read_run
 from flwr_gossip.server_free.runs.writer import RunFolder, default_folder
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
 from flwr_gossip.tools.supervisor.continuing import DROPPED, NEW_RUN
-from flwr_gossip.tools.supervisor.submission import Submission, nothing_to_continue, recorded
+from flwr_gossip.tools.supervisor.submission import (
+    RUNNING,
+    Submission,
+    nothing_to_continue,
+    recorded,
+)
 
 from .programs import end_leftovers, flower_variables, locked
 
 _RECORD = "local.json"
 _FIELD = "the folder for local deployments"
 _WAIT_S = 120.0  # for another command that retires folders
-_RUNNING = (
-    "the same command is running already: {}. For a second run at the same time, give it another "
-    "run config."
-)
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -233,7 +234,7 @@ def local_folder(
                 for same in parent.glob(f"{key}*"):
                     FolderLock(same).release()
             except FolderInUse as error:
-                raise RunError(_RUNNING.format(error)) from None
+                raise RunError(RUNNING.format(error)) from None
             path = _continued_folder(unfinished, record, key, continues, echo)
             path = path or parent / f"{key}-{secrets.token_hex(2)}"
             stack.callback(FolderLock(private_folder(path, _FIELD)).release)

@@ -29,7 +29,7 @@ from flwr_gossip.server_free.runs.writer import now
 from flwr_gossip.tools.deploy.programs import locked
 
 _FILE = "submission.json"
-_RUNNING = (
+RUNNING = (
     "the same command is running already: {}. For a second run at the same time, give it another "
     "run config."
 )
@@ -193,7 +193,7 @@ def forget(submission: Submission) -> None:
     """Delete the record of another training."""
     folder = _folder_of(submission.request)
     (folder / _file_name(submission)).unlink(missing_ok=True)
-    with suppress(RunError), locked(folder, 0.0, _RUNNING):  # or its command deletes it
+    with suppress(RunError), locked(folder, 0.0, RUNNING):  # or its command deletes it
         _delete_if_empty(folder)
 
 
@@ -227,7 +227,7 @@ def open_submission(
     field = "the folder for unfinished runs"
     private_folder(_records_folder(), field)
     folder = private_folder(_folder_of(request), field)
-    with locked(folder, 0.0, _RUNNING):
+    with locked(folder, 0.0, RUNNING):
         try:
             path = folder / (_file_name(continued) if continued else _FILE)
             yield SubmissionFile(path, request, hashes)

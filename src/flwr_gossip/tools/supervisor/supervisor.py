@@ -50,6 +50,11 @@ _NEVER_ANSWERED = (
     "Flower says the same for a wrong address, host name or CA. If the SuperLink is running, press "
     "Ctrl-C, and check address and root-certificates in Flower's config.toml."
 )
+_NO_ABORT = (
+    "If its ServerApp has begun, it ends after the rounds in progress, and this command cannot "
+    "abort it. Should a site hang, run flwr-gossip stop twice on the ServerApp's machine, or the "
+    "other sites stay busy until the round's timeout."
+)
 _LOST_FOLDER = (
     "The ServerApp has lost this run's folder, so the training begins again, and epsilon leaves "
     "out the earlier attempts. Keep its FLWR_HOME on a disk that survives a restart."
@@ -318,7 +323,7 @@ class Supervisor:
                 "abort."
             )
             return
-        self._terminal.echo(f"Stopping run {self.run_id}.")
+        self._terminal.echo(f"Stopping run {self.run_id}. {_NO_ABORT}")
         try:
             self._flwr.stop(self.run_id)
         except FlwrError as error:

@@ -63,12 +63,18 @@ def _leave_names(note: Note) -> None:
                 (_names_folder() / name).touch()
 
 
-def drop_earlier(current: Path) -> None:
-    """Drop the other stopped trainings in the series of the folder ``current``."""
-    for path in current.parent.glob(f"{current.name[:_SERIES_LENGTH]}*/{NOTE}"):
-        with suppress(RunError):  # another release has written it
-            if path.parent != current and was_stopped(path.parent) and drop(path.parent):
-                log(INFO, "Dropped the checkpoint of the earlier stopped run %s.", path.parent.name)
+def drop_earlier(current: Path, keeps_latest: bool) -> None:
+    """Drop the other stopped trainings in the series of ``current``, perhaps but for the latest."""
+    ranks = {}
+    for folder in current.parent.glob(f"{current.name[:_SERIES_LENGTH]}*/"):
+        with suppress(OSError, RunError):  # it is gone, or another release has written it
+            note = read_stored(folder / NOTE, Note)
+            if note and folder != current and was_stopped(folder):
+                ranks[folder] = note.has_round, (folder / NOTE).stat().st_mtime
+    earlier = sorted(ranks, key=lambda folder: ranks[folder])
+    for folder in earlier[:-1] if keeps_latest else earlier:
+        if drop(folder):
+            log(INFO, "Dropped the checkpoint of the earlier stopped run %s.", folder.name)
 
 
 def dropped_names() -> list[str]:

@@ -39,8 +39,9 @@ LOST_SUPERLINK = "the connection to the SuperLink broke"
 State = Literal["running", "training", "failed", "completed", "stopped", "revoked"]
 """The state of the latest attempt.
 
-It is "training" while a request to stop would be noticed, and "stopped" after one. It is "revoked"
-if it has ended with its model because the SuperLink no longer accepts it, as after ``flwr stop``.
+It is "stopped" if it has ended with its model after a request to stop, and "revoked" if it has done
+so because the SuperLink no longer accepts it, as after ``flwr stop``. Releases before 0.15 also
+wrote "training" for "running".
 """
 
 Stored = TypeVar("Stored", bound=msgspec.Struct)
@@ -106,7 +107,7 @@ def read_stored(path: Path, kind: type[Stored]) -> Stored | None:
     try:
         content = msgspec.json.decode(path.read_bytes(), type=dict)
         content = SUPERVISION.upgrade(content, content.get("format"), path)
-        return msgspec.convert(content, kind, str_keys=True)
+        return msgspec.convert(content | {"format": SUPERVISION.number}, kind, str_keys=True)
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as error:

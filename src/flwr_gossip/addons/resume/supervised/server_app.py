@@ -18,6 +18,7 @@ from flwr.serverapp import Grid, ServerApp
 from flwr_gossip.server_free.errors import (
     GossipError,
     ModError,
+    NoNodesLeft,
     PlanError,
     RosterError,
     RunStopped,
@@ -26,7 +27,6 @@ from flwr_gossip.server_free.errors import (
 )
 from flwr_gossip.server_free.flower_internals import is_exit_of_flower, is_from_superlink
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.strategies.control.stopping import stopping
 
 from .app_logs import copy_logs, protect_logs
 from .notes import LOST_SUPERLINK, SITES_UNUSABLE, STOPPED, trainings_folder
@@ -47,7 +47,7 @@ def supervised(reference: str, training: str) -> ServerApp:
 
     @app.main()
     def main(grid: Grid, context: Context) -> None:
-        with working_on(training) as current, stopping(current.folder):
+        with working_on(training) as current:
             if project := context.run_config.get("project-dir"):  # converted scripts work there
                 copy_logs(current.folder, Path(str(project)).expanduser())
             _attempt(current, inner, grid, context)
@@ -64,11 +64,13 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
     try:
         _call(app, grid, context)
         training.finish()
-    except RunStopped as error:  # as after an abort, the checkpoints stay
-        log(WARNING, "%s", one_line(error))
-        log(INFO, STOPPED)
-        return
     except Exception as error:
+        # A stop during an outage may find no node to take the model from.
+        is_stop = isinstance(error, RunStopped | NoNodesLeft) and training.is_stop_requested()
+        if is_stop and not training.unsaved:  # as after an abort, the checkpoints stay
+            log(WARNING, "%s", one_line(error))
+            log(INFO, STOPPED)
+            return
         if any(is_from_superlink(cause) or is_exit_of_flower(cause) for cause in causes(error)):
             raise GossipError(f"{LOST_SUPERLINK}: {one_line(error)}") from error
         if training.ending != "revoked" or training.unsaved:

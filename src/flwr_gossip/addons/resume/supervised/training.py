@@ -25,8 +25,9 @@ from flwr_gossip.addons.resume.server.checkpoint import Checkpoint, open_checkpo
 from flwr_gossip.server_free.connectivity import outages
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
-from flwr_gossip.server_free.runs.reader import STOP
+from flwr_gossip.server_free.runs.reader import ABORT, STOP
 from flwr_gossip.server_free.support.logs import WaitLog, log
+from flwr_gossip.strategies.control.stopping import Stop, stopping
 from flwr_gossip.strategies.records.recording import Recording
 from flwr_gossip.strategies.seams import supervisions
 from flwr_gossip.strategies.settings import Settings
@@ -68,8 +69,9 @@ class SupervisedTraining:
         The checkpoints that have the only copy of a final model.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, stop: Stop) -> None:
         self.folder = folder
+        self._stop = stop
         new_note = Note(trained=frozenset(), began=time.time() - _CLOCK_S)
         self.note = read_stored(folder / NOTE, Note) or new_note
         self.num_starts = 0
@@ -89,26 +91,15 @@ class SupervisedTraining:
         return True
 
     def is_stop_requested(self) -> bool:
-        """Return whether the user has pressed Ctrl-C at the command."""
-        return (self.folder / STOP).exists()
+        """Return whether the user has asked for a stop."""
+        return self._stop.is_requested()
 
-    @contextmanager
-    def stoppable(self) -> Iterator[None]:
-        """Record for the command that the run in the block notices a request to stop."""
-        self.update(state="training")
-        try:
-            yield
-        finally:
-            self.update(state="running")
-        if self.is_stop_requested():
-            self.ending = "stopped"
+    def note_stop(self, is_revoked: bool) -> None:
+        """Record that a run has ended after a stop, which may be that of the SuperLink."""
+        self.ending = "revoked" if is_revoked else "stopped"
 
     def _is_stopped(self) -> bool:
         return self.ending != "completed"
-
-    def revoke(self) -> None:
-        """Note that the SuperLink has ended this attempt."""
-        self.ending = "revoked"
 
     def finish(self) -> None:
         """Record that the ServerApp has returned; if it is complete, delete its checkpoints.
@@ -149,10 +140,11 @@ class SupervisedTraining:
     def replace_earlier(self) -> None:
         """Drop the app's earlier stopped trainings if this one takes their place.
 
-        Only the command can tell whether a revoked attempt was stopped, or forgotten by Flower.
+        Only the command can tell whether a revoked attempt was stopped, or forgotten by Flower. So
+        that leaves the latest one to the command, or to the next stop if the command is elsewhere.
         """
-        if self.ending == "stopped" and self.note.has_round:
-            drop_earlier(self.folder)
+        if self._is_stopped() and self.note.has_round:
+            drop_earlier(self.folder, keeps_latest=self.ending == "revoked")
 
     def repeats_training(self, settings: Settings, resumes: bool) -> bool:
         """Return whether an earlier attempt of this ``start`` may have trained without a record.
@@ -232,6 +224,7 @@ class SupervisedTraining:
             self.num_starts += 1
         else:  # the calls of another attempt may come in another order
             obstacle = "This run is started in a thread of the app"
+            self._stop.is_starting = False  # or a first stop would abort it with the main thread
         start_no = self.num_starts
         previous = self.note.starts.get(start_no)
         obstacle = obstacle or (previous.obstacle if previous else "")
@@ -285,11 +278,11 @@ def working_on(name: str) -> Iterator[SupervisedTraining]:
         stack.callback(_lock(folder).release)
         stack.callback(restore_logs, folder)
         drop_ended()
-        training = SupervisedTraining(folder)
+        for request in (STOP, ABORT):  # a command on another machine cannot delete old ones
+            (folder / request).unlink(missing_ok=True)
+        training = SupervisedTraining(folder, stack.enter_context(stopping(folder)))
         if not training.note.flower_run:
             log(INFO, FIRST_ATTEMPT)
-        else:  # a command on another machine cannot delete the requests to the attempt before
-            (folder / STOP).unlink(missing_ok=True)
         supervisions.append(training)
         stack.callback(supervisions.remove, training)
         yield training
