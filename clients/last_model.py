@@ -75,7 +75,7 @@ def save_private_layers(request: EvaluationRequest, code: UserCode) -> Report:
         return Report(failure="it has no private layers to save")
     aliases = {name: alias for alias, name in request.run.layout.names}
     arrays = {aliases.get(name, name): array for name, array in code.private.load().items()}
-    folder = Path(request.save_in)
+    folder = Path(request.storage.save_in)
     try:
         folder.mkdir(exist_ok=True)
         write_model(folder / f"node-{request.node}.safetensors", arrays, {})

@@ -36,8 +36,8 @@ def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
     """Forward the request's mark to the local peer, or report that the final model is missing."""
     run, node, mark = request.run, request.node, request.checkpoint
     peer = local_peer_address(request, ctxt)
-    if request.dropped:
-        for training in request.dropped:
+    if request.storage.dropped:
+        for training in request.storage.dropped:
             context = replace(context_of(request), training=training, checkpoint=DROPPED)
             connect(peer, replace(context, relays=None)).close()
         return Report()

@@ -9,7 +9,6 @@ and :class:`.Checkpointer`.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Protocol
 
@@ -89,11 +88,8 @@ class Supervision(Protocol):
     folder: Path
     """The folder in which the command asks for a stop."""
 
-    def stoppable(self) -> AbstractContextManager[None]:
-        """Notify the command that, within the block, the run polls for stop requests."""
-
-    def revoke(self) -> None:
-        """Record that the SuperLink has ended this attempt."""
+    def note_stop(self, is_revoked: bool) -> None:
+        """Record that a run has ended after a stop, which may be that of the SuperLink."""
 
 
 supervisions: list[Supervision] = []

@@ -60,6 +60,8 @@ class LeaseRequest(Payload, frozen=True, kw_only=True):
         message if it finishes no round in this time, or in twice the time of its recent rounds.
     return_s : float
         Seconds for which the client's own peer may be unavailable.
+    round_s : float
+        Seconds that a round took before this lease, or 0. It counts as one of the recent rounds.
     """
 
     KIND: ClassVar[str] = "lease request"
@@ -71,6 +73,7 @@ class LeaseRequest(Payload, frozen=True, kw_only=True):
     silence_s: Seconds
     hung_up_s: Seconds
     return_s: Seconds
+    round_s: Seconds = 0.0
 
 
 class LeaseReply(Payload, frozen=True, kw_only=True):

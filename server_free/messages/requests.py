@@ -30,6 +30,7 @@ _MAX_SETUP_BYTES = 1 << 30
 
 MAX_DROPPED = 256
 _TrainingName = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+_Dropped = Annotated[tuple[_TrainingName, ...], msgspec.Meta(max_length=MAX_DROPPED)]
 
 
 class RunAttempt(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -298,6 +299,16 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     survey: bool = False
 
 
+class Storage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The folder in which a simulated client saves its model, and the trainings that a site drops.
+
+    A request with ``dropped`` concerns only these earlier trainings.
+    """
+
+    save_in: str = ""
+    dropped: _Dropped = ()
+
+
 class EvaluationRequest(Request, frozen=True, kw_only=True):
     """Asks a client to evaluate a model after ``round``.
 
@@ -308,12 +319,12 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     offers it (``is_offered``).
 
     After the last round, ``save_as`` is the name of the strategy. The client then saves the model
-    in its peer's folder, if the peer names one, or in ``save_in`` in a simulation. Without
+    in its peer's folder, if the peer names one, or in that of ``storage``. Without
     ``evaluate`` it does nothing else. With ``collect``, the reply has the model.
 
     If ``save_as`` is :data:`.late_models.RELEASE`, the client only lets its peer delete stored
     models, and ``checkpoint`` is a mark that says which. Without a ``digest``, each site has a
-    final model of its own. With ``dropped``, the request concerns only these earlier trainings.
+    final model of its own.
     """
 
     KIND: ClassVar[str] = "evaluation"
@@ -327,8 +338,7 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     evaluate: bool = True
     collect: bool = False
     save_as: str = ""
-    save_in: str = ""
-    dropped: Annotated[tuple[_TrainingName, ...], msgspec.Meta(max_length=MAX_DROPPED)] = ()
+    storage: Storage = Storage()
 
     @property
     def last(self) -> int:

@@ -129,7 +129,7 @@ AWAITED_MODEL = Format(
     {1: stores.awaited_1_to_2, 2: dict},  # 2 also lists forwarded pairs, which are ignored
     _format_1,
 )
-SUPERVISION = Format("supervised training", 1, RunError)
+SUPERVISION = Format("supervised training", 2, RunError, {1: dict})  # 1 keeps no stopped run
 OWN_STATE = Format("strategy state", 2, CheckpointError, {1: fields.own_state_1_to_2})
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_format_1)
 SUM_LEDGER = Format("ledger of secure sums", 2, PeerError, {1: dict})  # 1 has no conditions

@@ -64,6 +64,7 @@ from flwr_gossip.server_free.messages.requests import (
     RunSetup,
     Save,
     SegmentRequest,
+    Storage,
 )
 from flwr_gossip.server_free.peers.late_models import RELEASE, awaited_path, release_id
 from flwr_gossip.server_free.peers.orders.inbox import LeaseEnded
@@ -421,7 +422,8 @@ def test_a_site_that_has_the_mean_itself_needs_no_holder(site):
 def test_the_server_cannot_name_a_folder_at_a_real_site(site):
     site.shelf[MEAN], site.info.save_models = FINAL, ""
     for local in ("", "memory:site"):
-        order = saving(run=structs.replace(RUN, local=local), save_in=str(site.folder))
+        storage = Storage(save_in=str(site.folder))
+        order = saving(run=structs.replace(RUN, local=local), storage=storage)
         assert not site.answer(order).failure
     assert not site.saved()
 

@@ -54,11 +54,6 @@ FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "p
 IGNORABLE = {
     "run folder": {"usage", "app"},  # they are only shown
     "checkpoint": {"model.change_from"},  # without it, a mean travels whole
-    "supervised training": {
-        *("hashes", "hashes.code", "hashes.data", "results"),  # it begins anew
-        *("has_round", "was_stopped", "began", "runs", "starts.stored_as"),  # for --continue
-        "starts.was_stopped",  # without it, a stopped run goes on, as --continue asks
-    },
 }
 """Format -> new fields without which the last release still reads a format rightly."""
 
