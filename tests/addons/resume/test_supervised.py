@@ -595,6 +595,20 @@ def test_a_resume_keeps_the_content_of_the_apps_log(lab: Lab, tmp_path, monkeypa
 
 
 @pytest.mark.slow
+def test_a_new_run_does_not_erase_the_log_of_a_stopped_one(lab: Lab, tmp_path, monkeypatch) -> None:
+    def stopped(grid: Any) -> Any:
+        Path("log.csv").write_text("header\nround 1\n")
+        return stopped_start(lab, gossip(), grid)
+
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    lab.attempt(stopped)
+    Path("log.csv").write_text("header\n")
+    lab.attempt(lambda grid: lab.start(gossip(), grid))
+    assert Path("log.before-resume-1.csv").read_text() == "header\nround 1\n"
+
+
+@pytest.mark.slow
 def test_a_stop_is_not_final_while_only_the_app_has_the_model(lab: Lab, tmp_path: Path) -> None:
     stop = lab.folder / "stop"
 

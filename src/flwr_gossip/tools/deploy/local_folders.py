@@ -37,8 +37,9 @@ from flwr_gossip.server_free.migrations.formats import SUPERVISION
 from flwr_gossip.server_free.runs.ignore_files import hide_folder
 from flwr_gossip.server_free.runs.reader import CONFIG, read_run
 from flwr_gossip.server_free.runs.writer import RunFolder, default_folder
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.supervisor.app_copy import PROJECT, WRAPPER_FILE, App
-from flwr_gossip.tools.supervisor.continuing import DROPPED, NEW_RUN
+from flwr_gossip.tools.supervisor.continuing import DROPPED, new_run_notice
 from flwr_gossip.tools.supervisor.submission import (
     RUNNING,
     Submission,
@@ -115,7 +116,7 @@ class LocalFolder:
         """
         try:
             for training in self._notes():
-                restore_logs(training)
+                restore_logs(training, is_last=not keeps_files)
             if outputs := dict(self._outputs()):
                 with self._run_folder() as target:
                     hide_folder(target, [name.as_posix() for name in outputs.values()])
@@ -266,12 +267,14 @@ def _continued_folder(
         training = trainings[folder]
         if training is None or not training.has_round:
             continue
-        is_code = folder._record.options == record.options
-        cause = "other code" if is_code else "another run config, node config or --local"
+        cause = "another run config, node config or --local"
+        if folder._record.options == record.options:
+            changed = {name for name, _ in folder._record.files.items() ^ record.files.items()}
+            cause = f"other code ({format_list(sorted(changed))})"
         if has_flag:
-            others.append((training.began, cause))
+            others.append((training, cause))
         elif training.was_stopped:
-            echo(NEW_RUN.format(training.began))
+            echo(new_run_notice(training))
         else:
             echo(
                 f"An unfinished run of this app with {cause} stays in {folder.path}. To continue "

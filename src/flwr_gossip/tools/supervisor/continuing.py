@@ -20,10 +20,6 @@ from flwr_gossip.server_free.support.validation import CONFIG_PAIR
 from .attempts import look
 from .submission import Submission, SubmissionFile, differences, forget, recorded
 
-NEW_RUN = (
-    "This is a new run. To go on with the stopped one of {} instead, press Ctrl-C now, and repeat "
-    "its command with --continue. It is dropped if you stop this run after it has stored a round."
-)
 DROPPED = (
     "Only the app's last stopped run is kept, so the checkpoint of the one of {} is dropped. Its "
     "run folder, final models and privacy counts stay."
@@ -87,12 +83,21 @@ def introduce(record: SubmissionFile, echo: Callable[[str], None]) -> None:
                 "command again."
             )
         elif other.request.connection == current.request.connection:
-            echo(NEW_RUN.format(other.began) + live)
+            echo(new_run_notice(other) + live)
 
 
-def keep_stopped(record: SubmissionFile, echo: Callable[[str], None]) -> None:
+def new_run_notice(stopped: Submission) -> str:
+    """Return what a new run says about a stopped training."""
+    return (
+        f"This is a new run. The stopped one of {stopped.began} is dropped if you stop this run "
+        "after it has stored a round. To go on with that one instead, press Ctrl-C now, and run: "
+        f"{stopped.command or 'its command with --continue'}"
+    )
+
+
+def keep_stopped(record: SubmissionFile, command: str, echo: Callable[[str], None]) -> None:
     """Keep a stopped training in place of the app's earlier ones at the same SuperLink."""
-    record.update(was_stopped=True, has_round=True)
+    record.update(was_stopped=True, has_round=True, command=command)
     current = record.content
     for other in recorded(current.request.app):
         is_earlier = other.was_stopped and not other.run_id and other.training != current.training
@@ -102,13 +107,16 @@ def keep_stopped(record: SubmissionFile, echo: Callable[[str], None]) -> None:
             echo(DROPPED.format(other.began))
 
 
-def continue_advice(words: Sequence[object], configs: Mapping[str, Sequence[str] | None]) -> str:
-    """Return the line with the command that continues a run; ``configs`` has flag -> values."""
+def continue_command(words: Sequence[object], configs: Mapping[str, Sequence[str] | None]) -> str:
+    """Return the command that continues a run, without secrets; ``configs`` has flag -> values."""
     given = [(flag, text) for flag, texts in configs.items() for text in texts or ()]
     options = [word for flag, text in given for word in (flag, _shown(text))]
-    command = shell_line(["flwr-gossip", "run", *words, *options, "--continue"])
-    has_secret = any(f"={_HIDDEN}" in word for word in options)
-    secrets = f", put the same values in place of {_HIDDEN} in" if has_secret else ""
+    return shell_line(["flwr-gossip", "run", *words, *options, "--continue"])
+
+
+def continue_advice(command: str) -> str:
+    """Return the last line of a stopped run."""
+    secrets = f", put the same values in place of {_HIDDEN} in" if f"={_HIDDEN}" in command else ""
     return f"Without --continue, a new run begins. To go on with this one{secrets}: {command}"
 
 

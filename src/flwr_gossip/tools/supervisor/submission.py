@@ -76,6 +76,8 @@ class Submission(msgspec.Struct, frozen=True):
     """True if a checkpoint is known to have a round. Releases before 0.15 did not record it."""
     was_stopped: bool = False
     """True from the first stop on, also while the training is being continued."""
+    command: str = ""
+    """After a stop, the command that continues it, without secrets."""
     format: int = SUPERVISION.number
 
     @property
@@ -148,21 +150,24 @@ def continued_training(
     begun.sort(key=lambda one: one.precedence)
     if same := [one for one in begun if is_same(one)]:
         return same[-1]
-    causes = [(one.began, differences(one.request, request)) for one in begun]
+    causes = [(one, differences(one.request, request)) for one in begun]
     raise nothing_to_continue(request.app, causes, "at a SuperLink. For a local one, add --local N")
 
 
-def nothing_to_continue(app: str, others: Sequence[tuple[str, str]], where: str) -> PlanError:
-    """Return the error for ``--continue``; ``others`` has the runs' starts and differences."""
+def nothing_to_continue(
+    app: str, others: Sequence[tuple[Submission, str]], where: str
+) -> PlanError:
+    """Return the error for ``--continue``; ``others`` has the app's runs and their differences."""
     if not others:
         return PlanError(
             f"--continue finds no stopped run of {app} in {flower_home()} that has stored a round "
             f"{where}. To begin a new run, leave out --continue."
         )
-    began, cause = others[-1]
+    last, cause = others[-1]
     return PlanError(
-        f"--continue cannot go on with the run of {began}, which has {cause}. That run is kept: "
-        "undo the change to continue it, or leave out --continue to begin a new run."
+        f"--continue cannot go on with the run of {last.began}, which has {cause}. That run is "
+        "kept: undo the change to continue it, or leave out --continue to begin a new run."
+        + (f" Its command is: {last.command}" if last.command else "")
     )
 
 

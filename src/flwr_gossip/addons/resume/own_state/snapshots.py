@@ -55,8 +55,8 @@ _ENDED: dict[Path, tuple[Digests, Digests]] = {}
 
 _ONLY_LISTED = (
     "Only this state of the ServerApp's code was restored: %s. All else begins anew, such as other "
-    "modules' variables, an unlisted optimizer, and files that the app writes again.%s To keep "
-    "more, give the strategy or a callback an object with state_dict and load_state_dict."
+    "modules' variables, an unlisted optimizer of your own, and files that the app writes again.%s "
+    "To keep more, give the strategy or a callback an object with state_dict and load_state_dict."
 )
 _NOT_SAVED = (
     "From round %d on, the checkpoint lacks %s (%s), so a resumed run would begin it anew. Keep "

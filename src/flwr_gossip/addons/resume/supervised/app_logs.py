@@ -1,9 +1,10 @@
 """Keeps the earlier content of an app's logs, since a resume runs the app's code again.
 
-That code may open a log with ``"w"``. So before it runs, the text files that have changed since the
-training began are copied into the training's folder. If such a file later no longer begins with the
-content of its copy, the copy moves beside it: ``log.csv`` gets a ``log.before-resume-1.csv``. The
-two are not joined, since the file need not be a log. All other copies are deleted.
+That code may open a log with ``"w"``, and so may a new run while this one is stopped. So before and
+after each attempt, the text files that have changed since the training began are copied into the
+training's folder. If such a file later no longer begins with the content of its copy, the copy
+moves beside it: ``log.csv`` gets a ``log.before-resume-1.csv``. The two are not joined, since the
+file need not be a log. All other copies are deleted.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import os
 import shutil
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import count, islice
 from logging import WARNING
@@ -33,15 +34,19 @@ _MAX_BYTES = 1 << 30
 _BLOCK = 1 << 16
 
 
-def protect_logs(training: Path, module: str) -> None:
-    """Copy the logs in the working directory and in the app, before its ``module`` is imported."""
-    restore_logs(training)  # the attempt before may have died
-    copy_logs(training, Path.cwd())
+def log_folders(module: str) -> list[Path]:
+    """Return the working directory, and the folder of the app that has this ``module``."""
     top = module.partition(".")[0]
-    for entry in map(Path, sys.path):
-        if (entry / top).is_dir() or (entry / f"{top}.py").is_file():
-            copy_logs(training, entry)
-            break
+    entries = map(Path, sys.path)
+    apps = (path for path in entries if (path / top).is_dir() or (path / f"{top}.py").is_file())
+    return [Path.cwd(), *islice(apps, 1)]
+
+
+def protect_logs(training: Path, folders: Iterable[Path]) -> None:
+    """Deal with the copies so far, and copy the logs in these ``folders`` as they are now."""
+    restore_logs(training)
+    for folder in folders:
+        copy_logs(training, folder)
 
 
 def copy_logs(training: Path, folder: Path) -> None:

@@ -28,7 +28,7 @@ from flwr_gossip.server_free.errors import (
 from flwr_gossip.server_free.flower_internals import is_exit_of_flower, is_from_superlink
 from flwr_gossip.server_free.support.logs import log
 
-from .app_logs import copy_logs, protect_logs
+from .app_logs import copy_logs, log_folders, protect_logs
 from .notes import LOST_SUPERLINK, SITES_UNUSABLE, STOPPED, trainings_folder
 from .training import SupervisedTraining, TrainingStopped, working_on
 
@@ -39,7 +39,8 @@ def supervised(reference: str, training: str) -> ServerApp:
     Its runs get checkpoints in the folder of ``training``, and continue those that are there.
     """
     module, _, name = reference.partition(":")
-    protect_logs(trainings_folder() / training, module)
+    folders = log_folders(module)
+    protect_logs(trainings_folder() / training, folders)  # the import may open a log
     inner: object = reduce(getattr, name.split("."), import_module(module))
     if not isinstance(inner, ServerApp):
         raise PlanError(f"serverapp is {reference!r}, which is no ServerApp.")
@@ -49,8 +50,12 @@ def supervised(reference: str, training: str) -> ServerApp:
     def main(grid: Grid, context: Context) -> None:
         with working_on(training) as current:
             if project := context.run_config.get("project-dir"):  # converted scripts work there
-                copy_logs(current.folder, Path(str(project)).expanduser())
-            _attempt(current, inner, grid, context)
+                folders.append(Path(str(project)).expanduser())
+                copy_logs(current.folder, folders[-1])
+            try:
+                _attempt(current, inner, grid, context)
+            finally:
+                protect_logs(current.folder, () if current.note.state == "completed" else folders)
 
     return app
 

@@ -276,7 +276,6 @@ def working_on(name: str) -> Iterator[SupervisedTraining]:
         except ValueError as error:
             raise RunError(f"{error}; FLWR_HOME of the SuperLink decides on it.") from None
         stack.callback(_lock(folder).release)
-        stack.callback(restore_logs, folder)
         drop_ended()
         for request in (STOP, ABORT):  # a command on another machine cannot delete old ones
             (folder / request).unlink(missing_ok=True)
