@@ -58,7 +58,9 @@ def test_a_killed_run_goes_on_and_flwr_stop_keeps_the_model(
         command.process.kill()
         for hold in tmp_path.glob("hold-*"):  # after a failure, they would block shared SuperNodes
             hold.unlink()
-    assert set(home.glob("gossip/*/*")) <= earlier
+    kept = set(home.glob("gossip/*/*")) - earlier  # for --continue
+    assert sorted(path.parent.name for path in kept) == ["submissions", "trainings"]
+    assert read(command.log).rstrip().endswith("--continue")
 
     weight, rate = 1.0, 0.5
     for round in range(1, STOPPED + 1):
