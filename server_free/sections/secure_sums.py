@@ -78,6 +78,17 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if the members find out whether their numbers of examples differ much."""
 
 
+class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The options of a run that masks its updates, but trusts the coordinator: the default."""
+
+    first: int = 1
+    """The first masked round. A resumed run averages an earlier one as it was published."""
+    update_bits: Literal[0, 4, 8] = 0
+    """The precision of a node's update, if it is compressed."""
+    is_simulated: bool = False
+    """True if the nodes share one peer, and so add up the same integers without masks."""
+
+
 class Unsummed(msgspec.Struct, frozen=True):
     """A node's data for a sum that the ServerApp has yet to compute, under ``Secure.in_turn``."""
 

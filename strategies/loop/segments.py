@@ -433,7 +433,7 @@ class SegmentLoop:
                 "training has counted. Return the number of examples, or write weighting='equal'."
             )
         for reason in filter(None, reasons):
-            verdict = Verdict(is_untrained=True, is_secure=run.spec.settings.secure)
+            verdict = Verdict(is_untrained=True, is_secure=bool(run.spec.settings.secure))
             run.apply(ProgressChange(verdict=verdict))
             run.checkpointer.abandon_order()
             raise NoNodesLeft(reason)

@@ -180,6 +180,8 @@ class ModelChange(Change, frozen=True):
     """The value chosen for this option if the user has not set it; see :mod:`..loop.unreturned`."""
     codecs: dict[int, str] = {}
     cuttings: dict[int, Cutting] = {}
+    first_masked: int | None = None
+    """As in :class:`.RunSpec`."""
 
 
 class MixingChange(Change, frozen=True):

@@ -14,6 +14,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord
 
+from flwr_gossip.server_free.algorithms import DSGD
 from flwr_gossip.server_free.arrays.models import Signature, signature
 from flwr_gossip.server_free.compression import Codec, coded_sizes
 from flwr_gossip.server_free.compression.codec import NONE
@@ -21,6 +22,7 @@ from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.sections.secure_sums import (
     UPDATE_BITS,
+    Masks,
     OwnAggregation,
     Secure,
     SharedNoise,
@@ -38,6 +40,29 @@ def new_training_id() -> str:
 def new_key() -> bytes:
     """Return a new random key for a run."""
     return secrets.token_bytes(32)
+
+
+def why_unmasked(settings: Settings, topology: str, has_tls: bool) -> str:
+    """Return the user's choice that keeps ``serverless`` from masking the updates, or ""."""
+    method = settings.method
+    is_own_step = type(method) is not DSGD and not method.steps_after_mixing
+    causes = {
+        "secure=False": settings.secure is False,
+        f"the topology {topology!r}": topology != "complete",
+        "the option robust": settings.robust,
+        "the option mixer": settings.mixer,
+        "the option max_staleness": settings.max_staleness,
+        "the option wait_for": settings.wait_for < 1,
+        "the option overlap": settings.overlap,
+        "the option momentum": settings.momentum,
+        "the option algorithm": is_own_step,
+        f"the codec {settings.codec!r}": settings.codec not in UPDATE_BITS,
+        "the option travelling": settings.travelling,
+        "the option compare": settings.compare != "none",
+        "unreachable='report'": settings.unreachable == "report",
+        "--insecure": not has_tls,
+    }
+    return next((cause for cause, applies in causes.items() if applies), "")
 
 
 class Reshaped(msgspec.Struct, frozen=True):
@@ -91,6 +116,8 @@ class RunSpec:
     """The number of nodes without which a project's strategy would not begin a round."""
     has_optimizer: bool = False
     """True if a project's strategy has one of Flower's server optimizers, wherever it steps."""
+    first_masked: int = 0
+    """The first round of the training whose updates are masked by default; 0 if they are not."""
     noise: SharedNoise | None = None
     """The noise that the nodes add inside their secure sums."""
     totals: OwnAggregation = field(default_factory=OwnAggregation)
@@ -127,6 +154,11 @@ class RunSpec:
         return coded_sizes(from_record(self.initial.shared), self.initial.roles, [codec])[codec]
 
     @property
+    def is_masked(self) -> bool:
+        """True if the run masks its updates without the option ``secure``."""
+        return self.first_masked > 0
+
+    @property
     def rewound(self) -> int:
         """The last round whose models the peers keep when they get this run's key."""
         return max(self.resumed, self.repeated)
@@ -151,7 +183,8 @@ class RunSpec:
     @cached_property
     def bytes_in_parts(self) -> int:
         """The size of a model if a deployment averages in parts where it can, else 0."""
-        return self.model_bytes if self.allows_parts and not self.settings.secure else 0
+        has_masks = self.settings.secure or self.is_masked
+        return self.model_bytes if self.allows_parts and not has_masks else 0
 
     def secure(self, in_turn: bool) -> Secure | None:
         """Return the options for secure sums, if enabled. ``in_turn`` is for sequential clients."""
@@ -167,6 +200,13 @@ class RunSpec:
             totals=self.totals,
             compares_sizes=self.compares_sizes and settings.pools_metrics,
         )
+
+    def masks(self, is_simulated: bool) -> Masks | None:
+        """Return the options for the default masks, if the run has them."""
+        if not self.is_masked:
+            return None
+        update_bits = UPDATE_BITS[self.settings.codec]
+        return Masks(first=self.first_masked, update_bits=update_bits, is_simulated=is_simulated)
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:
         """Return the specification of the training that has the shapes of the first replies."""

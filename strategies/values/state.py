@@ -63,6 +63,7 @@ class RunState:
     contributions: list[Contributions] = field(default_factory=list)
     participation: Participation = field(default_factory=Participation)
     needs_initial: bool = True
+    first_masked: int = 0
     names: Names = ()
     unreturned: str = ""
     reshaped: Reshaped | None = None
@@ -170,6 +171,7 @@ class RunState:
         if change.best_slots is not None and isinstance(result, SearchResult):
             result.slots = change.best_slots
         self.reshaped = change.reshaped or self.reshaped
+        self.first_masked = change.first_masked or self.first_masked
         self.needs_initial = _newer(change.needs_initial, self.needs_initial)
         self.names = _newer(change.names, self.names)
         self.unreturned = change.unreturned or self.unreturned

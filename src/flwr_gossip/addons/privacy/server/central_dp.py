@@ -80,11 +80,11 @@ class CentralDp:
                 f"codec is {provided['codec']!r}, but the noise of {name} needs all 32 bits of a "
                 "secure sum: leave codec out."
             )
-        options: Options = {"secure": True, **provided}
+        options: Options = {**provided, "secure": True}
         try:
             Settings.of(options)
         except PlanError as error:
-            if "secure" in provided or "secure" not in str(error):
+            if provided.get("secure") or "secure" not in str(error):
                 raise
             raise PlanError(f"{name} implies secure=True. {error}") from None
         return options

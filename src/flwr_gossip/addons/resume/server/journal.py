@@ -146,6 +146,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     stale_models: tuple[StaleModel, ...] = ()
     codecs: dict[int, str] = {}
     cuttings: dict[int, Cutting] = {}
+    first_masked: int | None = None
     node_evaluations: dict[int, NodeEvaluation | None] = {}
     first_trained: list[tuple[int, int]] = []
     contributions: tuple[Contributions, ...] = ()
@@ -206,6 +207,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             stale_models=mixing.stale_models,
             codecs=models.codecs,
             cuttings=models.cuttings,
+            first_masked=models.first_masked,
             node_evaluations=nodes.node_evaluations,
             first_trained=list(nodes.first_trained.items()),
             contributions=nodes.contributions,
@@ -247,6 +249,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
                 unreturned=self.unreturned,
                 codecs=self.codecs,
                 cuttings=self.cuttings,
+                first_masked=self.first_masked,
             ),
             MixingChange(
                 missing_models=self.missing_models,
@@ -340,6 +343,6 @@ def run_identity(
         "travelling": list(settings.travelling),
         "private": list(settings.private),
         "[noise_multiplier, clipping_norm]": noise and [noise.multiplier, noise.clipping_norm],
-        "secure": settings.secure,
-        "site_metrics": settings.secure and settings.site_metrics,
+        "secure": bool(settings.secure),
+        "site_metrics": bool(settings.secure) and settings.site_metrics,
     }

@@ -37,7 +37,7 @@ def check_members(settings: Settings, members: Members) -> None:
         _check_peers({node: member for node, member in members.items() if member.join_reply.peer})
     insisting = [node for node, member in members.items() if member.join_reply.min_group]
     weighted_by = settings.weighted_by_key if settings.weighting == EXAMPLES else ""
-    objection = site_objection(settings.secure, settings.site_metrics, weighted_by)
+    objection = site_objection(bool(settings.secure), settings.site_metrics, weighted_by)
     if insisting and objection:
         raise RosterError(
             f"{MIN_GROUP_KEY} is set at {_named(insisting, members)} to insist on secure sums, "
