@@ -12,6 +12,9 @@ member, and so do its own keys. The promises are:
 - No part of a sum is readable, and no sum with fewer real inputs than a member's minimum.
 - Each result is the exact sum of its roster, and an order has at most one.
 
+A minimum of 1 stands for the default mode. Its coordinator is trusted, so it gives one order, the
+same to all nodes. Any of them may decline it.
+
 In a search for **progress**, one member dies at any time, and each reader has got its messages up
 to any point. All others must open the same sum.
 
@@ -63,6 +66,14 @@ class RetriesAfterRelease(Member):
             return self._open()
         self._releases = {}
         return self._retry(dict.fromkeys(self._hellos))
+
+
+class RetriesInPairs(Member):
+    """A member that joins a retry of fewer than three although it has sent its token."""
+
+    def _retry(self, heard):
+        self.exposed_with = None
+        return super()._retry(heard)
 
 
 class Size(NamedTuple):
@@ -149,7 +160,8 @@ class _Orders:
     def __init__(self, search: Privacy, members: Members) -> None:
         self.search, self.members = search, members
         self.nodes = range(len(search.minimums))
-        sizes = range(SMALLEST_GROUP, len(self.nodes) + 1)
+        smallest = len(self.nodes) if 1 in search.minimums else SMALLEST_GROUP
+        sizes = range(smallest, len(self.nodes) + 1)
         self.groups = [frozenset(one) for size in sizes for one in combinations(self.nodes, size)]
         self.num_boxes = 0
         self._outcomes = cache(self._outcomes)
@@ -305,7 +317,7 @@ def _whole_sum(
     nodes = {one.client.node for one in some}
     if not some <= whole or nodes != first.members - curious:
         raise Violation(f"the inputs of {sorted(nodes)} are readable apart from the others")
-    if any(len(one.hiding) < max(one.minimum, SMALLEST_GROUP) for one in whole):
+    if any(len(one.hiding) < one.minimum for one in whole):
         raise Violation(f"a sum with only {len(first.hiding)} real inputs is readable")
     return whole
 
@@ -336,6 +348,7 @@ class Progress:
     """A search among ``size`` members, of which node 0 may die."""
 
     size: int
+    minimum: int = SMALLEST_GROUP
     has_body: bool = True
     kind: type[Member] = Member
 
@@ -344,7 +357,7 @@ class Progress:
         nodes = frozenset(range(self.size))
         num_states = 0
         with members_of(self.kind, self.has_body) as members:
-            first = [members.begin(Client(n), nodes, SMALLEST_GROUP, None, True) for n in nodes]
+            first = [members.begin(Client(n), nodes, self.minimum, None, True) for n in nodes]
             level = {(tuple(first), frozenset[int]())}
             for place in range(PLACES):
                 num_states += len(level)
@@ -391,11 +404,18 @@ SEARCHES = {
     "progress, four members, a sum without a body": Progress(4, has_body=False),
     "progress, five members": Progress(5),
     "progress, six members": Progress(6),
+    "default mode, privacy, two members": Privacy((1, 1), one_order=True),
+    "default mode, privacy, three members": Privacy((1, 1, 1), one_order=True),
+    "default mode, privacy, four members": Privacy((1, 1, 1, 1), one_order=True),
+    "default mode, progress, four members": Progress(4, minimum=1),
 }
 
 FAULTY = {
     "four members without the rule for retries": Privacy((3, 3, 3, 3), kind=RetriesAfterRelease),
     "four members without the ledger": Privacy((3, 3, 3, 3), has_ledger=False),
+    "default mode without the rule for small retries": Privacy(
+        (1, 1, 1), one_order=True, kind=RetriesInPairs
+    ),
 }
 
 

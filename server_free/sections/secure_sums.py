@@ -24,7 +24,7 @@ MIN_GROUP_KEY = "gossip-min-group"
 
 
 MOST_WITHHELD = 20
-"""The maximum length of each list of names in a ``SumReport``."""
+"""The maximum length of the list of names in a ``SumReport``."""
 
 LEFT_OUT = "did not take part in the secure sum"
 """Follows "node N" in the reason for a missing model; also the value in ``Arrived.missing``."""
@@ -94,17 +94,6 @@ class Unsummed(msgspec.Struct, frozen=True):
     """
     is_unchanged: bool = False
     """True if the update is zero and has no noise, so that it cannot hide other nodes' updates."""
-    bounds: dict[str, float] = {}
-    """Array name -> the largest magnitude that this node would quantize, including its weight.
-
-    That is usually its weighted update. The members' bounds add up to the quantization range.
-    """
-    limits: dict[str, float] = {}
-    """Array name -> the largest mean change at which this node's small numbers survive rounding.
-
-    If the quantization range divided by the total weight exceeds it, the array is listed in
-    ``SumReport.swallowed``. :class:`.StartModel` computes the bounds and the limits.
-    """
 
 
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -119,8 +108,6 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if an earlier sum from the same model, with other members or settings, forbids this."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Names of values that stay at the node: they are not numbers, or some members lack them."""
-    swallowed: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
-    """Names of arrays whose quantization step was too coarse for some of this node's numbers."""
     is_uneven: bool = False
     """True if members with very different numbers of examples had equal weight."""
     unsummed: Unsummed | None = None

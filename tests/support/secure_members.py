@@ -154,9 +154,11 @@ class Members:
     def begin(
         self, client: Client, planned: Nodes, minimum: int, ledger: Nodes | None, hides: bool
     ) -> int:
-        """Return the first state of a client. Its terms are made as in ``SecureGroup``."""
+        """Return the first state of a client. A ``minimum`` of 1 stands for the default mode."""
         label = hashlib.sha256(bytes(sorted(planned))).digest()
         terms = SumParams(label, planned, quorum_of(len(planned)), minimum, ledger)
+        if minimum == 1:
+            terms = dataclasses.replace(SumParams.of_mean(planned), label=label)
         member = self._kind(client.node, terms, hides, b"", None, client.secret)
         return self._reached(State(client, ledger), member, member.begin())
 
@@ -236,11 +238,12 @@ class Members:
             return self._number(self.states, State(before.client, before.ledger))
         # As NodeSums does before each turn.
         ledger = member.exposed_with or member.params.bound_to if member.hides else before.ledger
-        masked = self._masked(before.client, member, following) if following.to_each else None
+        has_parts = following.step == Step.PARTS
+        masked = self._masked(before.client, member, following) if has_parts else None
         return self._number(self.states, State(before.client, ledger, member, following, masked))
 
     def _masked(self, client: Client, member: Member, turn: StepMessages) -> Masked:
-        context = next(iter(turn.to_each.values())).note.context
+        context = member._keys.context
         signs = self._keys.latest_signs
         for key, _ in signs:
             self._keys.use(key, turn.attempt, context)

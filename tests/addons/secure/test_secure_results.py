@@ -74,25 +74,13 @@ def unscaled(z, node):
 
 @pytest.mark.slow
 @MASKS
-@pytest.mark.parametrize(("size", "roles"), [(40, {}), (9000, {"w": "statistics"})])
-def test_small_numbers_survive_beside_large_ones_and_after_them(size, roles, masks, caplog):
+@pytest.mark.parametrize("size", [40, 9000])
+def test_small_numbers_survive_beside_large_ones_and_after_them(size, masks, caplog):
     first = np.geomspace(1e9, 1e-6, size)
-    found = run(secure(roles=roles), unscaled, first, masks=masks)
+    found = run(secure(), unscaled, first, masks=masks)
     expected = run(FedAvg(), unscaled, first)
     np.testing.assert_allclose(to_vector(found.arrays), to_vector(expected.arrays), rtol=1e-13)
     assert not warnings_in(caplog)
-
-
-def one_outlier(z, node):
-    return 1e9 * (np.arange(z.size) == 0) if node == 2 else z + 0.1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("update", "masks"), [(unscaled, False), (one_outlier, True)])
-def test_a_large_array_that_loses_numbers_is_named(update, masks, caplog):
-    run(secure(), update, np.zeros(9000), masks=masks)
-    (line,) = warnings_in(caplog)
-    assert "has rounded away small numbers of the array 'w'" in line
 
 
 def test_weights_that_decay_to_zero_cause_no_warning(caplog):

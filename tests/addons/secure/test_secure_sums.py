@@ -3,6 +3,7 @@
 import math
 import random
 from collections import Counter
+from dataclasses import replace
 from types import SimpleNamespace
 
 import msgspec
@@ -16,7 +17,7 @@ from flwr_gossip.addons.secure import messages as notes
 from flwr_gossip.addons.secure.keys import AttemptKeys
 from flwr_gossip.addons.secure.masks import MODULUS, Vector, added_up
 from flwr_gossip.addons.secure.messages import PASS, Hello, SumMessage, from_model, to_model
-from flwr_gossip.addons.secure.metrics import MAX_NUMBERS, Reply
+from flwr_gossip.addons.secure.metrics import MAX_NUMBERS, ONE, Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
 from flwr_gossip.addons.secure.protocol import (
     ATTEMPTS,
@@ -27,14 +28,14 @@ from flwr_gossip.addons.secure.protocol import (
     Step,
     StepMessages,
     SumParams,
-    quorum_of,
 )
-from flwr_gossip.addons.secure.updates import ONE, StartModel, ring_bits, swallowed
+from flwr_gossip.addons.secure.survey import word
+from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.sections.secure_sums import Secure
 from flwr_gossip.strategies import serverless
-from secure_states import Privacy, Progress, RetriesAfterRelease
+from secure_states import Privacy, Progress, RetriesAfterRelease, RetriesInPairs
 from support.apps import initial, play, quadratic_app, to_vector
 from support.secure_members import Violation
 from support.secure_sites import fedavg
@@ -48,6 +49,8 @@ from support.secure_sites import fedavg
     [
         Progress(4),
         Progress(4, has_body=False),
+        Progress(4, minimum=1),
+        Privacy((1, 1, 1), one_order=True),
         Privacy((3, 3, 3)),
         Privacy((3, 3, 3), restart=True),
         Privacy((4, 4, 4, 4), curious=2, attempts=2),
@@ -85,6 +88,7 @@ class JoinsAnyGroup(Member):
     [
         (Progress(4, kind=NeverReleasesLate), "has lost the sum"),
         (Privacy((3, 3, 3), kind=RetriesAfterRelease), "in two readable sums"),
+        (Privacy((1, 1, 1), one_order=True, kind=RetriesInPairs), "in two readable sums"),
         (Privacy((3, 3, 3), kind=MasksWithoutOpeners), "in two readable sums"),
         (Privacy((3, 3, 3), kind=JoinsAnyGroup), "real inputs is readable"),
         (Privacy((3, 3, 3, 3), has_ledger=False, attempts=1), "from one model are readable with"),
@@ -104,8 +108,8 @@ def input_of(node):
     return Vector((node + 1, MODULUS - 1 - node), body)
 
 
-def members_for(size):
-    terms = SumParams(bytes(32), frozenset(range(size)), quorum_of(size))
+def members_for(size, params_of=SumParams.of_training):
+    terms = replace(params_of(frozenset(range(size))), label=bytes(32))
     return [
         Member(node, terms, True, b"", lambda _, node=node: input_of(node), bytes([node]) * 32)
         for node in range(size)
@@ -138,6 +142,40 @@ def is_exact(end):
     expected = added_up([input_of(node) for node in end.group.members])
     same_bodies = map(np.array_equal, end.total.body, expected.body)
     return end.total.head == expected.head and all(same_bodies)
+
+
+@pytest.mark.parametrize(
+    ("size", "silent_from", "members"),
+    [
+        (1, None, (0,)),
+        (2, None, (0, 1)),
+        (2, Step.HELLO, None),
+        (3, Step.SUMS, (0, 1)),
+        (3, Step.ACK, None),
+        (3, Step.RELEASE, (0, 1, 2)),
+        (4, Step.ACK, (0, 1, 2)),
+    ],
+)
+def test_a_default_mean_retries_in_a_pair_only_before_the_tokens(size, silent_from, members):
+    def deliver(sender, reader, step, message):
+        is_dead = silent_from is not None and sender == size - 1 and step >= silent_from
+        dead.update([sender] * is_dead)
+        return None if sender in dead else message
+
+    dead = set()
+    end = ends_of(members_for(size, SumParams.of_mean), deliver)[0]
+    if members:
+        assert end.group.members == members
+        assert is_exact(end)
+    else:
+        assert isinstance(end, Skipped)
+
+
+def test_members_that_decline_a_default_mean_do_not_count_for_its_quorum():
+    def deliver(sender, reader, step, message):
+        return message if sender < 2 else PASS
+
+    assert ends_of(members_for(6, SumParams.of_mean), deliver)[0].group.members == (0, 1)
 
 
 @pytest.mark.parametrize(("cut", "num_opened"), [(3, 0), (4, 4)])
@@ -509,16 +547,6 @@ def test_small_arrays_of_each_kind(dtype, start, ends, expected, shape):
     np.testing.assert_array_equal(mean["a"], np.full(shape, expected, dtype), strict=True)
 
 
-@pytest.mark.parametrize(
-    ("start", "end", "is_lost"), [(1.0, 1.0001, True), (1e-4, 0.0, True), (1e-4, 1e-4, False)]
-)
-def test_a_change_that_is_rounded_away_is_noticed(start, end, is_lost):
-    base, trained = StartModel({"w": np.full(9000, start)}), {"w": np.full(9000, end)}
-    trained["w"][0] = 1e6
-    bounds = base.bounds(base.survey(trained, 1.0))
-    assert bool(swallowed(base.limits(trained, 0, Roles()), bounds, 1.0)) == is_lost
-
-
 @pytest.mark.parametrize("end", [[0.3, 1e-6], [1e20, 1e-6]])
 def test_small_numbers_survive_after_a_huge_one_and_beside_it(end):
     mean, _ = mean_of({"w": np.array([1e20, 0.0])}, [{"w": np.array(end)}] * 3, [1, 2, 9])
@@ -534,7 +562,7 @@ def test_frozen_arrays_keep_their_bits_and_masks_their_infinities():
     np.testing.assert_allclose(mean["mask"], [-np.inf, np.inf, 2.0])
 
 
-@pytest.mark.parametrize("value", [math.nan, math.inf, 1e200])
+@pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
     start, diverged = {"w": np.zeros(2)}, {"w": np.array([1.0, value])}
     with pytest.raises(ModelError, match="'w'"):
@@ -546,8 +574,8 @@ def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
 @pytest.mark.parametrize("dtype", ["float16", "float32", "complex64", "int64"])
 def test_a_false_survey_puts_no_infinity_into_the_mean(dtype):
     base = StartModel({"w": np.full(2, -1, dtype)})
-    scale = base.scale([MODULUS - 1, MODULUS - 1, ONE], 3, 0, Roles())
-    total = np.ones(2 * scale.places(base.model)[0][128], "u8") * 2**60
+    scale = base.scale([MODULUS - 1] * 3 + [0, word(1.0)], 3, 0, Roles())
+    total = np.full(scale.places()[0][32], 2**30, "u4")
     with pytest.raises(ModelError, match=f"'w' is too large for {dtype}"):
         base.mean((total,), 1.0, scale)
 
@@ -594,7 +622,7 @@ def test_variances_keep_their_digits_and_do_not_become_negative(update_bits):
     start = {name: rng.uniform(0.5, 1.5, 200), "scale": np.ones(2)}
     trained = [{name: np.full(200, 1e-20), "scale": -np.ones(2)}] * 4
     mean, scale = mean_of(start, trained, WEIGHTS, update_bits)
-    assert scale.codings[name].bits == 128
+    assert scale.codings[name].bits == 32
     np.testing.assert_allclose(mean[name], 1e-20, rtol=1e-12)
     np.testing.assert_allclose(mean["scale"], -1, atol=0.1)
 
@@ -602,15 +630,14 @@ def test_variances_keep_their_digits_and_do_not_become_negative(update_bits):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("update_bits", "size", "bits"),
-    [(4, 3, 8), (4, 16, 8), (4, 17, 16), (8, 256, 16), (8, 257, 32), (0, 3, 32), (0, 100, 32)],
+    [(4, 3, 8), (4, 15, 8), (4, 16, 16), (8, 255, 16), (8, 256, 32), (0, 3, 32), (0, 100, 32)],
 )
 def test_the_largest_updates_of_all_members_do_not_overflow(update_bits, size, bits):
-    assert ring_bits(update_bits, size) == bits
     # The survey does not round these bounds up, so they leave no room.
     extreme = np.tile([1.0, -1.0], 4100)
     mean, scale = mean_of({"w": 0 * extreme}, [{"w": extreme}] * size, [4] * size, update_bits)
     assert scale.codings["w"].bits == bits
-    np.testing.assert_allclose(mean["w"], extreme, rtol=0, atol=scale.codings["w"].step / 4)
+    np.testing.assert_allclose(mean["w"], extreme, rtol=0, atol=size / 2.0 ** (bits - 2))
 
 
 @pytest.mark.parametrize("update_bits", [4, 8])

@@ -140,7 +140,7 @@ def test_no_rounded_update_is_longer_than_the_clipping_norm(scale):
     trained = {"w": scale * rng.uniform(-1, 1, 70_000), "z": np.full(3, 1j), "b": base["b"] + 1}
     bodies = NoisyBodies(StartModel(base), SharedNoise(multiplier=0.0, clipping_norm=0.3), 4000)
     (integers,) = bodies.body(trained, noise_key())
-    norm = np.linalg.norm(integers.view(np.int32) * bodies.scale.codings["w"].step)
+    norm = np.linalg.norm(integers.view(np.int32) * bodies.step)
     assert norm == 0 if scale == 1e308 else 0.299 < norm <= 0.3
 
 

@@ -35,7 +35,9 @@ def test_a_model_stays_a_difference_although_it_is_pruned_or_its_bias_passes_zer
     assert rounded_directly(model, BASE) == set()
     start = StartModel(BASE)
     scale = start.scale(start.survey(model, 1.0), 3, 8, BY_NAME)
-    assert [coding.from_zero for coding in scale.codings.values()] == [False, False]
+    assert not any(getattr(coding, "from_zero", False) for coding in scale.codings.values())
+    mean = start.mean(start.body(model, 1.0, scale, (0, 1, 0)), 1.0, scale)
+    assert not mean["weight"][model["weight"] == 0].any()
 
 
 def test_a_variance_that_shrinks_leaves_a_model_a_difference():
@@ -43,7 +45,8 @@ def test_a_variance_that_shrinks_leaves_a_model_a_difference():
     model = base | {"variance": base["variance"] / 10, "bias": np.float32([1e-5, -1e-5])}
     assert rounded_directly(model, base) == set()
     start = StartModel(base)
-    assert not start.scale(start.survey(model, 1.0), 3, 8, BY_NAME).codings["bias"].from_zero
+    scale = start.scale(start.survey(model, 1.0), 3, 8, BY_NAME)
+    assert not scale.codings["variance"].from_zero
 
 
 @pytest.mark.parametrize("update_bits", [0, 8])

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.support.logs import sanitize
 
 from .masks import SECRET_BYTES, WORD_BYTES, Body
 
-MAX_WORDS = 1 << 15
+MAX_WORDS = 1 << 16
 """The largest length of a vector's head."""
 MOST_ABOUT_BYTES = 1 << 16
 

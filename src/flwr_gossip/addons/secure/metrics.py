@@ -27,9 +27,14 @@ from flwr_gossip.server_free.messages import OLD_RESULT, PlainRecords
 
 from .masks import MODULUS, signed
 from .messages import MAX_WORDS, MOST_ABOUT_BYTES
-from .updates import LARGEST, ONE
 
-MAX_NUMBERS = MAX_WORDS // 2 - 8
+ONE = 1 << 100
+"""The fixed-point representation of 1 in a *word*, a wide integer of a vector's head."""
+
+LARGEST = 2.0**140
+"""The sum of any group's numbers up to this one fits into a word."""
+
+MAX_NUMBERS = MAX_WORDS // 4 - 8
 """The limit on summed numbers, which take two words each. Further metrics stay at their node."""
 
 _SCALAR = -1

@@ -71,8 +71,9 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.messages import ADD_OR_REMOVE, REPLACE, Mechanism
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 
+from .codings import WIDE, Floats, Rounded
 from .masks import SECRET_BYTES, Body, stream_of
-from .updates import WIDE, Coding, Floats, Scale, StartModel, changes
+from .updates import Scale, StartModel, changes
 
 DELTA = 1e-5
 """The delta at which the epsilon of shared noise is reported."""
@@ -99,25 +100,32 @@ class NoisyBodies:
         return self.noise.multiplier * self.noise.clipping_norm / math.sqrt(self.size - 1)
 
     @property
-    def scale(self) -> Scale:
-        """The quantization of the updates. It depends on nobody's data."""
+    def step(self) -> float:
+        """The unit of the integers. It depends on nobody's data."""
         bound = self.size * (self.noise.clipping_norm + TAIL * self.share)
-        coding = Coding(bound / (2 ** (WIDE - 1) - 1 - self.size))
-        names = [name for name in self.base.model if name not in self.noise.unchanged]
-        return Scale(dict.fromkeys(names, coding), {}, frozenset())
+        return bound / (2.0 ** (WIDE - 1) - 1 - self.size)
+
+    @property
+    def scale(self) -> Scale:
+        """The quantization of the updates."""
+        codings = {
+            name: Rounded(self.step, array.nbytes // array.real.itemsize)
+            for name, array in self.base.model.items()
+            if name not in self.noise.unchanged
+        }
+        return Scale(codings, {}, frozenset())
 
     def body(self, trained: Model | None, key: bytes) -> Body:
         """Return a member's clipped update with the noise of a :func:`noise_key`.
 
         A member that has not trained adds zeros.
         """
-        scale, stream = self.scale, stream_of(key)
-        lengths, slices = scale.places(self.base.model)
+        scale, step, stream = self.scale, self.step, stream_of(key)
+        lengths, slices = scale.places()
         ring = np.zeros(lengths.get(WIDE, 0), np.int32)
         if trained is not None:
             factor = self._clipping_factor(trained, scale.codings)
             for name, span, block in self._changes(trained, scale.codings):
-                step = scale.codings[name].step
                 integers = np.rint(gaussians(stream, block.size) * (self.share / step))
                 if factor:  # else the block may have infinities
                     integers += np.trunc(block * factor / step)

@@ -9,12 +9,14 @@ module, so they get the same numbers.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
+import numpy as np
 
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.weighting import MAX_EXAMPLES, is_examples
@@ -224,3 +226,28 @@ class Bodies:
     def mean(self, total: Body, weight: float) -> Model:
         """Return the mean model, from the sums of the bodies and of the weights."""
         return self.base.mean(total, weight, self.scale)
+
+
+def open_mean(
+    base: StartModel,
+    members: Callable[[], Iterable[tuple[int, Model, float]]],
+    size: int,
+    options: ExchangeOptions,
+    round: int,
+) -> Model:
+    """Return the mean that a group of ``size`` gets under masks, bit for bit, but without masks.
+
+    ``members`` returns each node with its model and its weight. It is called twice, so that it can
+    read large models one at a time. Raises ``ModelError`` if a model has diverged.
+    """
+    survey = base.survey(base.model, 0.0)
+    weights = []
+    for _, trained, weight in members():
+        survey = tuple(map(operator.add, survey, base.survey(trained, weight)))
+        weights.append(weight)
+    bodies = Bodies.after_survey(base, survey, size, options, round)
+    total = bodies.body(0, base.model, 0.0)
+    for node, trained, weight in members():
+        for ring, addend in zip(total, bodies.body(node, trained, weight), strict=True):
+            np.add(ring, addend, out=ring)
+    return bodies.mean(total, math.fsum(weights))

@@ -24,6 +24,14 @@ if at most ``minimum - 2`` members collude. With more, they can subtract their i
 If the members' minimums differ, the smallest counts: a member whose input the colluders can read in
 a retry no longer hides those of the others.
 
+**Small groups.** The default mode (:meth:`SumParams.of_mean`) also sums one or two inputs. But in a
+retry of two, each member knows the opener of their pair, so it could read both sums. A member that
+has sent its token therefore retries only in a roster of three or more, which ends the earlier sum
+for good. A member that has not sent it may retry in any roster, since nobody can remove its own
+mask. Each roster is a majority of the members that have not declined, so a member that is cut off
+never takes its own input for the sum. A member that restarts has forgotten what it has sent, and
+must decline. Like the rule above, this has had no outside review.
+
 **Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
 ``cryptography``.
 
@@ -42,7 +50,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple, TypeVar
 
@@ -56,7 +64,7 @@ from flwr_gossip.server_free.support.logs import format_count, node_list
 from . import masks
 from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
-from .messages import Ack, Hello, Part, Release, Sum, SumMessage
+from .messages import Ack, Hello, Part, Pass, Release, Sum, SumMessage
 
 ATTEMPTS = 3
 
@@ -96,6 +104,13 @@ class SumParams:
     """The least number of members with a real input."""
     bound_to: frozenset[int] | None = None
     """The members with a real input in an earlier, possibly readable sum from the same model."""
+    allows_few: bool = False
+    """True if one real input is enough, and the quorum leaves out the members that decline."""
+
+    @staticmethod
+    def of_mean(planned: frozenset[int]) -> SumParams:
+        """Return the parameters for a mean that a trusted coordinator orders, without a label."""
+        return SumParams(b"", planned, quorum=1, minimum=1, allows_few=True)
 
     @staticmethod
     def of_training(planned: frozenset[int]) -> SumParams:
@@ -112,11 +127,11 @@ class SumParams:
         """The ``minimum`` as a clause for an error message."""
         if self.minimum > SMALLEST_GROUP:
             return f"{MIN_GROUP_KEY} is {self.minimum} at this node"
-        return f"{SMALLEST_GROUP} are needed"
+        return "one is needed" if self.allows_few else f"{SMALLEST_GROUP} are needed"
 
     def shortage(self, members: frozenset[int], hiding: frozenset[int]) -> str:
         """Return why these members are too few for a sum, or ""."""
-        minimum = max(self.minimum, SMALLEST_GROUP)
+        minimum = max(self.minimum, 1 if self.allows_few else SMALLEST_GROUP)
         if len(members) < self.quorum:
             return (
                 f"only {len(members)} of {len(self.planned)} nodes took part with the same "
@@ -248,6 +263,10 @@ class Member:
         return self._enter_step(Step.HELLO, self._candidates, self._own_hello())
 
     def _after_hellos(self, received: ReceivedMessages) -> Next:
+        if self.params.allows_few and not self.attempt:
+            # A member that declines is in no roster, so any two majorities of the rest still meet.
+            declined = {node for node in received if isinstance(received[node].note, Pass)}
+            self.params = replace(self.params, quorum=quorum_of(len(self._candidates - declined)))
         hellos = {self.node: self._own_hello()}
         for node in self._candidates.intersection(received) - {self.node}:
             if isinstance(note := received[node].note, Hello) and self._accepts(node, note):
@@ -393,8 +412,12 @@ class Member:
             return params.refusal()
         if self.node not in members:
             return Skipped("the others did not hear from this node, and went on without it")
-        reason = params.shortage(members, hiding)
-        return Skipped(reason) if reason else None
+        if reason := params.shortage(members, hiding):
+            return Skipped(reason)
+        if self.exposed_with is not None and len(members) < SMALLEST_GROUP:
+            gone = node_list(params.planned - members)
+            return Skipped(f"{gone} dropped out so late that a second sum could reveal an update")
+        return None
 
     def _group(self) -> Group:
         hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)

@@ -1,29 +1,26 @@
-"""Quantizes model updates for secure aggregation, with an automatic range that cannot overflow.
+"""Quantizes model updates for secure aggregation, as precisely as their dtypes can add them.
 
-A first secure sum, the *survey*, adds up for each array the largest ``|n (h - z)|`` of each member,
-where n is its weight, h its trained model and z the model that all began with. With that bound B,
-g members and integers of b bits::
+A member with the weight n has trained the model z, which all began with, into h. A first secure sum
+(:mod:`.survey`) finds for each array a bound B on the sum of ``|n (h - z)|``, and its smallest
+numbers. A member's *body* then has ``n h`` in fixed point (:class:`.Limbs`). The first 32 bits
+count steps of B / 2^31. They may wrap around, since the sum is known to be within B of the start.
+Further limbs follow, until the smallest number has all digits of its dtype.
 
-    step = B / (2^(b-1) - 1 - g)
-    body = n (h - z) / step, rounded
-    z   <- z + step * (sum of the bodies) / (sum of n)
-
-With 32 bits, the mean is off by less than g / 2^31 of the mean of the members' largest changes.
-That suits the weights of a network, but not a table of unscaled columns. So statistics and small
-arrays get 128 bits, of which 112 count. The smallest arrays come first, up to 8,192 numbers in all
-or 1 % of the model. The run warns of an array that changes by more than 10 if a changed number, or
-its change, keeps fewer than three digits. Smaller changes have a step below 1e-8.
-
-The survey also adds up the largest ``|n h|``. If that shows the replies to be changes or gradients,
-the bodies stand for h itself; see :mod:`...server_free.compression.small_replies`.
+In float32 that would double the bytes for the sake of a few numbers. So in a large array of
+float32 or float16, z is the *guide*: a number gets only the limbs that its start needs, which is
+one from about a hundredth of the largest change on. If such a number happens to land much closer to
+zero at all members, it is as precise as its start was. If more numbers do so than chance explains,
+all get all limbs.
 
 Arrays that nobody has changed keep their bits and do not travel, nor do those that are tied to
 another one at all members. Means of integers and bools are rounded. An array without a negative
 number at any member, such as a variance, gets none.
 
-With ``update_bits``, weights are rounded at random, to 8 or 16 bits: a sum needs log2(g) bits more
-than its terms. That randomness comes from the seed, as it hides nothing. Half precision travels in
-32 bits otherwise.
+With ``update_bits``, the weights' changes are rounded at random (:class:`.Rounded`), to 8 or 16
+bits: a sum needs log2(g) bits more than its g terms. An array gets more if it would be less precise
+than under the codec, which has a scale for each block. The randomness comes from the seed, as it
+hides nothing. Replies that are changes or gradients are rounded directly; see
+:mod:`...server_free.compression.small_replies`.
 """
 
 from __future__ import annotations
@@ -32,75 +29,55 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from fractions import Fraction
-from functools import cached_property
-from typing import Any, NamedTuple
+from functools import cached_property, partial
 
 import numpy as np
-from numpy.typing import NDArray
 
-from flwr_gossip.server_free.arrays.mixing import BLOCK
 from flwr_gossip.server_free.arrays.models import Model, same_bits
 from flwr_gossip.server_free.arrays.roles import Role, Roles
 from flwr_gossip.server_free.compression.small_replies import Magnitudes, is_no_model, is_telling
+from flwr_gossip.server_free.compression.tapered import SHORT
 from flwr_gossip.server_free.errors import ModelError
-from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD
-from flwr_gossip.server_free.support.rng import random_words, uniforms
+from flwr_gossip.server_free.support.rng import random_words
 
+from .codings import ALL, WIDE, Array, Floats, Limbs, Rounded, Subset, finite, spans
 from .masks import Body
+from .survey import FEW, WORDS, Findings, is_tight, magnitude, measure, word
 
-ONE = 1 << 100
-"""The fixed-point representation of 1 in a *word*, a wide integer of the survey or the metrics."""
+_SMALL_NUMBERS = 8192
+_SMALL_SHARE = 0.01
+"""The smallest arrays need no guide, up to that many numbers in all or this share of the model."""
 
-LARGEST = 2.0**140
-"""The sum of any group's numbers up to this one fits into a word."""
+_HEADROOM = 1 + 2.0**-16  # for the rounding errors of a bound, and of all members' first limbs
+_FAR = 16  # a number 2^16 times the mean change is sent as a difference, lest floats round it
+_SPARE_BITS = 14  # few numbers need more than two limbs, so these can have a margin
 
-WIDE = 32
-FINE = 128
-"""A number of this width is two 64-bit integers: its whole steps, and the rest of a step."""
+_BLOCK_PEAK = 3.2
+"""The largest number in a codec's block over a typical one, less the rounding of the bounds."""
 
-_FINE_STEPS = 2.0**62
-_SUBSTEPS = 2.0**50  # the rests of 4,096 members do not overflow
-_FINE_NUMBERS = 8192
-_FINE_SHARE = 0.01
-_MODERATE = 1e15  # beside such a number, FINE still resolves 1e-18
+_SHORT_BITS = 12  # what both codecs spend on a short array
+_USUAL_SPIKINESS = 6  # that of normally distributed changes
 
-_MIN_STEPS = 1000
-USUAL_CHANGE = 10.0
-"""Up to this change nothing counts as lost, since unused weights of a network decay toward zero."""
-
-_RINGS = {8: "i1", 16: "i2", WIDE: "i4", FINE: "2i8"}
-
+_SAMPLE_SIZE = 4096
 _FIRST = 64  # tied arrays are looked for among those that begin with the same numbers
-
-Floats = NDArray[np.float64]
-
-
-class Coding(NamedTuple):
-    """The integers that stand for one array: their unit, and their width."""
-
-    step: float
-    bits: int = WIDE
-    from_zero: bool = False
-    """True if they stand for h instead of h - z, which loses a small h that follows a large z."""
 
 
 @dataclass(frozen=True, slots=True)
 class Scale:
     """The quantization of the arrays in one sum. Arrays that it does not name stay as they are."""
 
-    codings: Mapping[str, Coding]
+    codings: Mapping[str, Rounded | Limbs]
     tied: Mapping[str, str]
     """Name -> the array whose mean it gets."""
     non_negative: frozenset[str]
 
-    def places(self, base: Model) -> tuple[dict[int, int], dict[str, slice]]:
+    def places(self) -> tuple[dict[int, int], dict[str, slice]]:
         """Return bits -> the length of that array of a body, and name -> its slice in it."""
         lengths: dict[int, int] = {}
         slices = {}
         for name, coding in self.codings.items():
             start = lengths.get(coding.bits, 0)
-            lengths[coding.bits] = start + _flat(base[name]).size
+            lengths[coding.bits] = start + coding.length
             slices[name] = slice(start, lengths[coding.bits])
         return lengths, slices
 
@@ -110,6 +87,12 @@ class StartModel:
     """The ``model`` that all members began with; encodes and decodes updates relative to it."""
 
     model: Model
+    is_common: bool = True
+
+    @staticmethod
+    def unknown(like: Model) -> StartModel:
+        """Return the start for members that began with different models: zeros, and no codec."""
+        return StartModel({name: np.zeros_like(array) for name, array in like.items()}, False)
 
     @cached_property
     def twins(self) -> dict[str, str]:
@@ -123,167 +106,227 @@ class StartModel:
         return twins
 
     @cached_property
-    def floats(self) -> list[str]:
-        """The names of the floating-point arrays."""
-        return [name for name, array in self.model.items() if array.dtype.kind == "f"]
-
-    @cached_property
-    def telling(self) -> set[str]:
-        """The arrays that can show by themselves that a reply is a change rather than a model."""
-        return {name for name in self.floats if is_telling(self.model[name])}
-
-    @cached_property
-    def non_negative(self) -> list[str]:
+    def non_negative(self) -> set[str]:
         """The floating-point arrays without a negative number."""
-        return [name for name in self.floats if not _has_negative(self.model[name])]
+        floats = (name for name, array in self.model.items() if array.dtype.kind == "f")
+        return {name for name in floats if not _has_negative(self.model[name])}
+
+    @cached_property
+    def _flat(self) -> dict[str, Array]:
+        return {name: _numbers(array) for name, array in self.model.items()}
+
+    @cached_property
+    def _peaks(self) -> dict[str, float]:
+        return {name: _peak(numbers) for name, numbers in self._flat.items()}
 
     def survey(self, trained: Model, weight: float) -> tuple[int, ...]:
         """Return a member's input to the survey; raises ``ModelError`` if it has diverged."""
-        words = []
-        for name, array in self.model.items():
-            blocks = changes(trained[name], array) if weight else ()
-            bound = weight * np.max([0.0, *(np.abs(block).max() for _, block in blocks)])
-            if not bound < LARGEST:  # also NaN
-                raise ModelError(
-                    f"its training has changed {name!r} by more than a secure sum can hold. Lower "
-                    "the learning rate or clip gradients."
-                )
-            words.append(_rounded_up(bound))
-        flags = [not same_bits(trained[name], trained[other]) for name, other in self.twins.items()]
-        flags += [_has_negative(trained[name]) for name in self.non_negative]
-        words += [_rounded_up(min(weight * _peak(trained[name]), LARGEST)) for name in self.floats]
-        return (*words, *(int(flag and weight > 0) for flag in flags), _rounded_up(weight))
+        if not weight:
+            return (0,) * (WORDS * len(self.model) + 1)
+        words: list[int] = []
+        with np.errstate(all="ignore"):
+            for name in self.model:
+                findings, has_moved = self._measure(name, _numbers(trained[name]), weight)
+                twin = self.twins.get(name)
+                untied = twin is not None and not same_bits(trained[name], trained[twin])
+                negative = name in self.non_negative and _has_negative(trained[name])
+                words += findings.words(untied, negative, has_moved)
+        return (*words, word(weight))
 
-    def bounds(self, survey: Sequence[int]) -> dict[str, float]:
-        """Return the bound of the numbers to be rounded in each array, for a survey or a sum."""
-        return self._change_bounds(survey) | self._direct_bounds(survey)
-
-    def _change_bounds(self, survey: Sequence[int]) -> dict[str, float]:
-        return {name: word / ONE for name, word in zip(self.model, survey, strict=False)}
-
-    def _direct_bounds(self, survey: Sequence[int]) -> dict[str, float]:
-        """Return the bounds of the arrays that are encoded as h, since h is no model."""
-        changed = self._change_bounds(survey)
-        arrays = {
-            name: Magnitudes(name in self.telling, word / ONE, changed[name])
-            for name, word in zip(self.floats, survey[len(changed) :], strict=False)
-        }
-        if not is_no_model(arrays.values()):
-            return {}
-        # Zeros are exact with any step, but a bound of zero would mean that nothing has changed.
-        return {name: peak or change for name, (_, peak, change) in arrays.items() if peak < change}
+    def _measure(self, name: str, new: Array, weight: float) -> tuple[Findings, bool]:
+        """Return the findings for an array's finite numbers, and whether its infinities differ."""
+        old, is_mask = self._flat[name], self._peaks[name] == math.inf
+        findings = None if is_mask else measure(new, old, weight)
+        if findings:
+            return findings, False
+        if is_mask or not self.is_common:
+            findings = measure(finite(new), finite(old), weight)
+        if not findings:
+            raise ModelError(
+                f"its training has left numbers in {name!r} that are not finite. Lower the "
+                "learning rate or clip gradients."
+            )
+        return findings, bool(((new != old) & (np.isinf(new) | np.isinf(old))).any())
 
     def equals(self, trained: Model) -> bool:
         """Return whether a training has changed no number."""
         return all(np.array_equal(trained[name], array) for name, array in self.model.items())
 
-    def widths(self, size: int, update_bits: int, roles: Roles) -> dict[str, int]:
-        """Return the bits for a number of each array, in a sum of ``size`` members."""
-        small = _small_size(self.model)
-        widths = {}
-        for name, array in self.model.items():
-            if update_bits and roles.is_trained(name, array) and not roles.is_positive(name, array):
-                widths[name] = ring_bits(update_bits, size)
-            elif array.size <= small or roles.of(name, array) == Role.STATISTICS:
-                widths[name] = FINE
-            else:
-                widths[name] = WIDE
-        return widths
-
-    def limits(self, trained: Model, update_bits: int, roles: Roles) -> dict[str, float]:
-        """Return for each ``trained`` array the largest mean change that its numbers survive.
-
-        A codec's own rounding is wanted, and does not count.
-        """
-        limits = {}
-        widths = self.widths(1, update_bits, roles)
-        for name, array in trained.items():
-            steps = _FINE_STEPS * _SUBSTEPS if widths[name] == FINE else 2 ** (WIDE - 1)
-            smallest = _smallest_changed(array, self.model[name])
-            limits[name] = max(USUAL_CHANGE, smallest * steps / _MIN_STEPS)
-        return limits
-
     def scale(self, survey: Sequence[int], size: int, update_bits: int, roles: Roles) -> Scale:
         """Return the scale for the sum of a survey, for up to ``size`` members."""
-        bounds, direct = self._change_bounds(survey), self._direct_bounds(survey)
-        words = iter(survey[len(bounds) + len(self.floats) :])
-        twins = {name: other for name, other in self.twins.items() if next(words) == 0}
-        non_negative = frozenset(name for name in self.non_negative if next(words) == 0)
-        weight = next(words) / ONE
-        codings = {}
-        for name, bits in self.widths(size, update_bits, roles).items():
-            if not bounds[name] or name in twins:
+        found = {
+            name: Findings.of(survey[WORDS * index : WORDS * (index + 1)])
+            for index, name in enumerate(self.model)
+        }
+        twins = {name: other for name, other in self.twins.items() if not found[name].counts.untied}
+        non_negative = frozenset(n for n in self.non_negative if not found[n].counts.negative)
+        are_changes = update_bits > 0 and is_no_model(
+            [
+                Magnitudes(is_telling(array), found[name].peak, found[name].change)
+                for name, array in self.model.items()
+                if array.dtype.kind == "f"
+            ]
+        )
+        small = _small_size(self.model)
+        codings: dict[str, Rounded | Limbs] = {}
+        for name, array in self.model.items():
+            findings = found[name]
+            if name in twins or not (array.size and (findings.change or findings.counts.infinite)):
                 continue
-            if bits == FINE:
-                codings[name] = _fine_coding(self.model[name], bounds[name], weight)
-            else:
-                step = direct.get(name, bounds[name]) / (2 ** (bits - 1) - 1 - size)
-                codings[name] = Coding(step, bits, from_zero=name in direct)
+            rounded = None
+            if update_bits and self._is_compressed(name, roles):
+                rounded = _rounded(findings, self._flat[name].size, size, update_bits, are_changes)
+            may_guide = array.size > small and roles.of(name, array) != Role.STATISTICS
+            codings[name] = rounded or self._limbs(name, findings, survey[-1], size, may_guide)
         return Scale(codings, twins, non_negative)
+
+    def usual_bytes(self, size: int, update_bits: int, roles: Roles) -> dict[str, int]:
+        """Return each array's bytes in a body after an ordinary training of ``size`` members."""
+        small = _small_size(self.model)
+        sizes = {}
+        for name, array in self.model.items():
+            if update_bits and self._is_compressed(name, roles):
+                bits = _narrow_width(update_bits, array.size, size, _USUAL_SPIKINESS * size) or WIDE
+            elif array.dtype.kind not in "fc":
+                bits = 2 * WIDE
+            elif array.real.itemsize > 4:
+                bits = 3 * WIDE
+            else:
+                bits = WIDE if array.size > small else 2 * WIDE
+            sizes[name] = self._flat[name].size * bits // 8
+        return sizes
+
+    def _is_compressed(self, name: str, roles: Roles) -> bool:
+        array = self.model[name]
+        is_weights = roles.is_trained(name, array) and not roles.is_positive(name, array)
+        return self.is_common and is_weights and array.size >= FEW and self._peaks[name] < math.inf
+
+    def _limbs(
+        self, name: str, findings: Findings, weight_word: int, size: int, may_guide: bool
+    ) -> Limbs:
+        """Return the limbs with which each number of an array keeps the digits of its dtype."""
+        dtype, old, peak = self.model[name].dtype, self._flat[name], self._peaks[name]
+        has_infinities = peak == math.inf or findings.counts.infinite > 0
+        if has_infinities:
+            old = finite(old)
+        weight, weight_exponent = magnitude(weight_word)
+        if dtype.kind in "fc":
+            limits = np.finfo(dtype)
+            digits, highest = limits.nmant + 1, limits.maxexp
+            lowest = max(findings.smallest, limits.minexp + weight_exponent - 1)
+        else:
+            digits, highest, lowest = 24, 64, weight_exponent - 1
+        is_short = dtype.kind in "fc" and digits <= 24
+
+        wraps = findings.change < findings.peak
+        unit, exponent = magnitude(findings.change if wraps else findings.peak)
+        unit, carry = math.frexp(unit * _HEADROOM)
+        # The dtype's range limits the number of limbs, whatever the survey says.
+        exponent = min(exponent + carry, highest + weight_exponent + 3) - (WIDE - 1)
+        if not is_short:
+            unit = 1.0  # no digit is to spare, and dividing by a power of two changes none
+        limb_bits = WIDE - size.bit_length()
+        further = max(0, -((lowest - digits - exponent) // limb_bits))
+
+        def in_mean(bits: int) -> np.float64:
+            """Return the size of a number whose weighted sum has 2^bits steps."""
+            return np.ldexp(unit / weight, min(exponent + bits - weight_exponent, 1022))
+
+        thresholds = [np.float64(math.inf)] * further
+        if further and may_guide and is_short and not findings.counts.shrunk:
+            thresholds = [in_mean(digits + _SPARE_BITS - limb_bits * n) for n in range(further)]
+            # If most numbers need a second limb, the others cost little.
+            sample = np.abs(old[:: old.size // _SAMPLE_SIZE | 1], dtype=np.float64)
+            is_rare = 2 * np.count_nonzero(sample < in_mean(digits)) < sample.size
+            thresholds[0] = in_mean(digits) if is_rare else np.float64(math.inf)
+        blocks, length = _blocks(old, thresholds)
+        origin = None
+        if wraps and peak > (far := in_mean(WIDE - 1 + _FAR)):
+            start = old.astype(np.float64)
+            origin = np.where(np.abs(start) > far, start, 0)
+        length += old.size * has_infinities
+        return Limbs(unit, exponent, limb_bits, blocks, length, wraps, origin, has_infinities)
 
     def body(
         self, trained: Model, weight: float, scale: Scale, dither: tuple[int, int, int]
     ) -> Body:
         """Return a member's integers; ``dither`` is the run's seed, the round and the node."""
-        lengths, slices = scale.places(self.model)
-        rings = {bits: np.zeros(length, _RINGS[bits]) for bits, length in lengths.items()}
+        lengths, slices = scale.places()
+        rings = {bits: np.zeros(length, f"i{bits // 8}") for bits, length in lengths.items()}
         seed, round, node = dither
-        for name, (step, bits, from_zero) in scale.codings.items() if weight else ():
-            # Arrays of one shape are rounded alike: they may be tied without being known as twins.
-            stream = random_words(seed, round, f"secure rounding {node} {self.model[name].shape}")
-            integers = rings[bits][slices[name]]
-            for span, block in changes(trained[name], self._origin(name, from_zero)):
-                block *= weight / step
-                if bits == FINE:
-                    fraction, whole = np.modf(block)
-                    integers[span] = np.column_stack([whole, np.rint(fraction * _SUBSTEPS)])
-                elif bits == WIDE:
-                    integers[span] = np.rint(block, out=block)
-                else:
-                    integers[span] = np.floor(block + uniforms(stream, block.size))
-        return tuple(ring.ravel().view(f"u{ring.itemsize}") for ring in rings.values())
+        with np.errstate(under="ignore"):
+            for name, coding in scale.codings.items() if weight else ():
+                # Arrays of one shape are rounded alike: they may be tied without being twins.
+                purpose = f"secure rounding {node} {self.model[name].shape}"
+                stream = partial(random_words, seed, round, purpose)
+                integers = rings[coding.bits][slices[name]]
+                coding.encode(_numbers(trained[name]), self._flat[name], weight, integers, stream)
+        return tuple(ring.view(f"u{ring.itemsize}") for ring in rings.values())
 
-    def mean(self, total: Body, weight: float, scale: Scale) -> dict[str, NDArray[Any]]:
+    def mean(self, total: Body, weight: float, scale: Scale) -> dict[str, Array]:
         """Return the mean model from the sums of the bodies and of the weights.
 
         Raises ``ModelError`` if it does not fit the dtypes, as after a member's false input.
         """
-        lengths, slices = scale.places(self.model)
+        lengths, slices = scale.places()
         rings = {
             bits: ring.view(f"i{ring.itemsize}") for bits, ring in zip(lengths, total, strict=True)
         }
-        if FINE in rings:
-            rings[FINE] = rings[FINE][::2] + rings[FINE][1::2] / _SUBSTEPS
-        mean: dict[str, NDArray[Any]] = dict(self.model)
-        for name, (step, bits, from_zero) in scale.codings.items():
-            origin = self._origin(name, from_zero)
-            try:
-                with np.errstate(over="raise", invalid="raise"):
-                    updated = _add_steps(origin, rings[bits][slices[name]], step / weight)
-            except FloatingPointError:
-                dtype = self.model[name].dtype
-                raise ModelError(f"the mean of {name!r} is too large for {dtype}") from None
-            mean[name] = (
-                np.maximum(updated, 0, out=updated) if name in scale.non_negative else updated
-            )
+        mean: dict[str, Array] = dict(self.model)
+        with np.errstate(all="ignore"):
+            for name, coding in scale.codings.items():
+                halves = coding.decode(rings[coding.bits][slices[name]], self._flat[name], weight)
+                is_mask = coding.has_infinities or self._peaks[name] == math.inf
+                mean[name] = _doubled(name, halves, self.model[name], is_mask)
+                if name in scale.non_negative:
+                    np.maximum(mean[name], 0, out=mean[name])
         return mean | {name: mean[other] for name, other in scale.tied.items()}
 
-    def _origin(self, name: str, from_zero: bool) -> NDArray[Any]:
-        return np.zeros_like(self.model[name]) if from_zero else self.model[name]
+
+def _rounded(
+    findings: Findings, length: int, size: int, update_bits: int, are_changes: bool
+) -> Rounded | None:
+    """Return the narrowest coding that is as precise as the codec, if there is one."""
+    from_zero = are_changes and findings.peak < findings.change
+    bound = findings.peak if from_zero else findings.change
+    # The codecs keep zeros exact, and spend eight bits on a reply that is no model.
+    if not is_tight(bound) or (findings.counts.pruned and not from_zero):
+        return None
+    bits = _narrow_width(8 if from_zero else update_bits, length, size, findings.counts.spikiness)
+    if not bits:
+        return None
+    step = math.ldexp(*magnitude(bound)) / (2 ** (bits - 1) - 1 - size)
+    return Rounded(step, length, bits, from_zero)
 
 
-def swallowed(
-    limits: Mapping[str, float], bounds: Mapping[str, float], weight: float
-) -> tuple[str, ...]:
-    """Return the first arrays in which a sum of this total ``weight`` rounds away small numbers."""
-    names = [name for name, limit in limits.items() if bounds[name] > limit * weight]
-    return tuple(names[:MOST_WITHHELD])
+def _narrow_width(update_bits: int, length: int, size: int, spikiness: int) -> int | None:
+    """Return the bits in which ``size`` members lose no more than a codec of ``update_bits``."""
+    levels = 2 ** ((_SHORT_BITS if length < SHORT else update_bits) - 1) - 1
+    for bits in (8, 16):
+        steps = 2 ** (bits - 1) - 1 - size
+        if levels * size <= steps and levels * spikiness <= _BLOCK_PEAK * steps:
+            return bits
+    return None
 
 
-def ring_bits(update_bits: int, size: int) -> int:
-    """Return the width in which ``size`` members can add numbers of ``update_bits``; 0 is all."""
-    needed = update_bits + (size - 1).bit_length() if update_bits else WIDE
-    return next((bits for bits in (8, 16) if needed <= bits), WIDE)
+def _blocks(
+    old: Array, thresholds: Sequence[np.float64]
+) -> tuple[list[tuple[slice, list[Subset]]], int]:
+    """Return ``Limbs.blocks`` and their length. Each threshold above a number adds a limb."""
+    blocks, length = [], 0
+    for span in spans(old.size):
+        sizes = np.abs(old[span], dtype=np.float64)
+        subsets: list[Subset] = [ALL]
+        length += sizes.size
+        for threshold in thresholds:
+            is_below = sizes < threshold
+            if not is_below.any():
+                break
+            subsets.append(ALL if is_below.all() else np.flatnonzero(is_below))
+            sizes = sizes[subsets[-1]]
+            length += sizes.size
+        blocks.append((span, subsets))
+    return blocks, length
 
 
 def _small_size(model: Model) -> int:
@@ -292,7 +335,7 @@ def _small_size(model: Model) -> int:
     Arrays of equal size may be tied, so either all of them are small or none is.
     """
     sizes = [array.size for array in model.values()]
-    budget = max(_FINE_NUMBERS, _FINE_SHARE * sum(sizes))
+    budget = max(_SMALL_NUMBERS, _SMALL_SHARE * sum(sizes))
     small = 0
     for size, count in sorted(Counter(sizes).items()):
         budget -= size * count
@@ -301,56 +344,31 @@ def _small_size(model: Model) -> int:
     return small
 
 
-def _fine_coding(base: NDArray[Any], bound: float, weight: float) -> Coding:
-    largest = float(np.abs(base).max(initial=0))
-    # A huge number that stays, as in a mask, would cost the others their digits.
-    from_zero = base.dtype.kind in "fc" and (largest < _MODERATE or weight * largest < 2 * bound)
-    if from_zero:
-        bound += weight * largest
-    # Dividing by a power of two changes no digit.
-    return Coding(2.0 ** math.frexp(bound)[1] / _FINE_STEPS, FINE, from_zero)
-
-
-def _smallest_changed(trained: NDArray[Any], base: NDArray[Any]) -> float:
-    """Return the least magnitude above zero among a training's changes and their results."""
-    new = _flat(trained)
-    smallest = math.inf
-    for span, block in changes(trained, base):
-        sizes = np.abs(block, out=block)
-        np.minimum(sizes, np.abs(new[span]), out=sizes, where=new[span] != 0)
-        smallest = float(sizes.min(initial=smallest, where=sizes > 0))
-    return smallest
-
-
-def _rounded_up(bound: float) -> int:
-    """Return a bound as a word with three significant bits.
-
-    If a member drops out after the survey, an exact bound could give its arrays of one number away.
-    """
-    fraction, exponent = math.frexp(bound)
-    return math.ceil(Fraction(math.ldexp(math.ceil(8 * fraction), exponent - 3)) * ONE)
-
-
-def _flat(array: NDArray[Any]) -> NDArray[Any]:
+def _real(array: Array) -> Array:
     flat = np.ascontiguousarray(array).reshape(-1)
     return flat.view(flat.real.dtype) if array.dtype.kind == "c" else flat
 
 
-def _peak(array: NDArray[Any]) -> float:
-    """Return the largest magnitude, without copying the array; ``LARGEST`` if it is not finite."""
-    peak = float(max(array.max(initial=0), -array.min(initial=0)))
-    return peak if peak < LARGEST else LARGEST
+def _numbers(array: Array) -> Array:
+    """Return an array's real numbers as a vector of float32 or float64."""
+    flat = _real(array)
+    is_short = flat.dtype.kind == "f" and flat.itemsize <= 4
+    return flat.astype(np.float32 if is_short else np.float64, copy=False)
 
 
-def _has_negative(array: NDArray[Any]) -> bool:
+def _peak(array: Array) -> float:
+    """Return the largest magnitude, without copying the array."""
+    return float(max(array.max(initial=0), -array.min(initial=0)))
+
+
+def _has_negative(array: Array) -> bool:
     return bool(array.flat[:_FIRST].min(initial=0) < 0 or array.min(initial=0) < 0)
 
 
-def changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, Floats]]:
+def changes(trained: Array, base: Array) -> Iterator[tuple[slice, Floats]]:
     """Yield ``trained - base`` in blocks that fit into the processor's cache."""
-    new, old = _flat(trained), _flat(base)
-    for start in range(0, old.size, BLOCK):
-        span = slice(start, start + BLOCK)
+    new, old = _real(trained), _real(base)
+    for span in spans(old.size):
         with np.errstate(invalid="ignore", over="ignore"):
             block = np.subtract(new[span], old[span], dtype=np.float64)
         if np.isnan(block).any():  # a mask has infinities that stay as they are
@@ -358,15 +376,28 @@ def changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, 
         yield span, block
 
 
-def _add_steps(base: NDArray[Any], integers: NDArray[Any], unit: float) -> NDArray[Any]:
-    """Return ``base + unit * integers`` in the dtype of ``base``."""
-    old = _flat(base)
+def _doubled(
+    name: str, halves: Iterator[tuple[slice, Floats]], base: Array, is_mask: bool
+) -> Array:
+    """Return a mean in the dtype and shape of ``base``; only a mask may have infinities."""
+    old = _real(base)
     new = np.empty_like(old)
-    for start in range(0, old.size, BLOCK):
-        span = slice(start, start + BLOCK)
-        change = integers[span] * unit
-        if base.dtype.kind in "fc":
-            new[span] = np.add(change, old[span], out=change)
-        else:  # in integers, since a float would lose the last bits of large ones
-            new[span] = old[span].astype(np.int64) + np.rint(change).astype(np.int64)
+    if old.dtype.kind == "f":
+        limit = float(np.finfo(old.dtype).max) / 2
+    else:
+        limit = 1.0 if old.dtype.kind == "b" else np.iinfo(old.dtype).max / 2 + 0.5
+    for span, half in halves:
+        if not _peak(half) <= limit:  # also NaN
+            if not _peak(finite(half) if is_mask else half) <= 1.001 * limit:
+                raise ModelError(f"the mean of {name!r} is too large for {base.dtype}")
+            np.clip(half, -limit, limit, out=half, where=np.isfinite(half))  # a rounding error
+        half *= 2
+        if old.dtype.kind == "f":
+            new[span] = half
+            continue
+        # A float lacks the last bits of a large integer, so a small change is added to the start.
+        rounded = np.rint(np.minimum(half, np.nextafter(2 * limit, 0)))
+        change = np.rint(half) - old[span]
+        added = (old[span].astype(np.int64) + change.astype(np.int64)).astype(old.dtype)
+        new[span] = np.where(np.abs(change) < 2**31, added, rounded.astype(old.dtype))
     return new.view(base.dtype).reshape(base.shape)

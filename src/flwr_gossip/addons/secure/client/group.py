@@ -23,7 +23,7 @@ from msgspec import structs
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
 from flwr_gossip.addons.secure.protocol import Skipped, SumParams
-from flwr_gossip.addons.secure.updates import USUAL_CHANGE, StartModel, swallowed
+from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from flwr_gossip.clients.seams import Pooled
 from flwr_gossip.clients.session import Session
@@ -92,7 +92,7 @@ class SecureGroup:
             summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
             summed = sums.add_updates(base, trained, survey)
-        outcome, retries, mean, surveyed = summed
+        outcome, retries, mean = summed
         if isinstance(outcome, Skipped):
             self._log_skip(f"round {round}", outcome)
             return Pooled(None, _without_result(training, outcome, retries))
@@ -102,13 +102,6 @@ class SecureGroup:
         if mean is None:
             return Pooled(None, structs.replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(outcome.total.head), heads.with_model
-        if local_input.hides:
-            # Report the arrays whose small numbers were rounded away.
-            bounds = base.bounds(surveyed)
-            # Searching all arrays would take longer than encoding them.
-            coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}
-            limits = base.limits(coarse, self.secure.update_bits, options.roles)
-            report = structs.replace(report, swallowed=swallowed(limits, bounds, total_weight))
         training = structs.replace(
             training,
             metrics=pooled and pooled.metrics,

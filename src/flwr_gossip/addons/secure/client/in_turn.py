@@ -58,14 +58,12 @@ class InTurnGroup:
                 charge()
         elif trained is not None:
             try:
-                bounds = base.bounds(base.survey(trained, local_input.weight))
+                base.survey(trained, local_input.weight)
                 unsummed = structs.replace(
                     unsummed,
                     weight=local_input.weight,
-                    binds=any(bounds.values()),
+                    binds=local_input.weight > 0 and not local_input.is_unchanged,
                     is_unchanged=local_input.is_unchanged,
-                    bounds=bounds,
-                    limits=base.limits(trained, self.secure.update_bits, options.roles),
                 )
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 from msgspec import structs
@@ -18,7 +19,7 @@ from msgspec import structs
 from flwr_gossip.addons.secure.masks import Vector, added_up
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.noise import NoisyBodies, noise_key
-from flwr_gossip.addons.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
+from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input, group_of, open_mean
 from flwr_gossip.addons.secure.protocol import SumParams
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.clients.exchange.averaging import Mixed, MixingScope, SentModel
@@ -167,7 +168,8 @@ class UnmaskedMean:
             bodies = NoisyBodies(base, self.secure.noise, len(group.hiding))
             mean = self._noisy_mean(round, [s for s in trainers if s.node in group.hiding], bodies)
         else:
-            mean = self._mean(round, base, trainers, len(members), weight)
+            models = partial(self._models, trainers, round)
+            mean = open_mean(base, models, len(members), self.options, round)
         examples = weight / len(trainers)
         for id, entry in metadata.items():
             if id.node in heads.with_model and entry.examples is not None:
@@ -193,18 +195,6 @@ class UnmaskedMean:
             vector = Vector((), bodies.body(answer.model, answer.metadata.noise_key))
             total = vector if total is None else added_up([total, vector])
         return bodies.mean(total.body if total else ())
-
-    def _mean(
-        self, round: int, base: StartModel, trainers: list[Source], size: int, weight: float
-    ) -> Model:
-        """Return the mean for a group of ``size`` members whose weights add up to ``weight``."""
-        surveys = [Vector(base.survey(h, n)) for _, h, n in self._models(trainers, round)]
-        bodies = Bodies.after_survey(base, added_up(surveys).head, size, self.options, round)
-        total = None
-        for node, model, node_weight in self._models(trainers, round):
-            vector = Vector((), bodies.body(node, model, node_weight))
-            total = vector if total is None else added_up([total, vector])
-        return bodies.mean(total.body if total else (), weight)
 
     def _models(self, trainers: list[Source], round: int) -> Iterator[tuple[int, Model, float]]:
         """Yield each node with its model and its weight, one at a time, since they may be large."""

@@ -38,11 +38,6 @@ from flwr_gossip.strategies.values.outcome import NewEvents, Outcome, SecureChan
 MAX_SKIPPED = 10
 MAX_REFUSED = 2
 
-_SWALLOWED = (
-    "The secure sum of round %d has rounded away small numbers of the array %r, beside far larger "
-    "changes. For more precision at four times its bytes, write roles={%r: 'statistics'}. Or put "
-    "numbers of such different sizes into separate arrays."
-)
 _UNEVEN = f"Nodes have very different numbers of examples, but {EQUAL_WEIGHTS}"
 
 Reported = Mapping[int, Mapping[int, SumReport]]
@@ -80,8 +75,6 @@ class SumWatch:
                 )
             self._log(f"round {round}", "training", summed, reported[round])
             for report in reported[round].values():
-                for name in (sanitize(name, 200) for name in report.swallowed):
-                    warn_once(self.warned, f"swallowed {name}", _SWALLOWED, round, name, name)
                 if report.is_uneven:
                     warn_once(self.warned, "uneven", _UNEVEN)
             if any(report.is_refusal for report in reported[round].values()):

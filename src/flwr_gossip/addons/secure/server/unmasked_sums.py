@@ -5,14 +5,14 @@ a deployment's, before anything else reads them. It also decides the members of 
 next requests tell :class:`.UnmaskedMean` who was left out. A resumed run has forgotten the members
 of earlier sums.
 
-A node's *statement* has its weight, quantization bounds, and the digests of its model and config.
+A node's *statement* has its weight, and the digests of its model and config.
 Only nodes with equal digests sum together. An input *hides* others if it is real, unlike a failed
 training's zeros.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from copy import copy
 from dataclasses import dataclass, field, replace
@@ -27,7 +27,6 @@ from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input, group_of
 from flwr_gossip.addons.secure.protocol import SumParams
 from flwr_gossip.addons.secure.sizes import SumSizes, pair_bytes
-from flwr_gossip.addons.secure.updates import swallowed
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import RECORD, Arrived
 from flwr_gossip.server_free.messages.reports import ModelFacts, Report
@@ -101,7 +100,7 @@ class UnmaskedSums:
             members = _roster({node: inputs[node] for node in nodes}, params, ledger)
             largest = max(largest, members, key=len)
             results |= dict.fromkeys(set(nodes) - members, (None, _REFUSED))
-            results |= _summed({node: inputs[node] for node in members}, statements, params, secure)
+            results |= _summed({node: inputs[node] for node in members}, params, secure)
             if any(statements[node].binds for node in members):
                 hiding = frozenset(results[min(members)][1].members)
                 ledger |= dict.fromkeys(hiding, hiding)
@@ -178,7 +177,6 @@ def _roster(
 
 def _summed(
     inputs: Mapping[int, Input],
-    statements: Mapping[int, Unsummed],
     params: SumParams,
     secure: Secure,
 ) -> dict[int, Result]:
@@ -186,16 +184,7 @@ def _summed(
     if reason := heads.shortage(params):
         return dict.fromkeys(inputs, _skipped(reason))
     total = added_up([Vector(heads.head(member_input)) for member_input in inputs.values()])
-    bounds = Counter[str]()
-    for node in inputs:
-        bounds.update(statements[node].bounds)
-    results = {}
-    for node, member_input in inputs.items():
-        reply, report = heads.result(node, member_input, total.head)
-        limits = statements[node].limits if member_input.hides else {}
-        names = swallowed(limits, bounds, heads.weight(total.head))
-        results[node] = reply, structs.replace(report, swallowed=names)
-    return results
+    return {node: heads.result(node, inputs[node], total.head) for node in inputs}
 
 
 def _skipped(reason: str) -> Result:

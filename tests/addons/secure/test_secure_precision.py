@@ -1,0 +1,141 @@
+"""A masked mean is as precise as a plain one, and hardly larger."""
+
+import numpy as np
+import pytest
+
+from flwr_gossip.addons.secure.messages import MAX_WORDS
+from flwr_gossip.addons.secure.pooling import open_mean
+from flwr_gossip.addons.secure.updates import StartModel
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.compression.quantizers import TAPERED_INT4, TAPERED_INT8
+from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.sections.secure_sums import Secure
+from flwr_gossip.server_free.support.rng import random_words
+
+SIZE = 100_000
+
+
+def masked_mean(start, arrays, weights, update_bits=0):
+    """Return the mean and its bits for each number; a ``start`` of None is no common one."""
+    base = StartModel.unknown({"w": arrays[0]}) if start is None else StartModel({"w": start})
+    members = [(node, {"w": array}, weights[node]) for node, array in enumerate(arrays)]
+    options = ExchangeOptions(secure=Secure(count_key="n", update_bits=update_bits))
+    mean = open_mean(base, lambda: members, len(members), options, 1)["w"]
+    surveys = [base.survey(model, weight) for _, model, weight in members]
+    scale = base.scale(
+        list(map(sum, zip(*surveys, strict=True))), len(members), update_bits, Roles()
+    )
+    return mean, sum(bits * length for bits, length in scale.places()[0].items()) / mean.size
+
+
+def assert_precise(start, arrays, weights):
+    """Allow each number the bound for the rounding errors of a plain sum; return its bits."""
+    mean, bits = masked_mean(start, arrays, weights)
+    shares = np.array(weights, np.longdouble) / np.sum(weights, dtype=np.longdouble)
+    terms = np.array(arrays) * shares[:, None]
+    limits = np.finfo(mean.dtype)
+    allowed = limits.eps * np.abs(terms).sum(axis=0) + limits.smallest_subnormal
+    assert mean.dtype == arrays[0].dtype
+    assert (np.abs(mean - terms.sum(axis=0)) / allowed).max() <= 2 + min(len(arrays), 64) / 2
+    assert not mean[~np.any(arrays, axis=0)].any()
+    return bits
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("start", ["none", "zero", "alike", "unrelated", "shuffled"])
+@pytest.mark.parametrize("weights", [[1, 1], [0.3, 0, 1e-3, 0.7, 1e3]])
+def test_numbers_from_a_millionth_to_a_million(dtype, start, weights):
+    rng = np.random.default_rng(0)
+    sizes = np.geomspace(1e-6, 1e6, SIZE)
+    alike, *arrays = (sizes * rng.normal(size=(1 + len(weights), SIZE))).astype(dtype)
+    starts = {
+        "none": None,
+        "zero": 0 * alike,
+        "alike": alike,
+        "unrelated": rng.normal(size=SIZE).astype(dtype),
+        "shuffled": rng.permutation(alike),
+    }
+    assert_precise(starts[start], arrays, weights)
+
+
+UPDATES = {
+    "step": lambda z, noise: z + noise / 100,
+    "outlier": lambda z, noise: np.append(3e5, (z + noise / 100)[1:]),
+    "decay": lambda z, noise: z * np.geomspace(1e-30, 1, z.size) * (1 + noise / 10),
+    "one vanishes": lambda z, noise: np.append(1e-20, (z + noise / 100)[1:]),
+    "pruning": lambda z, noise: (z + noise / 100) * (np.abs(z) > 1),
+    "gradient": lambda z, noise: 1e-7 * noise,
+}
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64", "complex64"])
+@pytest.mark.parametrize("update", UPDATES)
+def test_kinds_of_updates(dtype, update):
+    rng = np.random.default_rng(0)
+    start, *noises = rng.normal(size=(4, 40_000))
+    factor = {"float16": 0.1, "complex64": 1 + 2j}.get(dtype, 1)
+    arrays = [(factor * UPDATES[update](start, noise)).astype(dtype) for noise in noises]
+    assert_precise((factor * start).astype(dtype), arrays, [10, 25, 17])
+
+
+@pytest.mark.parametrize(("change", "most_bits"), [(0.01, 32.1), (1.0, 34)])
+@pytest.mark.parametrize("size", [4, 32])
+def test_an_ordinary_network_takes_about_32_bits(change, most_bits, size):
+    start, *noises = np.random.default_rng(0).standard_normal((1 + size, SIZE), np.float32) / 20
+    arrays = [start + change * noise for noise in noises]
+    assert assert_precise(start, arrays, list(range(100, 100 + size))) < most_bits
+
+
+def test_dead_weights_make_only_themselves_larger():
+    start, *noises = np.random.default_rng(0).standard_normal((4, SIZE), np.float32)
+    start[::100] *= 1e-30
+    assert assert_precise(start, [start * (1 + noise / 100) for noise in noises], [1, 2, 3]) < 34
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "float64"])
+@pytest.mark.parametrize("weights", [[1e-9, 1e-9, 3e-9], [1e15, 1, 1e9]])
+@pytest.mark.parametrize("size", [1, 2000])
+def test_numbers_near_the_limits_of_their_dtype(dtype, weights, size):
+    limits = np.finfo(dtype)
+    extremes = np.array(
+        [limits.max, limits.min, limits.tiny, limits.smallest_subnormal, 0, 1], dtype
+    )
+    for numbers in (extremes, extremes[2:5]):
+        array = np.tile(numbers, size)
+        for start in (None, -array, np.roll(array, 1), np.where(array == 0, limits.tiny, array)):
+            assert_precise(start, [array] * 3, weights)
+
+
+@pytest.mark.slow
+def test_the_largest_group():
+    rng = np.random.default_rng(0)
+    start, *arrays = np.geomspace(1e-6, 1e6, 20) * rng.uniform(1, 2, (4097, 20))
+    assert_precise(start, arrays, [1.0] * 4096)
+
+
+@pytest.mark.parametrize("start", [None, np.float32([-np.inf, -np.inf, 0, 0, np.inf])])
+def test_an_infinity_at_any_member_is_in_the_mean(start):
+    arrays = np.float32([[-np.inf, 1, -np.inf, 1e-9, 2], [-np.inf, 3, 5, 1e-9, np.inf]])
+    mean, _ = masked_mean(start, list(arrays), [1, 1])
+    np.testing.assert_array_equal(mean, arrays.mean(axis=0))
+
+
+@pytest.mark.parametrize(
+    ("update_bits", "size", "bits"), [(4, 3, 8), (4, 8, 8), (4, 12, 16), (8, 3, 16), (8, 32, 16)]
+)
+@pytest.mark.parametrize("outlier", [0, 1e4])
+def test_a_codec_loses_no_more_than_without_masks(update_bits, size, bits, outlier):
+    start, *changes = np.random.default_rng(0).standard_normal((1 + size, 2**15), np.float32)
+    changes = np.array(changes) / 100
+    changes[0, 0] += outlier
+    codec = TAPERED_INT8 if update_bits == 8 else TAPERED_INT4
+    coded = (codec.encode(change, random_words(0, n, "test")) for n, change in enumerate(changes))
+    plain = np.mean([codec.decode(each, start.size, start.dtype) for each in coded], axis=0)
+    mean, used = masked_mean(start, list(start + changes), [100] * size, update_bits)
+    assert np.std(mean - start - changes.mean(axis=0)) <= np.std(plain - changes.mean(axis=0))
+    assert outlier or used == bits
+
+
+def test_the_survey_of_thousands_of_arrays_fits_into_a_message():
+    model = {str(index): np.ones(1) for index in range(16_000)}
+    assert len(StartModel(model).survey(model, 0.0)) < MAX_WORDS
