@@ -73,8 +73,8 @@ class Pooled(NamedTuple):
     """The absent slots whose nodes took part, but had no model."""
 
 
-class Group(Protocol):
-    """Replaces a node's trained model and its metrics by the means of a secure sum."""
+class TrainingGroup(Protocol):
+    """Replaces a node's trained model by the mean of a masked sum."""
 
     def pool_training(
         self,
@@ -86,6 +86,10 @@ class Group(Protocol):
         charge: Callable[[], None],
     ) -> Pooled:
         """Average the models trained from ``start``; ``records`` are the training's inputs."""
+
+
+class Group(TrainingGroup, Protocol):
+    """Also replaces a node's metrics by the means of secure sums."""
 
     def pool_evaluation(
         self, round: int, model: Model | None, records: RecordDict, local: EvaluationOutcome | None

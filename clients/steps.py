@@ -28,14 +28,14 @@ from flwr_gossip.server_free.messages import (
     Findings,
 )
 from flwr_gossip.server_free.peers.types import SegmentEnded
-from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
+from flwr_gossip.server_free.sections.secure_sums import NOTHING_TO_ADD, SUM_SKIPPED
 
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_arrays import keep_local, with_local
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
-from .seams import Addition, Group
+from .seams import Addition, TrainingGroup
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_placeholder
 from .user.records import join, split
@@ -49,7 +49,7 @@ class Participant(Struct, frozen=True):
     session: Session
     code: UserCode
     trainer: LocalTrainer
-    group: Group | None = None
+    group: TrainingGroup | None = None
     additions: Sequence[Addition] = ()
 
 
@@ -126,7 +126,13 @@ def train_mixed(
     """
     session = node.session
     if instructions.request.first == 1 and awaits_shapes(session.exchange, mixed, progress):
-        return NoModel(OTHER_SHAPES, mixed.model), LocalStep(TrainingOutcome(awaits_shapes=True))
+        waiting = TrainingOutcome(awaits_shapes=True)
+        if node.group:  # the others must not wait for this node
+            charge = node.trainer.budget.charge_sum
+            node.group.pool_training(
+                round, mixed.model, instructions.records, None, waiting, charge
+            )
+        return NoModel(OTHER_SHAPES, mixed.model), LocalStep(waiting)
     start, saved_state, observation = _start_of(
         node, instructions, slot, round, mixed, progress.layout
     )
@@ -159,7 +165,7 @@ def train_mixed(
             del local_model, trained  # from here on, nothing is left of this node's own model
             training = pooled.training
             if pooled.mean is None:
-                reason = _why_no_model(instructions, start, training)
+                reason = _why_no_model(instructions, start, training) or NOTHING_TO_ADD
                 return NoModel(reason, start.unchanged), LocalStep(training, observation)
             mean = TrainedModel(pooled.mean, {}, {})
             h, findings = half_step(session.algorithm, mean, saved_state, training)

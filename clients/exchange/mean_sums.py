@@ -192,7 +192,8 @@ class MeanSums:
             del answer  # before the next model is received
 
     def _new_accumulator(self) -> _SumAccumulator:
-        in_parts = bool(self.offers.num_parts)
+        # After a masked mean, all slots have the same model, which must keep its bits.
+        in_parts = bool(self.offers.num_parts or self.options.masks)
         is_periodic = self.offers.plan._averages(self.offers.round)
         mixture = new_mixture(
             self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic

@@ -88,15 +88,20 @@ class ModelParts(Struct, frozen=True):
     model_bytes: int
     sharing: Sharing = Sharing()
     cuttings: Cuttings = {}
+    first_masked: int = 0
+    """If set, the round from which on no model is published in parts."""
 
     @staticmethod
     def of(plan: Plan, signature: Signature, options: ExchangeOptions) -> ModelParts:
         """Return the parts of a run with these options."""
         model_bytes = signature_bytes(signature) if options.in_parts else 0
-        return ModelParts(plan, signature, model_bytes, options.sharing, options.cuttings)
+        first = options.masks.first if options.masks else 0
+        return ModelParts(plan, signature, model_bytes, options.sharing, options.cuttings, first)
 
     def group(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots whose models of ``round`` are averaged in parts, or () for none."""
+        if 0 < self.first_masked <= round:
+            return ()
         return parts.group(
             self.plan,
             slot,

@@ -380,7 +380,8 @@ def _freeze(array: NDArray[np.generic], spec: TensorSpec) -> NDArray[np.generic]
     dtype = DTYPES[spec.dtype]
     if array.dtype == dtype and array.flags.c_contiguous and _is_immutable(array):
         return array
-    return read_only(np.array(array, dtype, order="C"))
+    # A view of bytes, so that a reader who stores the array again does not copy it.
+    return np.frombuffer(np.asarray(array, dtype).tobytes(), dtype).reshape(array.shape)
 
 
 def _is_immutable(array: NDArray[np.generic]) -> bool:

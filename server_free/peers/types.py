@@ -76,6 +76,8 @@ class Kind(StrEnum):
 
     It is useless without keys that only a running client has, so it is never written to a store.
     """
+    TRAINED = "trained"
+    """A trained model that waits for a masked sum. Only the node's own clients can read it."""
     MIXED = "mixed"
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"
@@ -123,7 +125,7 @@ see :meth:`.Trainings.drop`.
 SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)
 """The kinds that a node publishes during a reduction, before it has a model of their round."""
 
-OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY)
+OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY, Kind.TRAINED)
 """The kinds that a peer serves only to the clients on its own machine."""
 
 

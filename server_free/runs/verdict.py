@@ -84,7 +84,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_secure : bool
         True if the updates were added in secure sums.
     skipped_rounds : tuple of int
-        The rounds whose secure sum no node has opened.
+        The rounds whose secure sum no node has opened, or in which ``lost_sums`` have lost theirs.
+    lost_sums : tuple of int
+        The nodes that have lost a sum under the default masks, as after a late dropout.
     absent_sites : tuple of str
         The sites without which the run began, by name or partition-id, or else their number.
         ``result.plan.joined`` has the first rounds of those that came later.
@@ -108,6 +110,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     few_trainers: tuple[int, ...] = ()
     absent_sites: tuple[str, ...] = ()
     never_trained: tuple[int, ...] = ()
+    lost_sums: tuple[int, ...] = ()
     _names: tuple[tuple[int, str], ...] = msgspec.field(default=(), name="names")
 
     @property
@@ -156,6 +159,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def _skipped_text(self) -> str:
         rounds = numbered("round", self.skipped_rounds)
+        if self.lost_sums:
+            nodes = node_list(self.lost_sums)
+            return f"In {rounds}, the masked sum of {nodes} was lost, and that training with it."
         if len(self.skipped_rounds) == 1:
             return f"The secure sum of {rounds} was skipped, so the model lacks that training."
         return f"The secure sums of {rounds} were skipped, so the model lacks that training."

@@ -32,6 +32,9 @@ LEFT_OUT = "did not take part in the secure sum"
 NOT_TRAINED = "has not trained"
 """Follows "node N" in the reason for a missing model if the node took part without a model."""
 
+NOTHING_TO_ADD = "it has added nothing to the mean"
+"""The reason why a healthy node, such as one without examples, has not published the mean."""
+
 SUM_SKIPPED = "its secure sum was skipped"
 """The start of the reason why a healthy node has no model or no metrics.
 

@@ -189,6 +189,12 @@ class StrategyInfo:
         return bool(self.overridden) or self.setting.has_own_server or not is_flowers
 
     @property
+    def weighs_by_examples(self) -> bool:
+        """True if Flower's own code averages the replies, so that their weights are known."""
+        is_replaced = self.overridden & _AGGREGATING or self.has_own_loop
+        return self.extends_fedavg and not is_replaced
+
+    @property
     def aggregates_train_metrics(self) -> bool:
         """True if the project has given the strategy a function for the train metrics."""
         return self._has_any(_TRAIN_METRICS)

@@ -144,7 +144,7 @@ def _last_read(spec: RunSpec, plan: Plan, order: Order, answers: Answers, holder
     """Return the last round for which another node's mix involved ``holder``; 0 if unknown."""
     # In these runs, a node can mix without a model and not report it as missing.
     is_unknown = spec.orders_models or spec.settings.max_staleness or spec.settings.secure
-    if is_unknown or not isinstance(order, SegmentOrder):
+    if is_unknown or spec.is_masked or not isinstance(order, SegmentOrder):
         return 0
     rows: set[tuple[int, int]] = set()
     for node, reported in answers.reports.items():

@@ -10,7 +10,7 @@ from __future__ import annotations
 from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, raw_metadata_of, read_only
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 
-_CACHED_KINDS = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.ORDERED)
+_CACHED_KINDS = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.ORDERED, Kind.TRAINED)
 """Excludes the sums of a mean: a peer that is short of memory evicts sums that it has delivered."""
 
 

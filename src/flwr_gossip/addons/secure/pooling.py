@@ -215,7 +215,8 @@ class Bodies:
         base: StartModel, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
     ) -> Bodies:
         """Return the encoder for up to ``size`` members; ``survey`` is the sum of their bounds."""
-        update_bits = options.secure.update_bits if options.secure else 0
+        section = options.secure or options.masks
+        update_bits = section.update_bits if section else 0
         scale = base.scale(survey, size, update_bits, options.roles)
         return Bodies(base, scale, options.seed, round)
 

@@ -18,6 +18,9 @@ def serverless(
     compute the means that it asks for. The ServerApp fetches a mean only if code reads it, or has
     read those of the last two rounds.
 
+    The updates are masked, so that other sites and the ServerApp get only means. The log says if
+    an option rules that out, and ``secure=False`` turns it off.
+
     Parameters
     ----------
     strategy : Strategy
@@ -71,8 +74,8 @@ def serverless(
     and the choco codecs. Your strategy then still chooses nodes and configs. The run stops if it
     drops or reweights replies, changes the mean or discards a round.
 
-    With ``secure``, the nodes have summed their updates before your strategy gets the replies. It
-    may change the mean, but the run stops if it drops, repeats or reweights replies, discards a
+    With ``secure=True``, the nodes have summed their updates before your strategy gets the replies.
+    It may change the mean, but the run stops if it drops, repeats or reweights replies, discards a
     round, sends a model a second time, asks a node twice, or gives the nodes of a round different
     models or configs. If a subclass gets mean counts of examples, two of them differ slightly, so
     that its weights show. After a skipped sum, all replies are failures.
@@ -90,6 +93,8 @@ def serverless(
       until its new one has started, and a node that fails again and again pauses.
     - A reply with NaN or infinite values counts as a failure of its node, and does not spoil the
       mean.
+    - If dropouts leave no safe way to repeat a masked sum, its replies become failures. If your own
+      code has averaged them by then, that mean is the model which they were trained from.
     - If no round counts, ``result.arrays`` are the initial ones, and not empty.
     - Integer arrays get their true mean. The old API's FedAvg turns them into zeros, unless it has
       ``inplace=False``.

@@ -81,6 +81,7 @@ class Adoption:
         """Return an order with its id, and whether the sites have done some of it already."""
         run, plan, saved = self.run, self.run.state.plan, self.checkpoint.saved
         contents = contents_of(plan, order, records, run.spec.settings.arrayrecord_key)
+        contents += ".masked" if run.spec.is_masked else ""  # the sites store other models then
         live = plan.live_in(order.first) or tuple(range(plan.num_nodes))
         work, self.work = self.work, None
         if work and saved and work.order.contents != contents:

@@ -10,4 +10,10 @@ out. All later steps, which save, publish and report, never see the node's own.
 - :mod:`.ledger` remembers the members of the node's sums from each model.
 - :mod:`.site_rules` refuses orders that would show the node's update.
 - :mod:`.group_mean` and :mod:`.unmasked_mean` let the others read the mean.
+
+By default, ``serverless`` has the masks without the ledger, the rules and the pooled metrics:
+
+- :mod:`.masked_exchange` decides when a real site sums, and what it publishes.
+- :mod:`.means` runs the sums of one mean, whose inputs are in :mod:`.terms`.
+- :mod:`.open_mean` computes the same numbers in a simulation.
 """

@@ -95,7 +95,7 @@ class SecureGroup:
         outcome, retries, mean = summed
         if isinstance(outcome, Skipped):
             self._log_skip(f"round {round}", outcome)
-            return Pooled(None, _without_result(training, outcome, retries))
+            return Pooled(None, without_result(training, outcome, retries))
 
         heads = Heads(self.secure, outcome.group)
         pooled, report = heads.result(self._node, local_input, outcome.total.head, retries)
@@ -217,7 +217,7 @@ def training_input(
     return Input.of_training(reply, training.examples, weighted_by, secure, base.equals(trained))
 
 
-def _without_result(training: TrainingOutcome, skipped: Skipped, retries: int) -> TrainingOutcome:
+def without_result(training: TrainingOutcome, skipped: Skipped, retries: int) -> TrainingOutcome:
     """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
     report = SumReport(
         retries=retries, skipped=sanitize(skipped.reason, 500), is_refusal=skipped.is_refusal

@@ -5,7 +5,7 @@ Each node publishes its group's mean instead of its own model, so a reader needs
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -28,7 +28,14 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FAILED, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Plan, in_fetch_order
-from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, NOT_TRAINED, NOTHING_TO_ADD
+
+
+def _without_cause(id: ModelId, has_failed: bool) -> Missing:
+    """Return a model that a mean lacks, to which the ServerApp adds the cause."""
+    if has_failed:
+        return Missing(id, FAILED, f"node {id.node} {NOT_TRAINED}")
+    return Missing(id, "known", f"node {id.node} {LEFT_OUT}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +47,7 @@ class GroupMean(Averaging):
     fetcher: Fetcher
     publisher: Publisher
     fallback: Fallback
+    why_missing: Callable[[ModelId, bool], Missing] = _without_cause
 
     def publish(
         self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
@@ -83,7 +91,8 @@ class GroupMean(Averaging):
         not_arrived = sorted(not_arrived, key=lambda pair: pair[0].slot not in newest)
         received = _with_starts_of(received, newest)
         mixed = self.fallback.replacement(slot, round, slot, not_arrived, received)
-        return replace(mixed, metadata=ModelMetadata(mean_round=latest))
+        missing = [entry for entry in mixed.missing if not entry.reason.endswith(NOTHING_TO_ADD)]
+        return replace(mixed, missing=missing, metadata=ModelMetadata(mean_round=latest))
 
     def _encode(
         self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
@@ -93,15 +102,14 @@ class GroupMean(Averaging):
         return Outgoing([Publication(ModelId(round, slot, node), h, readers)], metadata, h, {})
 
     def _left_out(self, metadata: ModelMetadata, slot: int, round: int) -> list[MissingModel]:
-        """Return the models that a mean lacks, by its metadata; the ServerApp adds the causes."""
+        """Return the models that a mean lacks, by its metadata."""
         not_arrived: NotArrived = []
+        absent = {*metadata.failed_slots, *(metadata.missing_slots or ())}
         for source in self.plan.row(slot, round):
-            id = ModelId(round, source.slot, source.node)
-            if source.slot in metadata.failed_slots:
-                not_arrived.append((source, Missing(id, FAILED, f"node {id.node} {NOT_TRAINED}")))
-            elif source.slot in (metadata.missing_slots or ()):
-                reason = f"node {id.node} {LEFT_OUT}"
-                not_arrived.append((source, Missing(id, "known", reason)))
+            if source.slot in absent:
+                id = ModelId(round, source.slot, source.node)
+                answer = self.why_missing(id, source.slot in metadata.failed_slots)
+                not_arrived.append((source, answer))
         replacement = replaced_by(has_own=False, is_exact=True)
         return missing_models(not_arrived, self.peer_client.context.node, slot, replacement)
 

@@ -7,12 +7,12 @@ A step's *position* counts the steps across all attempts.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Set
 from dataclasses import dataclass
 from enum import IntEnum
 from logging import DEBUG
 
-from flwr_gossip.addons.secure.messages import PASS, SumMessage, from_model, to_model
+from flwr_gossip.addons.secure.messages import PASS, Pass, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Opened, Skipped, Step, StepMessages
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.server_free.errors import WireError
@@ -23,26 +23,32 @@ from flwr_gossip.server_free.plans import Source
 from flwr_gossip.server_free.support.logs import log, sanitize
 
 _STEPS = len(Step)
+_LEVELS = 8
 _NODES = 1 << 20
 
 
 class Purpose(IntEnum):
-    """The sums that a node may join in one round of one order."""
+    """The exchanges that a node may join in one round of one order."""
 
     SURVEY = 0
     UPDATE = 1
     EVALUATION = 2
+    ROLL_CALL = 3
 
 
 @dataclass(frozen=True, slots=True)
 class Transport:
-    """Carries one sum. ``order`` is a number that no other order of the run has."""
+    """Carries one sum; ``level`` counts those of a large mean, see :mod:`..groups`.
+
+    ``given_up`` returns the nodes that do not count for the quorum unless they take part.
+    """
 
     peer_client: PeerClient
     timeouts: FetchTimeouts
-    order: int
     round: int
     purpose: Purpose
+    level: int = 0
+    given_up: Callable[[], Set[int]] = frozenset
 
     def run(self, member: Member, before_sending: Callable[[], None]) -> Opened | Skipped:
         """Take a member through its sum; ``before_sending`` is called before each of its steps."""
@@ -64,9 +70,25 @@ class Transport:
             self.peer_client.publish_all(publications)
             senders, num_done = sorted(outgoing.senders), position + 1
             del upcoming, outgoing, publications  # the parts take as much memory as a model
-            upcoming = member.receive(self._receive(position, senders))
+            received = self._receive(position, senders)
+            upcoming = member.receive(received if position else self._with_given_up(received))
+            del received
         self._leave(num_done, planned)
         return upcoming
+
+    def exchange(self, message: SumMessage, nodes: Collection[int]) -> dict[int, SumMessage]:
+        """Publish a single message for all, and return those of the other ``nodes``."""
+        node = self.peer_client.context.node
+        self.peer_client.publish(self._id(0, node, node), to_model(message), ())
+        return self._receive(0, [other for other in nodes if other != node])
+
+    def _with_given_up(self, hellos: dict[int, SumMessage]) -> dict[int, SumMessage]:
+        """Return the first hellos, with a pass for exactly the nodes that the quorum leaves out.
+
+        A member's own pass says too little: it may have gone on without this node.
+        """
+        sent = {node: hello for node, hello in hellos.items() if not isinstance(hello.note, Pass)}
+        return dict.fromkeys(self.given_up() - {self.peer_client.context.node}, PASS) | sent
 
     def decline(self) -> None:
         """Tell the members that this node does not take part."""
@@ -124,6 +146,8 @@ class Transport:
 
     def _id(self, position: int, sender: int, reader: int) -> ModelId:
         """Return the id of the message for ``reader``; only parts differ from reader to reader."""
-        number = (self.order * len(Purpose) + self.purpose) * ATTEMPTS * _STEPS + position
+        order = self.peer_client.context.members.version  # no other order of the run has it
+        exchange = (order * len(Purpose) + self.purpose) * _LEVELS + self.level
+        number = exchange * ATTEMPTS * _STEPS + position
         addressee = reader if position % _STEPS == Step.PARTS else 0
         return ModelId(self.round, number * _NODES + addressee, sender, Kind.MASKED)

@@ -146,7 +146,7 @@ class SumWatch:
         elif outsiders:  # a node that leaves also makes the others repeat the sum
             for reason, nodes in outsiders.items():
                 text = "The secure sum of %s was opened without %s: %s."
-                log(WARNING, text, subject, node_list(nodes), _reword(min(nodes), reason))
+                log(WARNING, text, subject, node_list(nodes), reword(min(nodes), reason))
         elif summed.retries:
             text = "The secure sum of %s was repeated %s, since a member's messages were missing."
             log(WARNING, text, subject, _times(summed.retries))
@@ -174,10 +174,10 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
     reasons = Counter(report.skipped for report in reports.values())
     reason = max(reasons, key=lambda text: (text in refusals, reasons[text]))
     node = min(node for node, report in reports.items() if report.skipped == reason)
-    return SecureSum((), retries, _reword(node, reason))
+    return SecureSum((), retries, reword(node, reason))
 
 
-def _reword(node: int, reason: str) -> str:
+def reword(node: int, reason: str) -> str:
     """Return a node's own reason in the ServerApp's words."""
     return sanitize(reason.replace("this node", node_name(node)), MAX_TEXT)
 

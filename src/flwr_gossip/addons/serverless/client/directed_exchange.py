@@ -132,9 +132,11 @@ class DirectedExchange:
         main = {name: array for name, array in mixed.model.items() if travels_alone(name)}
         extra = {name: array for name, array in mixed.model.items() if name not in main}
         id = ModelId(round, number, self.peer_client.context.node, Kind.ORDERED)
-        if self.options.secure and not (mixed.is_average or self.model_order.upload):
-            # No model has arrived, so `mixed` is a fallback. It must not pass for the mean: a
-            # secure sum needs all nodes to train the same model, so its readers would be left out.
+        masks = self.options.masks
+        is_summed = self.options.secure or (masks and not masks.is_simulated)
+        if is_summed and not (mixed.is_average or self.model_order.upload):
+            # No model has arrived, so `mixed` is a fallback. It must not pass for the mean, which
+            # other nodes may have.
             notice = ModelMetadata(failure="it has not got the mean itself")
             self.peer_client.publish(id, notice.attached_to({}, ()), (), keep=True)
             return

@@ -19,9 +19,11 @@ from flwr.app import ArrayRecord, RecordDict
 
 from flwr_gossip.addons.secure.server.conduct import unequal
 from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.weighting import is_examples
 from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import ModelError, PeerError
-from flwr_gossip.server_free.flower_internals import record_with
+from flwr_gossip.server_free.flower_internals import metrics_of, record_with
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
 from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.strategies.bridge.refusals import Refusals
@@ -90,6 +92,7 @@ class DirectedRounds(Rounds):
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
         self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
         self._means: _Means = WeakValueDictionary()  # of the latest round
+        self._expected: ModelRef | None = None  # the mean that the strategy is about to ask for
         self._has_begun = False
         self._start: ArrayRecord | None = None  # the latest round's start, while watching for steps
         # If transfers take time, the run may advise a codec even though it has none.
@@ -151,6 +154,11 @@ class DirectedRounds(Rounds):
         self._steps.end_training()
 
         self._means = WeakValueDictionary()
+        info = self._strategy.strategy_info
+        may_be_discarded = info.may_discard and len(trained) < len(sent)
+        if run.spec.is_masked and info.weighs_by_examples and not may_be_discarded:
+            for slot in self._sum_first(round, trained):
+                del trained[slot], forms[slot]
         order_mean = partial(self._order_mean, round, run.state.names, self._means)
         models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
         return [
@@ -193,7 +201,7 @@ class DirectedRounds(Rounds):
 
     def aggregated(self, model: Any | None) -> Any | None:
         """Adopt the strategy's result, which may be any model, as the current model."""
-        self._last_used = None
+        self._last_used = self._expected = None
         if model is not None:
             self._current, self._replaced = model, None
         return model
@@ -258,6 +266,24 @@ class DirectedRounds(Rounds):
     def ask_for_moments(self, tried: set[int]) -> Answers:
         """Ask a node that was not ``tried`` for the moments that belong to the current model."""
         return self._store.ask_for_moments(self._known.ref_of(self._current), tried)
+
+    def _sum_first(self, round: int, trained: Mapping[int, RecordDict]) -> set[int]:
+        """Have the mean by examples computed before the strategy asks; return the lost slots.
+
+        The strategy then gets failures for these, and not a mean that lacks them.
+        """
+        key = self._run.spec.settings.weighted_by_key
+        counts = {slot: metrics_of(records).get(key) for slot, records in trained.items()}
+        if not (all(map(is_examples, counts.values())) and any(counts.values())):
+            return set()
+        weights = {slot: float(count) for slot, count in counts.items() if count}
+        mean = ModelAtNodes(round=round, weights=weights, names=self._run.state.names)
+        ref = self._store.add_mean(mean)
+        lost = self._store.sum_now(ref)
+        if lost == weights.keys():
+            return set(trained)  # replies without examples have no mean either
+        self._expected = self._means[shares_of(mean.without(lost).weights)] = ref
+        return lost
 
     def _adopt_last_used(self) -> None:
         if self._last_used is not None:

@@ -13,7 +13,7 @@ round's *attendance* lists who replied and who was late.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -24,9 +24,17 @@ from flwr_gossip.addons.late_sites.server.late_sites import Attendance, LateSite
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.messages import ReplyForm
+from flwr_gossip.server_free.messages import (
+    HAS_FAILED,
+    OTHER_MODELS,
+    OVERDUE,
+    MissingModel,
+    ReplyForm,
+)
+from flwr_gossip.server_free.peers.types import FAILED
 from flwr_gossip.server_free.plans import VACANT, with_turn
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
+from flwr_gossip.server_free.sections.secure_sums import NOT_TRAINED
 from flwr_gossip.strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
@@ -42,6 +50,7 @@ from flwr_gossip.strategies.values.order import (
 )
 from flwr_gossip.strategies.values.outcome import (
     Contributions,
+    MixingChange,
     ModelChange,
     ModelOrderChange,
     NewEvents,
@@ -139,7 +148,9 @@ class DirectedSteps:
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
             store.add_round(round, averagers, frozenset(silent.overdue))
-            store.add_start(round, [cohort.model for cohort in cohorts])
+            store.add_start(round, {slot: c.model for c in cohorts for slot in c.slots.values()})
+            if run.spec.is_masked and run.runtime.deployed:
+                self._add_missing(round, nodes, trained.keys(), silent)
         else:
             self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
         if silent.unawaited and self.closes_early:
@@ -298,6 +309,19 @@ class DirectedSteps:
             late.note_left_out(self._attendance)
             self._start = store.as_start(cohort.model)
         return answers
+
+    def _add_missing(
+        self, round: int, nodes: Sequence[int], trained: Collection[int], silent: Silent
+    ) -> None:
+        """Record the failed trainings, which the members of a masked sum never ask for."""
+        missing = []
+        for slot, node in enumerate(nodes):
+            if slot not in trained:
+                cause = OVERDUE if node in silent.overdue else HAS_FAILED
+                reason = f"node {node} {NOT_TRAINED}: {cause}"
+                entry = MissingModel(round, slot, node, node, slot, FAILED, reason, OTHER_MODELS)
+                missing.append(self._run.roster.with_holder_reason(entry))
+        self._run.apply(MixingChange(missing_models=tuple(missing)))
 
     def _free_first(self, nodes: Sequence[int]) -> list[int]:
         """Sort busy nodes last in the broadcast tree, so that they need not forward a model."""

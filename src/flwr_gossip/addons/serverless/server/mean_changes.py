@@ -2,8 +2,8 @@
 
 The nodes compute such a mean as the round's starting model plus compressed averages, the *change*.
 If the ServerApp has that starting model, a node sends only the change; see
-:mod:`.compression.changes`. Otherwise, as after a resume or an unread mean, it sends the full
-model.
+:mod:`.compression.changes`, or under masks :mod:`.packed_sums`. Otherwise, as after a resume or an
+unread mean, it sends the full model.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Set
 from dataclasses import dataclass, field
 
+from flwr_gossip.addons.secure.packed_sums import unpack_sum
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.compression.changes import unpack_mean
@@ -61,8 +62,12 @@ class MeanChanges:
         """
         if change is None or mean.round not in self._start:
             return None
+        start, masks = self._start[mean.round], spec.masks(is_simulated=False)
         try:
-            model = unpack_mean(change, self._start[mean.round], from_record(spec.initial.shared))
+            if masks:
+                model = unpack_sum(change, start, masks.update_bits, spec.initial.roles)
+            else:
+                model = unpack_mean(change, start, from_record(spec.initial.shared))
             spec.initial.roles.check_values(model, "it")
         except (WireError, ModelError) as error:
             self._start = {}

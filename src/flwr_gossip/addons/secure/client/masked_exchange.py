@@ -1,0 +1,179 @@
+"""A real site's exchange under the default masks: no other machine can fetch its trained model.
+
+In a planned run, the weights are the numbers of examples. So the nodes add up their updates right
+after the training (:class:`MaskedGroup`), and each publishes the mean as :class:`.GroupMean` does.
+
+In a server-directed run, the strategy chooses the weights later. A node keeps its trained model at
+its peer, which serves it to nobody else, until an order names a mean (:class:`OrderedMean`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from flwr.app import RecordDict
+from msgspec.structs import replace
+
+from flwr_gossip.addons.secure.protocol import Skipped
+from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
+from flwr_gossip.clients.exchange.fallback import missing_models
+from flwr_gossip.clients.exchange.metadata import ModelMetadata, ReceivedMetadata
+from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
+from flwr_gossip.clients.exchange.validator import not_trained
+from flwr_gossip.clients.outcomes import TrainingOutcome
+from flwr_gossip.clients.seams import Pooled
+from flwr_gossip.server_free.arrays.models import Model, Signature
+from flwr_gossip.server_free.compression import Base
+from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.messages import HAS_FAILED, OTHER_MODELS, Replacement
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.client.interface import Publication
+from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId, Traffic
+from flwr_gossip.server_free.plans import VACANT, Plan, Source, holders
+from flwr_gossip.server_free.sections.model_orders import ModelOrder
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
+
+from .group import without_result
+from .means import MaskedMeans
+from .terms import StoredTerms, Term
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedGroup:
+    """Replaces a node's trained model by the mean of its round, and leaves it its own metrics."""
+
+    plan: Plan
+    signature: Signature
+    means: MaskedMeans
+
+    def pool_training(
+        self,
+        round: int,
+        start: Model,
+        records: RecordDict,
+        trained: Model | None,
+        training: TrainingOutcome,
+        charge: Callable[[], None],
+    ) -> Pooled:
+        """Return the mean, or none if this node has to fetch it from another one."""
+        context, slots = self.means.peer_client.context, holders(self.plan, round)
+        # Other nodes have finished this round for an earlier run. A second sum, without them,
+        # would differ from theirs by their updates.
+        if round <= context.adopted:
+            return Pooled(None, training)
+        weight = training.examples if self.means.options.weighted_by else 1.0
+        own = {} if trained is not None and weight else {context.node: bool(training.fault)}
+        without_term = self.means.roll_call(round, tuple(sorted(slots)), own)
+        if trained is None or not weight:
+            return Pooled(None, training)
+
+        nodes = tuple(sorted(slots.keys() - without_term.keys()))
+        mean = self.means.mean(round, nodes, Term.of(trained, start, weight, self.signature))
+        if isinstance(mean, Skipped):
+            return Pooled(None, without_result(training, mean, 0))
+        if training.names is None:  # it has not trained, and learns the arrays' names from others
+            return Pooled(None, training)
+        model, _, total_weight, missing = mean.term
+        failed = sorted(slots[node] for node, has_failed in without_term.items() if has_failed)
+        absent = sorted([*failed, *(slots[node] for node in missing)])
+        training = replace(training, examples=total_weight / (len(nodes) - len(missing)))
+        return Pooled(model, training, tuple(absent), tuple(failed))
+
+
+@dataclass(slots=True)
+class OrderedMean(Averaging):
+    """An :class:`.Averaging` whose only mean is that of the ``order``, among its averagers."""
+
+    order: ModelOrder
+    plan: Plan
+    means: MaskedMeans
+    stored: StoredTerms
+    publisher: Publisher
+    _pack: Callable[[], bytes] = bytes
+
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
+    ) -> SentModel:
+        """Store the model for this node alone, and publish only that it has been trained."""
+        self.stored.peer_client.publish(
+            ModelId(round, slot, self._node, Kind.TRAINED), h, (), keep=True
+        )
+        metadata = replace(metadata, frozen=frozenset())
+        return self.publisher.publish(slot, round, {}, private, metadata, self._encode)
+
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
+        """Return the mean, or else this node's start with all models as missing."""
+        order, node = self.order, self._node
+        own = {s: order.model.weights[s] for s, n in enumerate(order.averagers) if n == node}
+        if round != order.model.round or not own:
+            raise PeerError(f"it has no part in a masked mean of round {round}.")
+        nodes = tuple(sorted(set(order.averagers) - {VACANT}))
+        term = self.stored.term(round, node, own)
+        start = self.stored.start(round, slot, node)
+        mean = self.means.mean(round, nodes, term)
+        added: set[int] = set()
+        if not isinstance(mean, Skipped):
+            added, self._pack = set(nodes).difference(mean.term.missing), mean.pack
+
+        not_arrived, active = [], self.plan.active(round)
+        for other in sorted(order.model.included_slots):
+            if active[other] not in added:
+                id = ModelId(round, other, active[other])
+                answer = left_out(self.means.peer_client, id, has_failed=False)
+                if isinstance(mean, Skipped) and answer.reason.endswith(LEFT_OUT):
+                    answer = Missing(id, FAILED, f"{SUM_SKIPPED}: {mean.reason}")
+                not_arrived.append((Source(other, id.node, 0.0), answer))
+        metadata = ModelMetadata(examples=term.weight, start=start.metadata.start)
+        return Mixed(
+            dict(start.model if isinstance(mean, Skipped) else mean.term.model),
+            round + 1,
+            missing=missing_models(not_arrived, node, slot, Replacement(OTHER_MODELS)),
+            is_average=bool(added),
+            received_metadata=ReceivedMetadata({ModelId(round, slot, node): metadata}),
+        )
+
+    def packed(self, mean: Model) -> bytes:
+        """Return the mean as the integers of its sum, or no bytes if that is impossible."""
+        return self._pack()
+
+    @property
+    def _node(self) -> int:
+        return self.means.peer_client.context.node
+
+    def _encode(
+        self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        return Outgoing([Publication(ModelId(round, slot, self._node), h, ())], metadata, h, {})
+
+
+class MaskedFrom(NamedTuple):
+    """An :class:`.Averaging` for a training whose rounds before ``first`` had no masks."""
+
+    first: int
+    earlier: Averaging
+    masked: Averaging
+
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
+    ) -> SentModel:
+        """Publish a model, which is always one of a masked round."""
+        return self.masked.publish(slot, round, h, private, metadata)
+
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
+        """Return the mixed model in the way in which the models of ``round`` were published."""
+        return (self.masked if round >= self.first else self.earlier).average(slot, round, scope)
+
+    def logical_traffic(self, traffic: Traffic) -> Traffic:
+        """Return ``traffic`` with the corrections of the earlier rounds."""
+        return self.earlier.logical_traffic(traffic)
+
+
+def left_out(peer_client: PeerClient, id: ModelId, has_failed: bool) -> Missing:
+    """Return why a model is not in a mean, as far as this node knows."""
+    if has_failed:
+        return Missing(id, FAILED, not_trained(id.node, HAS_FAILED))
+    return Missing(
+        id, "known", peer_client.known_missing.get(id.node, f"node {id.node} {LEFT_OUT}")
+    )

@@ -1,0 +1,214 @@
+"""Computes a mean under the default masks at one node, through the sums of :mod:`..groups`.
+
+The coordinator is trusted, so there is no ledger, and the weights are public: each member states
+its term's weight in its hello. A sum needs a majority of its members, not counting those that the
+ServerApp has given up. So a node that is cut off never takes its own model for the mean.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Set
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Annotated, NamedTuple
+
+import msgspec
+import numpy as np
+
+from flwr_gossip.addons.secure.groups import Nodes, Stage, sums_of
+from flwr_gossip.addons.secure.masks import Vector
+from flwr_gossip.addons.secure.messages import Pass, SumMessage
+from flwr_gossip.addons.secure.packed_sums import pack_sum
+from flwr_gossip.addons.secure.pooling import Bodies
+from flwr_gossip.addons.secure.protocol import Group, Member, Opened, Skipped, SumParams
+from flwr_gossip.addons.secure.updates import StartModel
+from flwr_gossip.server_free.arrays.checksums import quick_digest
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.peers.types import FetchTimeouts
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.sections.secure_sums import Node
+
+from .sums import digest, masked_mean
+from .terms import Term
+from .transport import Purpose, Transport
+
+
+class _About(msgspec.Struct, frozen=True, array_like=True):
+    """The public part of a term; ``base`` is a digest, or "" if its models had different bases."""
+
+    weight: Annotated[float, msgspec.Meta(gt=0, le=1e300)]
+    base: str
+    missing: tuple[Node, ...]
+
+
+class Mean(NamedTuple):
+    """A mean, and a function that serializes its sum; see :mod:`..packed_sums`."""
+
+    term: Term
+    pack: Callable[[], bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class MaskedMeans:
+    """The masked means of one node in one order; ``given_up`` asks the ServerApp who is out."""
+
+    peer_client: PeerClient
+    timeouts: FetchTimeouts
+    options: ExchangeOptions
+    given_up: Callable[[], Set[int]]
+
+    def mean(self, round: int, nodes: Nodes, term: Term) -> Mean | Skipped:
+        """Return the mean of the terms of ``nodes``, all of which must make this call."""
+        node = self.peer_client.context.node
+        stages = sums_of(nodes, node)
+        # With blocks, the members must agree on who belongs to which.
+        is_divided = len(stages) > 1
+        label = digest(round, term.lengths(self.options.roles), nodes if is_divided else ())
+        for level, stage in enumerate(stages):
+            # The means of blocks are no secret, so their sums need no majority.
+            given_up = partial(set, stage.members) if level else self.given_up
+            transport = replace(self._transport(round, Purpose.UPDATE, level), given_up=given_up)
+            least = SMALLEST_GROUP if is_divided and not level else 1
+            addend = _Addend(node, stage, term, least, self.options, round)
+            params = replace(SumParams.of_mean(frozenset(stage.members)), label=label)
+            end, _, model = masked_mean(addend, params, transport)
+            if isinstance(end, Skipped):
+                for later in range(level + 1, len(stages)):
+                    self._transport(round, Purpose.SURVEY, later).decline()
+                return end
+            term = addend.result(end, model or {})
+        return Mean(term, partial(addend.packed, end, term.model))
+
+    def roll_call(self, round: int, nodes: Nodes, own: dict[int, bool]) -> dict[int, bool]:
+        """Return node -> whether its training has failed, for the ``nodes`` without a term.
+
+        ``own`` is this node's entry, if it has none. The mean is then divided among the others
+        only, since the sum of a block with few terms would show them.
+        """
+        groups = [stage.members for stage in sums_of(nodes, self.peer_client.context.node)]
+        heard = own | self._hear(round, 0, own, groups[0], set(groups[0]))
+        if len(groups) == 1:
+            return heard
+        # The first group is asked again, in case a node has died after only some have heard it.
+        for step, senders in enumerate(groups, 1):
+            heard |= self._hear(round, step, heard, senders, set(nodes))
+        if 2 * len(heard) < len(nodes):
+            return heard
+        # Otherwise one false message could leave this node alone in a sum.
+        return own | self._hear(round, 0, own, tuple(heard), set(heard))
+
+    def _hear(
+        self, round: int, step: int, known: dict[int, bool], senders: Nodes, nodes: Set[int]
+    ) -> dict[int, bool]:
+        """Publish ``known``, and return the senders' entries: in step 0, only their own."""
+        codes = np.array([2 * node + has_failed for node, has_failed in known.items()], np.uint32)
+        transport = self._transport(round, Purpose.ROLL_CALL, step)
+        heard = {}
+        for sender, message in transport.exchange(SumMessage(Pass(), (codes,)), senders).items():
+            for code in (code for array in message.body for code in array[: len(nodes)].tolist()):
+                node, has_failed = divmod(code, 2)
+                if node in nodes and (step or node == sender):
+                    heard[node] = bool(has_failed)
+        return heard
+
+    def _transport(self, round: int, purpose: Purpose, level: int) -> Transport:
+        return Transport(self.peer_client, self.timeouts, round, purpose, level)
+
+
+@dataclass(slots=True)
+class _Addend:
+    """A node's term in the sum of one ``stage``, which needs at least ``least`` terms.
+
+    If several members have the term of a block, the first adds it, and the others add zeros.
+    """
+
+    node: int
+    stage: Stage
+    term: Term
+    least: int
+    options: ExchangeOptions
+    round: int
+    _base: StartModel = field(init=False)
+    _survey: tuple[int, ...] = ()
+    _surveyed: dict[Nodes, _About] = field(default_factory=dict)  # by block
+    _about: bytes = field(init=False)
+
+    def __post_init__(self) -> None:
+        _, base, weight, missing = self.term
+        about = _About(weight, quick_digest(base.model) if base.is_common else "", missing)
+        self._about = msgspec.msgpack.encode(about)
+
+    def member(self, params: SumParams, input_for: Callable[[Group], Vector]) -> Member:
+        return Member(self.node, params, True, self._about, input_for, shortage_in=self._shortage)
+
+    def survey(self, group: Group) -> tuple[int, ...]:
+        abouts = _abouts(group)
+        is_common = len({about.base for about in abouts.values()}) == 1
+        self._base = self.term.base if is_common else StartModel.unknown(self.term.base.model)
+        # Members of a block may have different means. The most complete one counts.
+        ranked = sorted(abouts, key=lambda node: (len(abouts[node].missing), node), reverse=True)
+        self._surveyed = {self._block(node): abouts[node] for node in ranked}
+        return self._base.survey(self.term.model, self._weight(group))
+
+    def bodies(self, surveyed: Opened) -> Bodies:
+        self._survey, size = surveyed.total.head, len(self._surveyed)
+        return Bodies.after_survey(self._base, self._survey, size, self.options, self.round)
+
+    def vector(self, group: Group, bodies: Bodies) -> Vector:
+        block = self._block(self.node)
+        return Vector((), bodies.body(block[0], self.term.model, self._weight(group)))
+
+    def total_weight(self, opened: Opened) -> float:
+        return math.fsum(self._surveyed[block].weight for block in self._adders(opened.group))
+
+    def record(self, member: Member) -> None:
+        """Store nothing: without a ledger, only this client knows what it has sent."""
+
+    def result(self, opened: Opened, mean: Model) -> Term:
+        """Return the mean of this stage as a term for the next."""
+        added = self._adders(opened.group)
+        missing: set[int] = set()
+        for block in self.stage.blocks:
+            missing |= set(block).intersection(
+                self._surveyed[block].missing if block in added else block
+            )
+        return Term(mean, self._base, self.total_weight(opened), tuple(sorted(missing)))
+
+    def packed(self, opened: Opened, mean: Model) -> bytes:
+        """Return the sum for the ServerApp; empty if that cannot know its base."""
+        if not self._base.is_common:
+            return b""
+        size, weight = len(self._surveyed), self.total_weight(opened)
+        return pack_sum(mean, self._survey, size, weight, opened.total.body)
+
+    def _block(self, node: int) -> Nodes:
+        return next(block for block in self.stage.blocks if node in block)
+
+    def _adders(self, group: Group) -> dict[Nodes, int]:
+        """Return block -> the first member that has the term which the survey has measured."""
+        adders: dict[Nodes, int] = {}
+        for node, about in _abouts(group).items():
+            if self._surveyed.get(block := self._block(node)) == about:
+                adders.setdefault(block, node)
+        return adders
+
+    def _weight(self, group: Group) -> float:
+        return self.term.weight if self.node in self._adders(group).values() else 0.0
+
+    def _shortage(self, group: Group) -> str:
+        try:
+            _abouts(group)
+        except msgspec.MsgspecError:
+            return "a member has sent an invalid weight"
+        if len(group.members) < self.least:
+            return f"only {len(group.members)} of its group took part, and {self.least} are needed"
+        if self._survey and not self._adders(group):
+            return "all members with a model have dropped out"
+        return ""
+
+
+def _abouts(group: Group) -> dict[int, _About]:
+    return {node: msgspec.msgpack.decode(group.about[node], type=_About) for node in group.members}

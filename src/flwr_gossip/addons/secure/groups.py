@@ -1,0 +1,44 @@
+"""Divides the masked mean of many nodes into small sums, which bounds each node's work.
+
+Up to ``MOST_MEMBERS`` nodes add their updates in one sum. More nodes form *blocks*, each of which
+computes its own mean first. Further sums then add up the blocks' means. These sums run side by
+side, and each has two or three members of every block, so that a dropout loses no block. All of
+them add the same numbers, so all nodes end with the same bits.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+MOST_MEMBERS = 32
+"""The largest number of updates, or of blocks, in one sum. A block has at least half as many."""
+
+Nodes = tuple[int, ...]
+
+
+class Stage(NamedTuple):
+    """One sum of a node, in which the ``members`` add up one model for each of the ``blocks``."""
+
+    members: Nodes
+    blocks: tuple[Nodes, ...]
+
+
+def blocks_of(nodes: Nodes) -> tuple[Nodes, ...]:
+    """Return the blocks whose means make up the mean of ``nodes``: single nodes if they are few."""
+    size = 1
+    while size * MOST_MEMBERS < len(nodes):
+        size *= MOST_MEMBERS
+    count = -(-len(nodes) // size)
+    return tuple(nodes[index::count] for index in range(count))
+
+
+def sums_of(nodes: Nodes, node: int) -> list[Stage]:
+    """Return the sums through which ``node`` gets the mean of ``nodes``, in their order."""
+    blocks = blocks_of(nodes)
+    if len(blocks) == len(nodes):
+        return [Stage(nodes, blocks)]
+    own = next(block for block in blocks if node in block)
+    num_sums = max(1, min(map(len, blocks)) // 2)
+    index = own.index(node) % num_sums
+    members = sorted(member for block in blocks for member in block[index::num_sums])
+    return [*sums_of(own, node), Stage(tuple(members), blocks)]

@@ -1,0 +1,38 @@
+"""Records at the ServerApp the sums that sites have lost under the default masks."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from logging import WARNING
+
+from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.results import SecureSum
+from flwr_gossip.strategies.seams import AddOn
+from flwr_gossip.strategies.values.order import Order
+from flwr_gossip.strategies.values.outcome import Outcome, SecureChange
+from flwr_gossip.strategies.values.state import RunState
+
+from .sums import reword, sums_in
+
+
+class MaskedRun(AddOn):
+    """Reads the reports of a planned run, whose nodes mention a sum only if they have lost it."""
+
+    def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return the sums that nodes have lost in an order."""
+        reports = {node: reported.report for node, reported in answers.reports.items()}
+        outcome: Outcome = []
+        for round, by_node in sorted(sums_in(reports).items()):
+            if nodes := [node for node, report in by_node.items() if report.skipped]:
+                reason = reword(nodes[0], by_node[nodes[0]].skipped)
+                outcome.append(lost_sum(state, round, nodes, reason))
+        return outcome
+
+
+def lost_sum(state: RunState, round: int, nodes: Collection[int], reason: str) -> SecureChange:
+    """Log that a sum of ``round`` is lost for ``nodes``, and return the change for the verdict."""
+    log(WARNING, "The masked sum of round %d was lost for %s: %s.", round, node_list(nodes), reason)
+    earlier = state.result.secure_sums.get(round, SecureSum(()))
+    lost = tuple(sorted({*earlier.lost, *nodes}))
+    return SecureChange(trainings={round: SecureSum((), skipped=reason, lost=lost)})

@@ -1,0 +1,94 @@
+"""``serverless(strategy)`` on real peers with TLS, where it masks the updates by default."""
+
+import logging
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_gossip.addons.secure import groups
+from flwr_gossip.addons.secure.client.transport import Purpose
+from flwr_gossip.addons.secure.protocol import Step
+from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.strategies import serverless
+from support.apps import deployed, initial, play, quadratic_app, to_vector
+from support.secure_sites import fedavg, tls_peers
+from support.secure_stage import Death, dying
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
+
+NODES = 4
+ALL = range(NODES)
+
+
+class Directed(FedAvg):
+    """FedAvg, but the ServerApp has to run every round."""
+
+    def aggregate_train(self, server_round, replies):
+        return super().aggregate_train(server_round, replies)
+
+
+both_kinds = pytest.mark.parametrize("kind", [FedAvg, Directed])
+
+
+def masked(kind, **options):
+    return serverless(kind(), **{"folder": "", **options})
+
+
+def assert_model(result, members_by_round):
+    np.testing.assert_allclose(to_vector(result.arrays), fedavg(members_by_round), atol=1e-9)
+
+
+def simulated(strategy, nodes, rounds, **app):
+    return play(strategy, quadratic_app(**app), nodes, rounds, initial("float64"))
+
+
+def assert_same_bits(one, other):
+    assert to_vector(one.arrays).tobytes() == to_vector(other.arrays).tobytes()
+
+
+def failing(*trainings):
+    def before_train(node, round):
+        if (node, round) in trainings:
+            raise ValueError("no data")
+
+    return before_train
+
+
+@both_kinds
+@pytest.mark.parametrize("codec", ["none", "update:int8"])
+def test_a_simulation_has_the_bits_of_a_deployment(hosts, kind, codec):
+    result = deployed(masked(kind, codec=codec), hosts, None, 3)
+    assert_same_bits(result, simulated(masked(kind, codec=codec), NODES, 3))
+    if codec == "none":
+        assert_model(result, [ALL] * 3)
+
+
+@both_kinds
+def test_a_failed_training_is_left_out(hosts, kind):
+    app = {"before_train": failing((1, 2))}
+    result = deployed(masked(kind), hosts, None, 3, **app)
+    assert_model(result, [ALL, (0, 2, 3), ALL])
+    assert_same_bits(result, simulated(masked(kind), NODES, 3, **app))
+
+
+@both_kinds
+@pytest.mark.parametrize("failed", [(), ((1, 2),)])
+def test_many_sites_add_their_updates_in_groups(kind, failed, monkeypatch, tmp_path):
+    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
+    app = {"before_train": failing(*failed)}
+    with tls_peers(8, tmp_path) as hosts:
+        result = deployed(masked(kind), hosts, None, 2, **app)
+    assert_model(result, [range(8), [node for node in range(8) if (node, 2) not in failed]])
+    assert_same_bits(result, simulated(masked(kind), 8, 2, **app))
+
+
+@both_kinds
+@pytest.mark.parametrize("purpose", [Purpose.SURVEY, Purpose.UPDATE])
+@pytest.mark.parametrize("step", list(Step))
+def test_the_others_finish_the_round_if_a_site_dies_in_a_sum(hosts, kind, purpose, step):
+    with dying([Death(1, 2, purpose, step, has_sent=False)], hosts):
+        result = deployed(masked(kind), hosts, None, 2)
+    found = to_vector(result.arrays)
+    assert any(np.allclose(found, fedavg([ALL, last]), atol=1e-9) for last in (ALL, (0, 2, 3)))
