@@ -129,11 +129,19 @@ def test_a_codec_loses_no_more_than_without_masks(update_bits, size, bits, outli
     changes = np.array(changes) / 100
     changes[0, 0] += outlier
     codec = TAPERED_INT8 if update_bits == 8 else TAPERED_INT4
-    coded = (codec.encode(change, random_words(0, n, "test")) for n, change in enumerate(changes))
+    coded = (
+        codec.encode(change, random_words(0, n, "test"), start + change)
+        for n, change in enumerate(changes)
+    )
     plain = np.mean([codec.decode(each, start.size, start.dtype) for each in coded], axis=0)
     mean, used = masked_mean(start, list(start + changes), [100] * size, update_bits)
     assert np.std(mean - start - changes.mean(axis=0)) <= np.std(plain - changes.mean(axis=0))
     assert outlier or used == bits
+
+
+def test_int4_spends_more_bits_on_changes_as_large_as_the_weights():
+    start, *arrays = np.random.default_rng(0).standard_normal((4, 2**12), np.float32)
+    assert masked_mean(start, arrays, [1, 1, 1], 4)[1] == 16
 
 
 def test_the_survey_of_thousands_of_arrays_fits_into_a_message():

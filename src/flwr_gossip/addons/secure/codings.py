@@ -126,9 +126,10 @@ class Limbs:
                 size = size if isinstance(subset, slice) else subset.size
                 limb, total = total[:size], total[size:]
                 if self.wraps and not depth:
-                    near = np.subtract(start, origin, dtype=np.float64) * fraction
+                    near = np.subtract(start, origin, dtype=np.float64)
+                    near *= fraction
                     centre = _shifted(near, exponent - self.exponent).astype(np.int64)
-                    limb = centre + (limb - centre.astype(np.int32))
+                    limb = np.add(centre, limb - centre.astype(np.int32), out=centre)
                 shift = self.exponent - exponent - 1 - depth * self.limb_bits
                 terms.append(_shifted(limb, shift))
             half = terms.pop()

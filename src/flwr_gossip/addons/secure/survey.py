@@ -13,12 +13,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from flwr_gossip.server_free.compression.block_int8 import BLOCK
+
 from .codings import Array, spans
 
 WORDS = 4
 """The words for each array."""
 
-FEW = 256
+FEW = BLOCK
 """Arrays with fewer numbers are too short for statistics, and to be worth compressing."""
 
 _LINEAR = 88  # a word is proportional to a magnitude from 2^-88 to 2^88
@@ -27,7 +29,7 @@ _POINT = 123  # the bit of a word that stands for 1
 _INVERSE = -64  # the inverse of a smallest number is stored times 2 to this power
 _COUNT_BITS = 32
 _MOST_SPIKY = 1 << 16
-_SAMPLE_SIZE = 4096
+_SAMPLE_BLOCKS = 16
 
 
 class Counts(NamedTuple):
@@ -44,7 +46,7 @@ class Counts(NamedTuple):
     pruned: int = 0
     """Many of its numbers have become zero."""
     spikiness: int = 0
-    """The ratio of the largest change to a typical one."""
+    """The largest change, in quarters of the largest one in a typical block of a codec."""
 
 
 class Findings(NamedTuple):
@@ -116,12 +118,15 @@ def _counts(ratios: Array, new: Array, old: Array, change: float, peak: float) -
     rank = np.arange(1.0, kept.size + 1)
     is_shrunk = bool((kept * new.size * (2 + 8192 / (rank * rank * rank)) < rank).any())
     is_pruned = 128 * (ratios.size - kept.size) > new.size
-    for stride in (new.size // _SAMPLE_SIZE | 1, 1):  # a sample can miss all of a sparse change
-        sample = np.abs(new[::stride] - (0 if peak < change else old[::stride]))
-        if total := float(sample.sum(dtype=np.float64)):
+    whole = new.size // BLOCK * BLOCK
+    after, before = new[:whole].reshape(-1, BLOCK), old[:whole].reshape(-1, BLOCK)
+    ratio = math.inf
+    for stride in (len(after) // _SAMPLE_BLOCKS | 1, 1):  # a sample can miss a sparse change
+        peaks = np.abs(after[::stride] - (0 if peak < change else before[::stride])).max(axis=1)
+        if typical := sorted(filter(None, peaks.tolist())):
+            ratio = 4 * min(peak, change) / typical[(len(typical) - 1) // 2]
             break
-    ratio = min(peak, change) * np.count_nonzero(sample) / total if 0 < total < math.inf else 0
-    fraction, exponent = math.frexp(min(ratio or _MOST_SPIKY, _MOST_SPIKY))
+    fraction, exponent = math.frexp(min(_MOST_SPIKY, ratio))
     spikiness = math.ceil(math.ldexp(math.ceil(8 * fraction), exponent - 3))
     return Counts(shrunk=is_shrunk, pruned=is_pruned, spikiness=spikiness)
 

@@ -30,13 +30,14 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
+from typing import Any
 
 import numpy as np
 
 from flwr_gossip.server_free.arrays.models import Model, same_bits
 from flwr_gossip.server_free.arrays.roles import Role, Roles
 from flwr_gossip.server_free.compression.small_replies import Magnitudes, is_no_model, is_telling
-from flwr_gossip.server_free.compression.tapered import SHORT
+from flwr_gossip.server_free.compression.tapered import MIN_STEPS, SHORT
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.support.rng import random_words
 
@@ -52,9 +53,7 @@ _HEADROOM = 1 + 2.0**-16  # for the rounding errors of a bound, and of all membe
 _FAR = 16  # a number 2^16 times the mean change is sent as a difference, lest floats round it
 _SPARE_BITS = 14  # few numbers need more than two limbs, so these can have a margin
 
-_BLOCK_PEAK = 3.2
-"""The largest number in a codec's block over a typical one, less the rounding of the bounds."""
-
+_BLOCK_PEAK = 3.6  # the four quarters of ``Counts.spikiness``, less the rounding of the bounds
 _SHORT_BITS = 12  # what both codecs spend on a short array
 _USUAL_SPIKINESS = 6  # that of normally distributed changes
 
@@ -205,7 +204,8 @@ class StartModel:
         self, name: str, findings: Findings, weight_word: int, size: int, may_guide: bool
     ) -> Limbs:
         """Return the limbs with which each number of an array keeps the digits of its dtype."""
-        dtype, old, peak = self.model[name].dtype, self._flat[name], self._peaks[name]
+        dtype: np.dtype[Any] = self.model[name].dtype
+        old, peak = self._flat[name], self._peaks[name]
         has_infinities = peak == math.inf or findings.counts.infinite > 0
         if has_infinities:
             old = finite(old)
@@ -230,7 +230,8 @@ class StartModel:
 
         def in_mean(bits: int) -> np.float64:
             """Return the size of a number whose weighted sum has 2^bits steps."""
-            return np.ldexp(unit / weight, min(exponent + bits - weight_exponent, 1022))
+            power = min(exponent + bits - weight_exponent, 1022)
+            return np.float64(math.ldexp(unit / weight, power))
 
         thresholds = [np.float64(math.inf)] * further
         if further and may_guide and is_short and not findings.counts.shrunk:
@@ -289,10 +290,12 @@ def _rounded(
     """Return the narrowest coding that is as precise as the codec, if there is one."""
     from_zero = are_changes and findings.peak < findings.change
     bound = findings.peak if from_zero else findings.change
-    # The codecs keep zeros exact, and spend eight bits on a reply that is no model.
+    # The codecs keep zeros exact.
     if not is_tight(bound) or (findings.counts.pruned and not from_zero):
         return None
-    bits = _narrow_width(8 if from_zero else update_bits, length, size, findings.counts.spikiness)
+    if MIN_STEPS * bound > 7 * findings.peak:  # int4 too spends eight bits on such large changes
+        update_bits = 8
+    bits = _narrow_width(update_bits, length, size, findings.counts.spikiness)
     if not bits:
         return None
     step = math.ldexp(*magnitude(bound)) / (2 ** (bits - 1) - 1 - size)
