@@ -28,7 +28,8 @@ def model(size=50):
 
 
 def update(z, node, round):
-    return 0.8 * z + np.sin(z + node + round)
+    """Take an ordinary step, for which the clock knows the bytes of a sum."""
+    return 0.98 * z + np.sin(z + node + round) / 20
 
 
 def app(failing=(), empty=(), seen=None):

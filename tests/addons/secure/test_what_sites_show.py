@@ -37,7 +37,7 @@ from support.tapped_relay import running
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
-SIZE = 8192  # too large for 128 bits, as most of a model is
+SIZE = 8192
 
 
 def marker(node):
@@ -125,9 +125,9 @@ def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
     if secure:  # rounded to integers, an update would have other bytes, but not other signs
         parts = [model["0"] for id, model in published.items() if is_first_part(id)]
         assert len(parts) == 3
-        for part in parts:
-            for piece in marker(0).reshape(-1, part.size):
-                assert abs(np.corrcoef(part.view(np.int32), piece)[0, 1]) < 0.25
+        for sent in np.concatenate(parts).view(np.int32).reshape(-1, SIZE // 4):
+            for piece in marker(0).reshape(4, -1):
+                assert abs(np.corrcoef(sent, piece)[0, 1]) < 0.25
 
 
 def is_first_part(id):
