@@ -11,6 +11,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
 from support.apps import by_flower, over_grpc, peers
+from support.secure_stage import own_peers
 
 from . import message_api, old_api
 from .clients import Clients
@@ -34,7 +35,8 @@ class SuperNodes(InProcessGrid):
 def observe(recipe, carrier):
     """Return all that the strategy, the clients and the caller see in a run.
 
-    ``carrier`` is "flower" for a run with a server, or "simulation", "peers" or "messages".
+    ``carrier`` is "flower" for a run with a server, or "simulation", "peers", "messages" or "masks".
+    Only the last has peers with TLS, which masks need.
     """
     api = old_api if recipe.api == "old" else message_api
     decisions = Decisions(recipe)
@@ -44,8 +46,9 @@ def observe(recipe, carrier):
     with ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         options = {}
-        if carrier in ("peers", "messages"):
-            options = over_grpc(stack.enter_context(peers(recipe.nodes)))
+        if carrier in ("peers", "messages", "masks"):
+            start = own_peers if carrier == "masks" else peers
+            options = over_grpc(stack.enter_context(start(recipe.nodes)))
             options["max_workers"] *= recipe.nodes  # a message that waits holds up no other node
         if carrier == "messages":
             stack.enter_context(by_flower())

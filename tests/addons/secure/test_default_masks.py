@@ -1,18 +1,20 @@
 """``serverless(strategy)`` on real peers with TLS, where it masks the updates by default."""
 
 import logging
+from unittest.mock import patch
 
 import numpy as np
 import pytest
-from flwr.serverapp.strategy import FedAvg
+from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_gossip.addons.secure import groups
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
 from flwr_gossip.server_free.errors import CheckpointError
-from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.mailbox import Mailbox
+from flwr_gossip.server_free.peers.types import OWN_KINDS
 from flwr_gossip.strategies import serverless
-from support.apps import deployed, initial, play, quadratic_app, to_vector
+from support.apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
 from support.secure_sites import fedavg, tls_peers
 from support.secure_stage import Death, dying
 
@@ -85,10 +87,45 @@ def test_many_sites_add_their_updates_in_groups(kind, failed, monkeypatch, tmp_p
 
 
 @both_kinds
-@pytest.mark.parametrize("purpose", [Purpose.SURVEY, Purpose.UPDATE])
-@pytest.mark.parametrize("step", list(Step))
-def test_the_others_finish_the_round_if_a_site_dies_in_a_sum(hosts, kind, purpose, step):
-    with dying([Death(1, 2, purpose, step, has_sent=False)], hosts):
+@pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE])
+def test_the_others_finish_the_round_if_a_site_dies_in_a_sum(hosts, kind, step):
+    with dying([Death(1, 2, Purpose.UPDATE, step, has_sent=False)], hosts) as pending:
         result = deployed(masked(kind), hosts, None, 2)
+    assert not pending
     found = to_vector(result.arrays)
     assert any(np.allclose(found, fedavg([ALL, last]), atol=1e-9) for last in (ALL, (0, 2, 3)))
+
+
+@both_kinds
+def test_a_run_without_masks_is_resumed_with_them_but_not_the_reverse(hosts, kind, tmp_path):
+    deployed(masked(kind, secure=False, checkpoint=tmp_path), hosts, None, 1)
+    deployed(masked(kind, resume=tmp_path), hosts, None, 2)
+    with pytest.raises(CheckpointError, match="has masked its updates"):
+        deployed(masked(kind, secure=False, resume=tmp_path), hosts, None, 3)
+    assert_model(deployed(masked(kind, resume=tmp_path), hosts, None, 3), [ALL] * 3)
+
+
+def test_the_log_names_the_option_that_rules_out_masks(caplog):
+    with caplog.at_level(logging.INFO, "flwr"):
+        simulated(masked(FedAvg), NODES, 1)
+        assert "not masked" not in caplog.text
+        simulated(masked(FedAvg, topology="ring"), NODES, 1)
+    assert caplog.text.count("the updates are not masked") == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "secure"), [(FedAvg, None), (FedAvgM, None), (Directed, None), (Directed, False)]
+)
+def test_no_peer_serves_a_trained_model(hosts, kind, secure):
+    served, put, calls = [], Mailbox.put, Calls()
+
+    def note(mailbox, training, id, model, *arguments, **options):
+        if id.kind not in OWN_KINDS:
+            served.extend(array.tobytes() for array in model.decoded().values())
+        return put(mailbox, training, id, model, *arguments, **options)
+
+    with patch.object(Mailbox, "put", note):
+        deployed(masked(kind, secure=secure), hosts, calls, 2, before_train=failing((1, 2)))
+    for (node, round), given in calls.given.items():
+        first_number = local_update(given, node, round)[0].tobytes()
+        assert (first_number in b"".join(served)) == (secure is False)

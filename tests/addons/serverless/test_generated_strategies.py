@@ -15,7 +15,7 @@ from generated.runs import TOLERANCE, compare, difference, observe, smallest
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
-SEEDS = {"simulation": 40, "peers": 4, "messages": 2}
+SEEDS = {"simulation": 40, "peers": 4, "messages": 2, "masks": 6}
 """Carrier -> the number of seeds."""
 
 

@@ -14,7 +14,8 @@ class StrategyChoice(StrEnum):
     serverless = "serverless"
 
 
-def choice_line(names: Sequence[str]) -> str:
+def choice_line(names: Sequence[str], remark: str = "") -> str:
     """Return the line that names a project's strategies, and the flag for the others."""
     others = " or ".join(f"--strategy {s}" for s in StrategyChoice if [s.name] != list(names))
-    return f"The strategy is {' or '.join(f'{name}(...)' for name in names)}. For another: {others}"
+    calls = " or ".join(f"{name}(...)" for name in names)
+    return f"The strategy is {calls}. {remark}For another: {others}"
