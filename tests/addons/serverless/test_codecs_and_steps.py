@@ -274,7 +274,7 @@ def test_the_advice_for_an_optimizer_names_an_update_codec(optimizer, caplog):
     network = Network(compute_s=1.0, upload_bytes_per_s=6e4)
     with caplog.at_level(logging.INFO):
         Case(optimizer=optimizer).learned(grid={"network": network}, codec="none")
-    assert 'codec="auto" would choose update:int' in caplog.text
+    assert 'codec="update:int' in caplog.text
 
 
 @pytest.mark.parametrize(
