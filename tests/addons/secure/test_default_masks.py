@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
+from flwr.app import RecordDict
 from flwr.serverapp.strategy import FedAvg, FedAvgM
 
 from flwr_gossip.addons.secure import groups
@@ -105,6 +106,15 @@ def test_a_run_without_masks_is_resumed_with_them_but_not_the_reverse(hosts, kin
     assert_model(deployed(masked(kind, resume=tmp_path), hosts, None, 3), [ALL] * 3)
 
 
+@both_kinds
+def test_a_death_in_a_group_costs_only_that_update(kind, monkeypatch, tmp_path):
+    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
+    death = Death(1, 1, Purpose.UPDATE, Step.PARTS, has_sent=False)
+    with tls_peers(8, tmp_path) as hosts, dying([death], hosts):
+        result = deployed(masked(kind), hosts, None, 1)
+    assert_model(result, [(0, 2, 3, 4, 5, 6, 7)])
+
+
 def test_the_log_names_the_option_that_rules_out_masks(caplog):
     with caplog.at_level(logging.INFO, "flwr"):
         simulated(masked(FedAvg), NODES, 1)
@@ -129,3 +139,28 @@ def test_no_peer_serves_a_trained_model(hosts, kind, secure):
     for (node, round), given in calls.given.items():
         first_number = local_update(given, node, round)[0].tobytes()
         assert (first_number in b"".join(served)) == (secure is False)
+
+
+class Clusters(FedAvg):
+    """Keeps a model for each parity of the partition, and drops a reply from the global mean."""
+
+    def configure_train(self, server_round, arrays, config, grid):
+        messages = list(super().configure_train(server_round, arrays, config, grid))
+        for message in messages if server_round > 1 else ():
+            model = self.models[self.cluster_of[message.metadata.dst_node_id]]
+            message.content = RecordDict({"arrays": model, "config": config})
+        return messages
+
+    def aggregate_train(self, server_round, replies):
+        replies = sorted(replies, key=lambda reply: reply.content["metrics"]["num-examples"])
+        self.cluster_of = {one.metadata.src_node_id: n % 2 for n, one in enumerate(replies)}
+        mean_of = super().aggregate_train
+        self.models = [mean_of(server_round, replies[cluster::2])[0] for cluster in (0, 1)]
+        return mean_of(server_round, replies[1:])
+
+
+def test_a_strategy_may_take_several_means_and_drop_replies(hosts):
+    result = deployed(masked(Clusters), hosts, None, 2)
+    expected = simulated(Clusters(), NODES, 2)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-9)
+    assert_same_bits(result, simulated(masked(Clusters), NODES, 2))

@@ -80,7 +80,8 @@ class MaskedMeans:
                     self._transport(round, Purpose.SURVEY, later).decline()
                 return end
             term = addend.result(end, model or {})
-        return Mean(term, partial(addend.packed, end, term.model))
+            pack = partial(addend.packed, end, term.model)
+        return Mean(term, pack)
 
     def roll_call(self, round: int, nodes: Nodes, own: dict[int, bool]) -> dict[int, bool]:
         """Return node -> whether its training has failed, for the ``nodes`` without a term.
