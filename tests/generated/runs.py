@@ -35,8 +35,8 @@ class SuperNodes(InProcessGrid):
 def observe(recipe, carrier):
     """Return all that the strategy, the clients and the caller see in a run.
 
-    ``carrier`` is "flower" for a run with a server, or "simulation", "peers", "messages" or "masks".
-    Only the last has peers with TLS, which masks need.
+    ``carrier`` is "flower" for a run with a server, or "simulation", "peers", "messages" or
+    "masks". Only the last has peers with TLS, which masks need.
     """
     api = old_api if recipe.api == "old" else message_api
     decisions = Decisions(recipe)
