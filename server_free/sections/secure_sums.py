@@ -24,13 +24,16 @@ MIN_GROUP_KEY = "gossip-min-group"
 
 
 MOST_WITHHELD = 20
-"""The maximum length of each list of names in a ``SumReport``."""
+"""The maximum length of the list of names in a ``SumReport``."""
 
 LEFT_OUT = "did not take part in the secure sum"
 """Follows "node N" in the reason for a missing model; also the value in ``Arrived.missing``."""
 
 NOT_TRAINED = "has not trained"
 """Follows "node N" in the reason for a missing model if the node took part without a model."""
+
+NOTHING_TO_ADD = "it has added nothing to the mean"
+"""The reason why a healthy node, such as one without examples, has not published the mean."""
 
 SUM_SKIPPED = "its secure sum was skipped"
 """The start of the reason why a healthy node has no model or no metrics.
@@ -78,6 +81,17 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if the members find out whether their numbers of examples differ much."""
 
 
+class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The options of a run that masks its updates, but trusts the coordinator: the default."""
+
+    first: int = 1
+    """The first masked round. A resumed run averages an earlier one as it was published."""
+    update_bits: Literal[0, 4, 8] = 0
+    """The precision of a node's update, if it is compressed."""
+    is_simulated: bool = False
+    """True if the nodes share one peer, and so add up the same integers without masks."""
+
+
 class Unsummed(msgspec.Struct, frozen=True):
     """A node's data for a sum that the ServerApp has yet to compute, under ``Secure.in_turn``."""
 
@@ -94,17 +108,6 @@ class Unsummed(msgspec.Struct, frozen=True):
     """
     is_unchanged: bool = False
     """True if the update is zero and has no noise, so that it cannot hide other nodes' updates."""
-    bounds: dict[str, float] = {}
-    """Array name -> the largest magnitude that this node would quantize, including its weight.
-
-    That is usually its weighted update. The members' bounds add up to the quantization range.
-    """
-    limits: dict[str, float] = {}
-    """Array name -> the largest mean change at which this node's small numbers survive rounding.
-
-    If the quantization range divided by the total weight exceeds it, the array is listed in
-    ``SumReport.swallowed``. :class:`.StartModel` computes the bounds and the limits.
-    """
 
 
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -119,8 +122,6 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if an earlier sum from the same model, with other members or settings, forbids this."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Names of values that stay at the node: they are not numbers, or some members lack them."""
-    swallowed: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
-    """Names of arrays whose quantization step was too coarse for some of this node's numbers."""
     is_uneven: bool = False
     """True if members with very different numbers of examples had equal weight."""
     unsummed: Unsummed | None = None

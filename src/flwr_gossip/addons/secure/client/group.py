@@ -23,7 +23,7 @@ from msgspec import structs
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input
 from flwr_gossip.addons.secure.protocol import Skipped, SumParams
-from flwr_gossip.addons.secure.updates import USUAL_CHANGE, StartModel, swallowed
+from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.clients.outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from flwr_gossip.clients.seams import Pooled
 from flwr_gossip.clients.session import Session
@@ -92,23 +92,16 @@ class SecureGroup:
             summed = sums.add_noisy_updates(base, trained, self.secure.noise, charge)
         else:
             summed = sums.add_updates(base, trained, survey)
-        outcome, retries, mean, surveyed = summed
+        outcome, retries, mean = summed
         if isinstance(outcome, Skipped):
             self._log_skip(f"round {round}", outcome)
-            return Pooled(None, _without_result(training, outcome, retries))
+            return Pooled(None, without_result(training, outcome, retries))
 
         heads = Heads(self.secure, outcome.group)
         pooled, report = heads.result(self._node, local_input, outcome.total.head, retries)
         if mean is None:
             return Pooled(None, structs.replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(outcome.total.head), heads.with_model
-        if local_input.hides:
-            # Report the arrays whose small numbers were rounded away.
-            bounds = base.bounds(surveyed)
-            # Searching all arrays would take longer than encoding them.
-            coarse = {n: trained[n] for n in bounds if bounds[n] > USUAL_CHANGE * total_weight}
-            limits = base.limits(coarse, self.secure.update_bits, options.roles)
-            report = structs.replace(report, swallowed=swallowed(limits, bounds, total_weight))
         training = structs.replace(
             training,
             metrics=pooled and pooled.metrics,
@@ -224,7 +217,7 @@ def training_input(
     return Input.of_training(reply, training.examples, weighted_by, secure, base.equals(trained))
 
 
-def _without_result(training: TrainingOutcome, skipped: Skipped, retries: int) -> TrainingOutcome:
+def without_result(training: TrainingOutcome, skipped: Skipped, retries: int) -> TrainingOutcome:
     """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
     report = SumReport(
         retries=retries, skipped=sanitize(skipped.reason, 500), is_refusal=skipped.is_refusal

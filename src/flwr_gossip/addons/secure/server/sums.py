@@ -38,11 +38,6 @@ from flwr_gossip.strategies.values.outcome import NewEvents, Outcome, SecureChan
 MAX_SKIPPED = 10
 MAX_REFUSED = 2
 
-_SWALLOWED = (
-    "The secure sum of round %d has rounded away small numbers of the array %r, beside far larger "
-    "changes. For more precision at four times its bytes, write roles={%r: 'statistics'}. Or put "
-    "numbers of such different sizes into separate arrays."
-)
 _UNEVEN = f"Nodes have very different numbers of examples, but {EQUAL_WEIGHTS}"
 
 Reported = Mapping[int, Mapping[int, SumReport]]
@@ -80,8 +75,6 @@ class SumWatch:
                 )
             self._log(f"round {round}", "training", summed, reported[round])
             for report in reported[round].values():
-                for name in (sanitize(name, 200) for name in report.swallowed):
-                    warn_once(self.warned, f"swallowed {name}", _SWALLOWED, round, name, name)
                 if report.is_uneven:
                     warn_once(self.warned, "uneven", _UNEVEN)
             if any(report.is_refusal for report in reported[round].values()):
@@ -153,7 +146,7 @@ class SumWatch:
         elif outsiders:  # a node that leaves also makes the others repeat the sum
             for reason, nodes in outsiders.items():
                 text = "The secure sum of %s was opened without %s: %s."
-                log(WARNING, text, subject, node_list(nodes), _reword(min(nodes), reason))
+                log(WARNING, text, subject, node_list(nodes), reword(min(nodes), reason))
         elif summed.retries:
             text = "The secure sum of %s was repeated %s, since a member's messages were missing."
             log(WARNING, text, subject, _times(summed.retries))
@@ -181,10 +174,10 @@ def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
     reasons = Counter(report.skipped for report in reports.values())
     reason = max(reasons, key=lambda text: (text in refusals, reasons[text]))
     node = min(node for node, report in reports.items() if report.skipped == reason)
-    return SecureSum((), retries, _reword(node, reason))
+    return SecureSum((), retries, reword(node, reason))
 
 
-def _reword(node: int, reason: str) -> str:
+def reword(node: int, reason: str) -> str:
     """Return a node's own reason in the ServerApp's words."""
     return sanitize(reason.replace("this node", node_name(node)), MAX_TEXT)
 
