@@ -22,7 +22,7 @@ from flwr_gossip.strategies.values.outcome import Outcome
 from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState
 
-from .deployed_traffic import DeployedTraffic
+from .deployed_traffic import DeployedTraffic, MaskedBytes
 from .runtime import START_S, PeerSetup, Runtime, Send, TransferredBytes
 
 if TYPE_CHECKING:
@@ -40,6 +40,10 @@ _WITHOUT_MASKS = (
 
 class SumsInTurn(Protocol):
     """Computes the secure sums of clients that cannot wait for each other."""
+
+    @property
+    def sizes(self) -> MaskedBytes:
+        """The sizes of the sums' messages."""
 
     @property
     def arrived(self) -> Arrived | None:
@@ -78,7 +82,7 @@ class SharedPeer(Runtime):
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
         scheduler = SegmentScheduler.of(plan, spec.timeout_s, spec.resumed)
-        self._traffic = DeployedTraffic(spec, self._policy, scheduler, self.sequential)
+        self._traffic = self._new_traffic(spec, scheduler)
         if self._sums:
             log(INFO, _WITHOUT_MASKS)
         return []
@@ -86,9 +90,7 @@ class SharedPeer(Runtime):
     def begin_again(self, spec: RunSpec) -> None:
         """Register the restarted run with the peer, and reset the traffic estimate."""
         self._open(spec)
-        self._traffic = DeployedTraffic(
-            spec, self._policy, self._traffic.scheduler, self.sequential
-        )
+        self._traffic = self._new_traffic(spec, self._traffic.scheduler)
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Send an order, and compute any secure sum that the clients leave to the ServerApp."""
@@ -117,6 +119,11 @@ class SharedPeer(Runtime):
         previous = self._failed_writes
         self._failed_writes = describe(self._host.local_address, timeout_s=timeout_s).failed_writes
         return self._failed_writes <= previous
+
+    def _new_traffic(self, spec: RunSpec, scheduler: SegmentScheduler) -> DeployedTraffic:
+        sums = self._sums_of(spec) if spec.is_masked else None
+        sizes = sums.sizes if sums else None
+        return DeployedTraffic(spec, self._policy, scheduler, self.sequential, sizes)
 
     def _transferred(self, state: RunState, order: Order, answers: Answers) -> TransferredBytes:
         return self._traffic.transferred_bytes(

@@ -9,19 +9,32 @@ step, all members send to all, and the next step begins when all have their mess
 is sent again after the timeout. A member that is given up costs that timeout, and the others
 restart the current sum, unless that happened in the first or the last step. The time for computing
 masks is not counted.
+
+Under the default masks, a roll call or an order names the members, and many members add in several
+levels (:mod:`flwr_gossip.addons.secure.groups`). A group that loses its sum is missing from the
+mean. If all do, the round is priced up to that point, but counts with the models that are left.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import permutations
+from functools import cached_property, partial
+from itertools import permutations, product
 from typing import NamedTuple
 
 import numpy as np
 
+from flwr_gossip.addons.secure.groups import Stage
 from flwr_gossip.addons.secure.protocol import ATTEMPTS, Step, quorum_of
-from flwr_gossip.addons.secure.sizes import StepBytes, SumSizes, pair_bytes
+from flwr_gossip.addons.secure.sizes import (
+    Level,
+    SumSizes,
+    pair_bytes,
+    roll_call,
+    roll_call_bytes,
+    sum_levels,
+)
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 
 from .clock import Clock
@@ -34,6 +47,9 @@ ONLY_ZEROS = 1
 """The ``model_bytes`` of a member with a model but no real input, as without examples."""
 
 _MAX_TRIES = 20
+_NO_ROUND = RoundJobs(0)
+
+Members = frozenset[int]
 
 
 class SumEnd(NamedTuple):
@@ -51,6 +67,7 @@ class SumWork(NamedTuple):
     """The inputs to the sums of a round with ``num_planned`` nodes.
 
     Only the nodes ``with_model`` have a model to add, and only those in ``hiding`` a real input.
+    Unless the round ``is_planned``, an order names the members, so they need no roll call.
     """
 
     sizes: SumSizes
@@ -58,6 +75,7 @@ class SumWork(NamedTuple):
     num_planned: int
     with_model: Collection[int]
     hiding: Collection[int]
+    is_planned: bool = True
 
     @staticmethod
     def of(sizes: SumSizes, updates: Mapping[int, int], num_planned: int) -> SumWork:
@@ -74,6 +92,43 @@ class Messages:
     clock: Clock
     round: int
     transfers: list[Transfer]
+
+    def exchange(
+        self,
+        nodes: Sequence[Node],
+        size: int,
+        step: int,
+        then: Callable[[list[Transfer]], None],
+        is_part: bool,
+    ) -> None:
+        """Let two or more nodes each send to all others; ``then`` gets the transfers at their end.
+
+        A transfer for each pair would take quadratic time. So the messages for a reader are bundled
+        into one transfer from its neighbour, with their longest latency, which loads all links
+        alike. Parts take two bundles, since they slow each other down. A lost message goes alone.
+        """
+        network, count = self.clock.network, len(nodes)
+        ids = np.array([node.node for node in nodes], np.int64)
+        sources = (np.arange(count)[:, None] + np.arange(1, count)) % count  # a row for each reader
+        pairs = ids[sources].ravel(), ids.repeat(count - 1), self.round + step * DRAWS_PER_STEP
+        latencies = network.latency(*pairs).reshape(sources.shape).max(axis=1).tolist()
+        is_lost = network.lost(*pairs).reshape(sources.shape)
+        totals = ((~is_lost).sum(axis=1) * (size + network.overhead_bytes)).tolist()
+        lost = [(nodes[sources[row, column]], nodes[row]) for row, column in np.argwhere(is_lost)]
+        num_bundles = 2 if is_part and count > 2 else 1
+        ended: list[Transfer] = []
+
+        def on_end(transfer: Transfer) -> None:
+            ended.append(transfer)
+            if len(ended) == count * num_bundles + len(lost):
+                then(ended)
+
+        for row, bundle in product(range(count), range(num_bundles)):
+            sender, receiver = nodes[(row + 1 + bundle) % count], nodes[row]
+            sent = (totals[row] + bundle) // num_bundles
+            self._begin(sender, receiver, sent, latencies[row], on_end, is_part, fails=False)
+        if lost:
+            self.send(lost, size, step, on_end, is_part)
 
     def send(
         self,
@@ -96,14 +151,28 @@ class Messages:
         network = self.clock.network
         draw = self.round + step * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
         drawn = chances(network, [(src.node, dst.node) for src, dst in pairs], draw)
+        for pair, (latency, fails) in zip(pairs, drawn, strict=True):
+            self._begin(*pair, size + network.overhead_bytes, latency, ended, is_part, fails)
+
+    def _begin(
+        self,
+        sender: Node,
+        receiver: Node,
+        size: int,
+        latency: float,
+        then: Callable[[Transfer], None],
+        is_part: bool,
+        fails: bool,
+    ) -> None:
         # A member may have no job in the next round, or lose it while the others still need it.
-        readers = {node: Job(RoundJobs(0), 0, node, 0.0) for node in {pair[1] for pair in pairs}}
-        for (sender, receiver), (seconds, fails) in zip(pairs, drawn, strict=True):
-            sent = size + network.overhead_bytes
-            transfer = Transfer(sender, receiver, sent, readers[receiver], 0, seconds, is_part)
-            transfer.fails, transfer.then = fails, ended
-            self.transfers.append(transfer)
-            self.clock.fetch(transfer)
+        reader = Job(_NO_ROUND, 0, receiver, 0.0)
+        transfer = Transfer(sender, receiver, size, reader, 0, latency, is_part, False, fails, then)
+        self.transfers.append(transfer)
+        self.clock.fetch(transfer)
+
+
+Steps = Generator[tuple[Members, Step, int], Members, SumEnd]
+"""A group's work: yields its members, a step and its bytes, and gets those lost in that step."""
 
 
 @dataclass(slots=True)
@@ -119,68 +188,115 @@ class SimulatedSum:
 
     def begin(self) -> None:
         """Begin the first step."""
-        self._continue(self._steps(), None)
+        work, nodes = self.work, frozenset(self.nodes)
+        if work.sizes.secure:
+            self._continue(self._sums(nodes, work.body_bytes), None, self.on_end)
+        else:
+            self._call_roll(nodes, roll_call(nodes) if work.is_planned else [])
 
-    def _steps(self) -> Generator[tuple[frozenset[int], Step, int], frozenset[int], SumEnd]:
-        """Yield the members, the step and its bytes; receive the members lost in that step."""
-        work, members = self.work, frozenset(self.nodes)
-        included = members
-        for number in range(len(self._sums(members))):
+    def _call_roll(self, present: Members, levels: Sequence[Level]) -> None:
+        """Let the nodes find out which of them have a model, and then add up these."""
+        if levels:
+            calls = [self._call(present.intersection(stage.members)) for stage in levels[0]]
+            self._side_by_side(calls, lambda end: self._call_roll(end.holders, levels[1:]))
+        elif members := present.intersection(self.work.hiding):
+            first, *upper = sum_levels(members)
+            least = SMALLEST_GROUP if upper else 1
+            self._side_by_side(
+                [self._stage(stage, members, least) for stage in first],
+                lambda end: self._add_means(end.members | (present - members), end, upper),
+            )
+        else:
+            self.on_end(SumEnd(present, present))
+
+    def _add_means(self, included: Members, below: SumEnd, levels: Sequence[Level]) -> None:
+        """Add up the means of the groups, level by level."""
+        if below.is_skipped or not levels:
+            self.on_end(below._replace(members=included))
+            return
+        sums = [self._stage(stage, below.holders, 1, needs_majority=False) for stage in levels[0]]
+        self._side_by_side(sums, lambda end: self._add_means(included, end, levels[1:]))
+
+    def _side_by_side(self, groups: Sequence[Steps], then: Callable[[SumEnd], None]) -> None:
+        """Let groups work at once; ``then`` gets the members and holders of all that succeed."""
+        ends: list[SumEnd] = []
+
+        def ended(end: SumEnd) -> None:
+            ends.append(end)
+            if len(ends) == len(groups):
+                opened = [end for end in ends if not end.is_skipped]
+                holders = frozenset(node for end in opened or ends for node in end.holders)
+                then(SumEnd(holders.union(*(end.members for end in opened)), holders, not opened))
+
+        for steps in groups:
+            self._continue(steps, None, ended)
+
+    def _call(self, nodes: Members) -> Steps:
+        nodes -= yield nodes, Step.HELLO, roll_call_bytes()
+        return SumEnd(nodes, nodes)
+
+    def _stage(self, stage: Stage, able: Members, least: int, needs_majority: bool = True) -> Steps:
+        work, members = self.work, able.intersection(stage.members)
+        body_bytes = work.sizes.rescaled(work.body_bytes, work.num_planned, len(stage.blocks))
+        quorum = quorum_of(len(members)) if needs_majority else 1
+        return self._sums(members, body_bytes, max(least, quorum))
+
+    def _sums(self, members: Members, body_bytes: int, least: int = 1) -> Steps:
+        work, included = self.work, members
+        sums = partial(work.sizes.of_training, body_bytes=body_bytes)
+        for number in range(len(sums(max(1, len(members))))):
+            needed = least
             for _ in range(ATTEMPTS):
-                for step in self._sums(members)[number]:
-                    if self._are_too_few(members):
+                for step in sums(max(1, len(members)))[number]:
+                    if len(members) < needed or self._are_too_few(members):
                         return SumEnd(members, members, is_skipped=True)
                     included = members
-                    members -= yield members, step, self._sums(members)[number][step]
+                    members -= yield members, step, sums(len(members))[number][step]
                     if members != included and step not in (Step.HELLO, Step.RELEASE):
                         break
                 else:
                     break
+                if step == Step.ACK:  # two members that have sent their tokens could read both sums
+                    needed = max(least, SMALLEST_GROUP)
             else:
                 return SumEnd(frozenset(), members, is_skipped=True)
             if len(included - members) > 1:  # a sum can be opened without one member's release
                 return SumEnd(frozenset(), members, is_skipped=True)
         return SumEnd(included, members.intersection(work.with_model))
 
-    def _sums(self, members: Collection[int]) -> list[StepBytes]:
-        return self.work.sizes.of_training(max(1, len(members)), self.work.body_bytes)
-
-    def _are_too_few(self, members: frozenset[int]) -> bool:
+    def _are_too_few(self, members: Members) -> bool:
+        if not self.work.sizes.secure:
+            return False
         num_hiding = len(members.intersection(self.work.hiding))
         num_models = len(members.intersection(self.work.with_model))
         # A majority keeps a split network from getting two results. With only two real inputs, each
         # member could subtract its own.
         return num_models < quorum_of(self.work.num_planned) or num_hiding < SMALLEST_GROUP
 
-    def _continue(
-        self,
-        steps: Generator[tuple[frozenset[int], Step, int], frozenset[int], SumEnd],
-        gone: frozenset[int] | None,
-    ) -> None:
+    def _continue(self, steps: Steps, gone: Members | None, then: Callable[[SumEnd], None]) -> None:
         try:
             members, step, size = next(steps) if gone is None else steps.send(gone)
         except StopIteration as end:
-            self.on_end(end.value)
+            then(end.value)
             return
-        pairs = list(permutations((self.nodes[node] for node in sorted(members)), 2))
         is_part = step in (Step.PARTS, Step.SUMS)
-        ended: list[Transfer] = []
-        given_up: set[int] = set()
 
-        def on_transfer(transfer: Transfer) -> None:
-            ended.append(transfer)
-            if transfer.reason:
-                ends = transfer.sender, transfer.receiver
+        def ended(transfers: list[Transfer]) -> None:
+            given_up: set[int] = set()
+            for ends in ((t.sender, t.receiver) for t in transfers if t.reason):
                 given_up.update([end.node for end in ends if end.given_up] or [ends[0].node])
-            if len(ended) == len(pairs):
-                self.transfer_s += mean_transfer_s(ended) if is_part else 0.0
-                self._continue(steps, frozenset(given_up))
+            self.transfer_s += mean_transfer_s(transfers) if is_part else 0.0
+            self._continue(steps, frozenset(given_up), then)
 
+        if len(members) < 2:
+            ended([])
+            return
         self._num_steps += 1
-        self.messages.send(pairs, size, self._num_steps, on_transfer, is_part)
+        nodes = [self.nodes[node] for node in sorted(members)]
+        self.messages.exchange(nodes, size, self._num_steps, ended, is_part)
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(eq=False)
 class SecureAverage:
     """A round's secure sums, after which readers without the mean fetch it.
 
@@ -202,12 +318,11 @@ class SecureAverage:
     _begun: dict[int, None] = field(default_factory=dict)
     _ended_at: dict[int, float] = field(default_factory=dict)
     _cut_off: dict[int, str] = field(default_factory=dict)  # the reasons of readers without a model
-    _absent: dict[int, str] | None = None
 
     def offer(self, slot: int, is_trained: bool) -> None:
         """Take note that a slot's training has ended; after the last one, the sums begin."""
         self._trained[slot] = is_trained
-        holders = {slot: m.holder for slot, m in self.members.items() if m.holder}
+        holders = self._holders
         if len(self._trained) < len(holders) or self._sum or self.end:
             return
         nodes = {node.node: node for slot, node in holders.items() if self._trained[slot]}
@@ -229,22 +344,27 @@ class SecureAverage:
 
     def average(self, slot: int) -> Average:
         """Return the average that the reader of a slot has got."""
-        occupied = {slot for slot, m in self.members.items() if m.holder}
-        return Average(self._ended_at[slot], occupied - self.missing(slot).keys())
+        return Average(self._ended_at[slot], set() if slot in self._cut_off else self._included)
 
     def missing(self, slot: int) -> Mapping[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
-        holders = {slot: m.holder.node for slot, m in self.members.items() if m.holder}
         if slot in self._cut_off:
-            return dict.fromkeys(holders, self._cut_off[slot])
-        if self._absent is None:  # one mapping for all readers
-            members = self.end.members if self.end else ()
-            self._absent = {
-                slot: "sender offline" if self._trained[slot] else "untrained"
-                for slot, node in holders.items()
-                if node not in members
-            }
+            return dict.fromkeys(self._holders, self._cut_off[slot])
         return self._absent
+
+    @cached_property
+    def _holders(self) -> dict[int, Node]:
+        return {slot: member.holder for slot, member in self.members.items() if member.holder}
+
+    @cached_property
+    def _included(self) -> set[int]:
+        members = self.end.members if self.end else ()
+        return {slot for slot, node in self._holders.items() if node.node in members}
+
+    @cached_property
+    def _absent(self) -> dict[int, str]:
+        absent = (slot for slot in self._holders if slot not in self._included)
+        return {slot: "sender offline" if self._trained[slot] else "untrained" for slot in absent}
 
     def transfer_s(self) -> float:
         """Return the sum of the steps' mean times for a transfer of parts."""
@@ -257,14 +377,13 @@ class SecureAverage:
 
     def _hand_over(self, slot: int, end: SumEnd) -> None:
         """Let a reader fetch the mean, or after a skipped sum the model before it."""
-        slots = sorted(self.members, key=lambda other: (other < slot, other))
-        holders = (self.members[other].holder for other in slots)
-        sources = [node for node in holders if node and node.node in end.holders]
         reader = self.members[slot].reader
-        if reader is None or reader.node in sources:
+        if reader is None or reader.node.node in end.holders:
             self._arrive(slot)
-        else:
-            self._fetch(slot, reader, sources)
+            return
+        slots = sorted(self._holders, key=lambda other: (other < slot, other))
+        holders = (self._holders[other] for other in slots)
+        self._fetch(slot, reader, [node for node in holders if node.node in end.holders])
 
     def _fetch(self, slot: int, reader: Job, sources: Sequence[Node]) -> None:
         def ended(transfer: Transfer) -> None:
@@ -276,9 +395,11 @@ class SecureAverage:
         if not sources:
             self._arrive(slot, "sender offline")
         elif slot not in self._ended_at:
-            # The state of a server optimizer, which each node of the round has.
+            # From round 2 on, each node of the round has the state of a server optimizer.
             is_new = all(m.holder is not reader.node for m in self.members.values())
-            size = self.mean_bytes + is_new * max(m.own_bytes for m in self.members.values())
+            size = self.mean_bytes
+            if is_new and self.messages.round > 1:
+                size += max(m.own_bytes for m in self.members.values())
             self.messages.send([(sources[0], reader.node)], size, 0, ended)
 
     def _arrive(self, slot: int, reason: str = "") -> None:

@@ -67,7 +67,8 @@ class RoundCosts:
             model_bytes, slot_bytes = report.model.published
             if model_bytes and (sizes := sum_sizes(self._spec)):
                 model_bytes = _update_bytes(sizes, reported)
-                slot_bytes = len(reported.request.run.plan.algorithm.own) * mean_bytes
+                if sizes.secure:  # its simulated clients also publish their starting models
+                    slot_bytes = len(reported.request.run.plan.algorithm.own) * mean_bytes
             elif sends_diffs:
                 model_bytes = self._as_difference(model_bytes, set(report.model.omitted))
             costs[node] = Cost(amount, model_bytes, slot_bytes, mean_bytes)

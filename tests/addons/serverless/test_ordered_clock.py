@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
@@ -22,6 +23,8 @@ LARGE = [np.linspace(-1.0, 1.0, 40_000)]
 """Large enough to be averaged in parts."""
 BYTES = 320_000
 ALWAYS = [(0, np.inf)]
+
+unmasked = partial(serverless, secure=False)
 
 
 def read(round, arrays):
@@ -82,7 +85,7 @@ def test_the_same_nodes_train_and_fail_as_with_a_server(loss):
 @pytest.mark.slow
 def test_a_round_costs_the_order_the_training_the_report_and_the_parts():
     network = Network(compute_s=2.0, latency_s=0.1, upload_bytes_per_s=BYTES, message_s=5.0)
-    result, _ = run(serverless(Own()), network, rounds=3, initial=LARGE)
+    result, _ = run(unmasked(Own()), network, rounds=3, initial=LARGE)
     round_s = 2.0 + 0.1 + 0.1 + 2 * (0.2 + 0.75)
     # One message meets the nodes, and one begins their leases.
     wanted = 2 * 5.0 + 0.1 + 3 * round_s + (0.1 + 1.0)
@@ -95,7 +98,7 @@ def test_a_round_costs_the_order_the_training_the_report_and_the_parts():
 def test_many_nodes_average_in_levels():
     # The times are those of test_tree_average.py: the last nodes have the mean after 11 s.
     network = Network(upload_bytes_per_s=8000)
-    result, _ = run(serverless(Own()), network, num_nodes=17, rounds=1, initial=[np.ones(1000)])
+    result, _ = run(unmasked(Own()), network, num_nodes=17, rounds=1, initial=[np.ones(1000)])
     assert result.simulated_seconds == pytest.approx(1 + 11 + 1, abs=0.1)
     assert result.traffic.bytes_between_clients == 2 * 16 * 8000
 
@@ -107,7 +110,7 @@ def test_a_slow_node_sends_one_model_once_it_was_timed(is_passed_on, first_s, re
         request.getfixturevalue("initial_from_server")
     initial = [np.ones(1 << 17)]  # four parts of the size that is timed
     network = Network(upload_bytes_per_s=[4e7] * 3 + [initial[0].nbytes / 100])
-    result, _ = run(serverless(Own()), network, rounds=2, initial=initial)
+    result, _ = run(unmasked(Own()), network, rounds=2, initial=initial)
     assert result.simulated_seconds == pytest.approx(first_s + (1 + 100), abs=0.2)
 
 
@@ -115,7 +118,7 @@ def test_a_slow_node_sends_one_model_once_it_was_timed(is_passed_on, first_s, re
 def test_nodes_that_fail_own_no_part():
     trace = OnlineTrace({node: [(0, 0.5)] if node < 3 else ALWAYS for node in range(8)})
     network = Network(availability=trace)
-    result, _ = run(serverless(Own()), network, num_nodes=8, rounds=1, initial=LARGE)
+    result, _ = run(unmasked(Own()), network, num_nodes=8, rounds=1, initial=LARGE)
     assert result.simulated_seconds == 0.5 + 10
     assert result.traffic.bytes_between_clients == 2 * 4 * BYTES
 
@@ -125,7 +128,7 @@ def test_nodes_that_fail_own_no_part():
 def test_the_traffic_in_levels_is_that_of_real_peers():
     def traffic(**project):
         project = Project(num_nodes=17, rounds=1, initial=[np.ones(6000)], **project)
-        result = project.start(serverless(Own(fraction_evaluate=0.0)))
+        result = project.start(unmasked(Own(fraction_evaluate=0.0)))
         return result.traffic.bytes_between_clients
 
     simulated = traffic(simulated={"network": Network()})
@@ -136,7 +139,7 @@ def test_the_traffic_in_levels_is_that_of_real_peers():
 def test_a_mean_that_code_reads_costs_its_way_to_the_server():
     network = Network(latency_s=0.1, upload_bytes_per_s=BYTES)
     plain, reading = (
-        run(serverless(Own()), network, start=start, rounds=3, initial=LARGE)[0]
+        run(unmasked(Own()), network, start=start, rounds=3, initial=LARGE)[0]
         for start in ({}, {"evaluate_fn": read})
     )
     assert reading.simulated_seconds - plain.simulated_seconds == pytest.approx(2 * (1.1 + 0.1))
@@ -148,9 +151,9 @@ def test_a_mean_that_code_reads_costs_its_way_to_the_server():
 @pytest.mark.usefixtures("running_clock", "patient_probes", "equal_lines")
 def test_the_traffic_is_that_of_real_peers():
     options = {"fraction_train": 0.75, "fraction_evaluate": 0.0}
-    simulated, _ = run(serverless(Eventful(**options)), Network(), initial=LARGE)
+    simulated, _ = run(unmasked(Eventful(**options)), Network(), initial=LARGE)
     random.seed(5)
-    real = Project(over_peers=True, initial=LARGE).start(serverless(Eventful(**options)))
+    real = Project(over_peers=True, initial=LARGE).start(unmasked(Eventful(**options)))
     for name in ("bytes_between_clients", "bytes_through_server"):
         wanted = getattr(real.traffic, name)
         assert getattr(simulated.traffic, name) == pytest.approx(wanted, abs=BYTES / 2)
@@ -258,14 +261,14 @@ def test_the_old_api_waits_too_and_has_the_numbers_of_a_server():
 
 def test_max_seconds_ends_with_the_last_round_that_fits():
     network = Network(compute_s=2.0, latency_s=0.1, upload_bytes_per_s=BYTES)
-    planned, _ = run(serverless(Own()), network, rounds=3, initial=LARGE)
+    planned, _ = run(unmasked(Own()), network, rounds=3, initial=LARGE)
     for margin, rounds in ((1e-6, 3), (-1e-3, 2)):
         limit = planned.simulated_seconds + margin
-        cut, _ = run(serverless(Own()), network, limit, rounds=9, initial=LARGE)
+        cut, _ = run(unmasked(Own()), network, limit, rounds=9, initial=LARGE)
         assert cut.served_round == rounds
         assert cut.simulated_seconds <= limit
     with pytest.raises(PlanError, match=r"max_seconds must .*, got 3: the first round takes 5\.3"):
-        run(serverless(Own()), network, 3, initial=LARGE)
+        run(unmasked(Own()), network, 3, initial=LARGE)
 
 
 @pytest.mark.slow

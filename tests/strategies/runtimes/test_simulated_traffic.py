@@ -50,7 +50,8 @@ def run(strategy, size, nodes=4, reads_mean=False, **grid):
 
 
 def fedavg(kind=FedAvg, nodes=4, fraction_train=1.0, **options):
-    return serverless(kind(fraction_train=fraction_train, min_available_nodes=nodes), **options)
+    strategy = kind(fraction_train=fraction_train, min_available_nodes=nodes)
+    return serverless(strategy, secure=False, **options)
 
 
 @pytest.mark.slow
@@ -125,7 +126,8 @@ def test_the_clock_counts_all_that_newly_sampled_nodes_fetch(kind, frozen) -> No
 
     def between(**grid):
         random.seed(0)
-        strategy = serverless(kind(fraction_train=0.4, fraction_evaluate=0, min_available_nodes=5))
+        sampling = kind(fraction_train=0.4, fraction_evaluate=0, min_available_nodes=5)
+        strategy = serverless(sampling, secure=False)
         arrays = [np.linspace(1, 2, size // 4, dtype=np.float32) for size in (SMALL, frozen + 4)]
         result = play(strategy, app, 5, ROUNDS, ArrayRecord(arrays), grid=grid)
         return result.traffic.bytes_between_clients

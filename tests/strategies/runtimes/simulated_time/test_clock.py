@@ -488,7 +488,9 @@ def test_auto_chooses_a_codec_on_slow_links() -> None:
     assert auto.simulated_seconds < (0.6 + 0.075) * plain.simulated_seconds
 
 
-@pytest.mark.parametrize("make", [lambda: Gossip("ring"), lambda: serverless(FedAvg())])
+@pytest.mark.parametrize(
+    "make", [lambda: Gossip("ring"), lambda: serverless(FedAvg(), secure=False)]
+)
 @pytest.mark.slow
 def test_max_seconds_ends_with_the_last_round_that_fits(make: Any) -> None:
     network = Network(compute_s=2.0, latency_s=0.5)

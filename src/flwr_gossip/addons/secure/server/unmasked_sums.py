@@ -54,9 +54,10 @@ _SIZES: WeakKeyDictionary[RunSpec, SumSizes] = WeakKeyDictionary()
 
 
 def sum_sizes(spec: RunSpec) -> SumSizes | None:
-    """Return the sizes of the messages of a run's secure sums, if it has any."""
-    if spec.settings.secure and spec not in _SIZES and (secure := spec.secure(in_turn=False)):
-        _SIZES[spec] = SumSizes(from_record(spec.initial.shared), spec.initial.roles, secure)
+    """Return the sizes of the messages of a run's masked sums, if it has any."""
+    if spec not in _SIZES and (masks := spec.secure(in_turn=False) or spec.masks(False)):
+        model, roles = from_record(spec.initial.shared), spec.initial.roles
+        _SIZES[spec] = SumSizes(model, roles, masks.update_bits, spec.secure(in_turn=False))
     return _SIZES.get(spec)
 
 
