@@ -12,7 +12,7 @@ masks is not counted.
 
 Under the default masks, a roll call or an order names the members, and many members add in several
 levels (:mod:`flwr_gossip.addons.secure.groups`). A group that loses its sum is missing from the
-mean. If all do, the round is priced up to that point, but counts with the models that are left.
+mean. If all do, the nodes that are left hold the round's starting model instead.
 """
 
 from __future__ import annotations

@@ -10,8 +10,12 @@ from collections.abc import Sequence
 from logging import WARNING
 from typing import Any
 
+from msgspec.structs import replace
+
+from flwr_gossip.addons.secure.server.masked_run import lost_sum
 from flwr_gossip.addons.secure.server.unmasked_sums import unmasked_sums
-from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.messages import Arrived
+from flwr_gossip.server_free.plans import Plan, holders
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.support.logs import format_list, log, sanitize
@@ -75,8 +79,10 @@ class SimulatedNetwork(SharedPeer):
         self.time.begin_again(spec)
 
     def add_answers(self, state: RunState, order: Order, answers: Answers) -> Outcome:
-        """Return no change, since the clock counts the traffic."""
-        return []
+        """Return the masked sums that are lost; the clock counts the traffic."""
+        rounds = sorted(set(self.time.lost.values()) - state.result.secure_sums.keys())
+        reason = "too many devices have gone offline during it"
+        return [lost_sum(state, t, holders(state.plan, t), reason) for t in rounds]
 
     def _start_s(self, spec: RunSpec) -> float:
         return _CLOCK_START_S
@@ -108,6 +114,9 @@ class PlannedNetwork(SimulatedNetwork):
         else:
             slots = {node: plan.slot(node, order.first) for node in nodes}
         arrivals = {n: deliveries.arrived(s) for n, s in slots.items() if s is not None and s >= 0}
+        for round in self.time.lost:
+            complete = Arrived(round, {}, {}, None)
+            arrivals = {n: replace(arrivals.get(n) or complete, is_lost=True) for n in nodes}
         if self._sums:  # a node without a slot may be asked for the mean
             arrivals = {node: self._sums.delivered(arrivals.get(node)) for node in nodes}
         return {node: {"arrived": arrived} for node, arrived in arrivals.items()}
@@ -131,6 +140,14 @@ class OrderedNetwork(SimulatedNetwork):
         super().begin(spec, plan)
         self.time = OrderClock(self._network, spec, self._roster, self._options)
         return self.time.take()
+
+    def request_fields(
+        self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
+    ) -> dict[int, dict[str, Any]]:
+        """Return request fields that say what has become of the masked sum of the order's mean."""
+        if order.model and (round := self.time.lost.get(order.model.model.number)):
+            return {node: {"arrived": Arrived(round, {}, {}, None, is_lost=True)} for node in nodes}
+        return super().request_fields(spec, plan, order, nodes, started)
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers that arrive in simulated time."""

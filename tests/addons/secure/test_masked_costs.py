@@ -117,3 +117,16 @@ def test_a_device_that_leaves_during_a_sum_costs_a_timeout_and_a_second_attempt(
     # Until it leaves, the timeout, and two steps of three nodes in place of those of four.
     extra_s = 0.5 + 10 + 2 * (2 / 3 - 3 / 4)
     assert cut.simulated_seconds - whole.simulated_seconds == pytest.approx(extra_s, abs=0.1)
+
+
+@pytest.mark.slow
+@kinds
+@pytest.mark.parametrize("rounds", [1, 2])
+def test_a_lost_sum_leaves_the_model_with_which_its_round_began(kind, rounds):
+    # Half of the nodes leave during the first sum, and are back for the next round.
+    spans = [[(0, 1.5), (11.6, inf)]] * 2 + [[(0, inf)]] * 2
+    grid = on(availability=OnlineTrace(dict(enumerate(spans))), upload_bytes_per_s=BYTES)
+    result = run(kind, grid, rounds=rounds)
+    start = np.random.default_rng(0).standard_normal(BYTES // 4, np.float32)
+    assert np.array_equal(result.arrays["0"].numpy(), start) == (rounds == 1)
+    assert {round: one.lost for round, one in result.secure_sums.items()} == {1: (0, 1, 2, 3)}

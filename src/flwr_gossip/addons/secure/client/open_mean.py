@@ -61,6 +61,10 @@ class OpenMean:
         if round < self.first or not mixed.is_average:
             return mixed
         context, arrived = self.stored.peer_client.context, self.arrived
+        if arrived and arrived.round == round and arrived.is_lost:
+            for node, slots in self._weights(mixed).items():
+                start = self.stored.term(round, node, slots).base.model
+                return structs.replace(mixed, model={**mixed.model, **start})
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
         key = context.key, context.training, round, self.number, withheld
         mean = _latest.get(key)
