@@ -24,6 +24,7 @@ from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import ModelError, PeerError
 from flwr_gossip.server_free.flower_internals import metrics_of, record_with
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
+from flwr_gossip.strategies.bridge.arrays.deferred import is_unread
 from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
 from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.strategies.bridge.refusals import Refusals
@@ -94,6 +95,7 @@ class DirectedRounds(Rounds):
         self._means: _Means = WeakValueDictionary()  # of the latest round
         self._expected: ModelRef | None = None  # the mean that the strategy is about to ask for
         self._has_begun = False
+        self._trains_current = False  # True if all nodes have trained the model of Flower's loop
         self._start: ArrayRecord | None = None  # the latest round's start, while watching for steps
         # If transfers take time, the run may advise a codec even though it has none.
         may_compress = run.spec.settings.codec != NONE or run.runtime.has_transfers
@@ -131,6 +133,7 @@ class DirectedRounds(Rounds):
         batches = self._batches(sent, round, trains=True)
         if sent:
             self._last_used = sent[0].model
+        self._trains_current = all(message.model is self._current for message in sent)
         if batches and self._watches_steps:
             self._watch_step(batches[0].model, round)
         self._known.begin_round([batch.model for batch in batches])
@@ -204,6 +207,10 @@ class DirectedRounds(Rounds):
         self._last_used = self._expected = None
         if model is not None:
             self._current, self._replaced = model, None
+        # After a round of failures, Flower's loop would go on with the model that it had.
+        is_flowers_loop = not self._strategy.strategy_info.has_own_loop
+        if is_flowers_loop and self._trains_current and is_unread(model):
+            self._store.use_as_model(self._known.ref_of(model))
         return model
 
     def complete(self, is_done: bool = False) -> None:
@@ -246,7 +253,7 @@ class DirectedRounds(Rounds):
         """End the run with this model, or with the current one."""
         if final is not None and final is not self._replaced:
             with suppress(ModelError):  # the sites keep the model that they know
-                self._known.ref_of(final)
+                self._store.use_as_model(self._known.ref_of(final))
                 self._current, self._last_used = final, None
         self.complete(is_done=True)
         self._fetch_kept()
