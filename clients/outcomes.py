@@ -149,7 +149,7 @@ class RoundOutcome(msgspec.Struct, frozen=True):
     round: int  # later than the scheduled round if the node has skipped ahead
     progress: Progress
     training: TrainingOutcome
-    seconds: float  # from the arrival of all models to the publication, without an evaluation
+    seconds: float  # from the models' arrival to the publication, without an evaluation or a sum
     published: Published | None  # None if the slot has no model of this round
     sketches: Mapping[int, bytes]
     evaluation: EvaluationOutcome | None

@@ -10,6 +10,7 @@ initial arrays, the run may restart from *placeholder* zeros.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -81,6 +82,12 @@ class LocalStep(Struct, frozen=True):
     training: TrainingOutcome = TrainingOutcome()
     observation: Observation = Observation()
     findings: Findings = frozenset()
+    sum_s: float = 0.0  # the time in a masked sum, which includes the wait for the slowest node
+
+    @property
+    def other_s(self) -> float:
+        """The time that does not belong to the local update."""
+        return self.observation.seconds + self.sum_s
 
 
 @contextmanager
@@ -158,19 +165,20 @@ def train_mixed(
         reason = _why_no_model(instructions, start, training)
         if node.group:
             local_model = None if reason else (trained or start.untrained()).model
-            charge = node.trainer.budget.charge_sum
+            charge, trained_at = node.trainer.budget.charge_sum, time.monotonic()
             pooled = node.group.pool_training(
                 start.round, start.model, instructions.records, local_model, training, charge
             )
             del local_model, trained  # from here on, nothing is left of this node's own model
             training = pooled.training
+            step = LocalStep(training, observation, sum_s=time.monotonic() - trained_at)
             if pooled.mean is None:
                 reason = _why_no_model(instructions, start, training) or NOTHING_TO_ADD
-                return NoModel(reason, start.unchanged), LocalStep(training, observation)
+                return NoModel(reason, start.unchanged), step
             mean = TrainedModel(pooled.mean, {}, {})
             h, findings = half_step(session.algorithm, mean, saved_state, training)
             h = structs.replace(h, absent=pooled.absent, failed=pooled.failed)
-            return h, LocalStep(training, observation, findings)
+            return h, structs.replace(step, findings=findings)
         # If its neighbours pause too, a node retries in every round, and its failures must not
         # leave a lasting gap. If models are weighted by examples, an untrained model closes none.
         closes_gap = pauses and mixed.is_average and not session.run.options.weighted_by

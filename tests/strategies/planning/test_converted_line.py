@@ -90,9 +90,9 @@ def test_also_with_a_codec(topology):
 def test_all_sites_send_alike_and_no_mean_twice(monkeypatch, project, at_server, weighting, models):
     sent, add_model = Counter(), TrafficMeter.add_model
 
-    def counted(meter, node, nbytes, *more):
-        sent[node] += nbytes / (8 * case.size)
-        add_model(meter, node, nbytes, *more)
+    def counted(meter, id, nbytes, *more):
+        sent[id.node] += nbytes / (8 * case.size)
+        add_model(meter, id, nbytes, *more)
 
     monkeypatch.setattr(TrafficMeter, "add_model", counted)
     options = ("evaluate_every", 1), ("weighting", weighting)
