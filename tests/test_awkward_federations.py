@@ -228,11 +228,13 @@ def test_a_resume_with_a_corrected_rate(seed, run, tmp_path):
 
 @pytest.mark.slow
 @seeds_of(*KINDS)
-def test_real_peers_with_longer_segments(seed, run):
+def test_real_peers_with_longer_segments(seed, run, tmp_path):
     federation = draw(seed)
     plain = run(federation)
     assert not (federation.is_ordinary and plain.warnings)
-    with peers(len(federation.names)) as hosts:
+    count = len(federation.names)
+    is_masked = federation.kind == "serverless"  # but only with TLS
+    with tls_peers(count, tmp_path) if is_masked else peers(count) as hosts:
         real = run(federation, hosts=hosts, rounds_per_message=federation.segment)
     assert_same_or_named(plain, real)
     assert not (federation.is_ordinary and real.warnings)
