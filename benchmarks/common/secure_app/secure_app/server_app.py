@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, Context
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord
 from flwr.common import ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerConfig
 from flwr.server import strategy as old
@@ -15,9 +16,23 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.strategies import serverless
-from secure_app.task import first_model
+from secure_app.task import examples, first_model
+
+SECURE = {"plain": False, "masked": None, "secure": True}
+"""The option ``secure`` of each side without a server."""
 
 app = ServerApp()
+
+
+class Dropping(FedAvg):
+    """FedAvg that drops a reply after the training."""
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Average all replies but the first site's."""
+        kept = [one for one in replies if one.content["metrics"]["num-examples"] != examples(0)]
+        return super().aggregate_train(server_round, kept)
 
 
 @app.main()
@@ -34,11 +49,12 @@ def with_messages(grid: Grid, context: Context, model: np.ndarray) -> np.ndarray
     """Run FedAvg of the message API, with or without a server."""
     config = context.run_config
     nodes, folder = int(config["num-nodes"]), Path(str(config["folder"]))
-    strategy = FedAvg(fraction_evaluate=0.0, min_train_nodes=nodes, min_available_nodes=nodes)
+    kind = Dropping if config["drop"] else FedAvg
+    strategy = kind(fraction_evaluate=0.0, min_train_nodes=nodes, min_available_nodes=nodes)
     if config["side"] != "server":
         strategy = serverless(
             strategy,
-            secure=config["side"] == "secure",
+            secure=SECURE[str(config["side"])],
             relay=str(config["relay"]),
             checkpoint=bool(config["checkpoint"]),
             folder=folder / "run",
