@@ -12,9 +12,10 @@ The folder has a line for each finished training in ``curves.jsonl``, for each m
 missing there. So delete a file if its part has changed: the app or an algorithm, the speed of a
 deployment, or the simulated clock.
 
-``--real`` runs the original, its two steps, Gossip and a tuned FedAvgM on twelve real sites, and in
-the simulation. ``--quick`` only checks the script: with three sites, one seed and a target that any
-model reaches, or with the original and its first step on three real sites.
+``--real`` times rounds on twelve real sites: the original, its two steps with and without masks,
+and a tuned FedAvgM that compresses its transfers. ``--quick`` only checks the script: with three
+sites, one seed and a target that any model reaches, or with the original and its first step on
+three real sites.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from rich.table import Table
 from common import fashion_sites
 from common.fashion_app import (
     CONVERTED,
+    STEP_S,
     STEPS,
     WITH_SERVER,
     ConvertedApp,
@@ -56,8 +58,6 @@ from support.machines import as_script
 DATA = Path("/usr/share/datasets/fashion-mnist")
 LINKS = ("equal", "unequal")
 TUNING_SEED = 100
-STEP_S = 0.25
-"""About the time of a local step on one slow core."""
 PROBE = 4
 """The evaluations after which a clock may be extrapolated, if its last two steps were equal."""
 
@@ -138,10 +138,15 @@ WITH_MORE_SEEDS = (ORIGINAL, DEFAULT, ROUNDED, GOSSIP, FEDAVGM)
 SEEDS, MORE_SEEDS = range(1, 6), range(1, 16)
 RATIOS = ((ORIGINAL, DEFAULT), (ORIGINAL, ROUNDED), (FEDAVGM, ROUNDED), (FEDAVGM, GOSSIP))
 """The report divides the time of the first method by that of the second."""
+COMPRESSING = "FedAvgM, sampling and compressing"
 ON_REAL_SITES = {
     ORIGINAL.label: ORIGINAL.recipes[0],
-    **STEPS,
-    FEDAVGM.label: FEDAVGM.recipes[2],  # the best one in the simulated race
+    DEFAULT.label: DEFAULT.recipes[0],
+    ROUNDED.label: ROUNDED.recipes[0],
+    "1. without masks": Recipe("serverless(strategy, secure=False)"),
+    "2. without masks": Recipe('serverless(strategy, codec="update:int8", secure=False)'),
+    # The best one in the simulated race.
+    COMPRESSING: replace(FEDAVGM.recipes[2], compresses=True),
 }
 
 
@@ -302,7 +307,7 @@ class Race:
 
         def time() -> list[tuple[float, float]]:
             config = {"seed": seed, "num-server-rounds": rounds}
-            run = self.app.simulate(recipe, sites, config, network(recipe, **where), trains=False)
+            run = self.app.simulate(recipe, sites, config, network(recipe, **where))
             share = 0.5 if recipe.in_bf16 else 1.0
             return [
                 (row.simulated_seconds, share * sent_bytes(run, row.round))

@@ -33,6 +33,8 @@ from support.source_tree import ROOT
 EXAMPLE = ROOT / "examples" / "fashion_mnist"
 SERVER_FILE = "fashion/server_app.py"
 FEDAVG = "FedAvg(fraction_evaluate=0.0)"
+STEP_S = 0.25
+"""About the time of a local step on one slow core."""
 WITH_SERVER = "strategy"
 CONVERTED = "serverless(strategy)"
 
@@ -44,7 +46,7 @@ def logged(evaluate):
 
         metrics = evaluate(images, labels, server_round, arrays)
         with open({log!r}, "a") as log:
-            print(server_round, time.time(), metrics["accuracy"], file=log)
+            print(server_round, time.time(), file=log)
         return metrics
 
     return call
@@ -63,7 +65,8 @@ class Recipe:
 
     ``strategy`` is the code that makes Flower's strategy, and ``line`` the code on which ``start``
     is called. ``sampled`` and ``server_momentum`` repeat what that code says; 0 stands for all
-    sites. With ``in_bf16``, a server and its sites send each other two bytes for a weight.
+    sites. With ``in_bf16``, a simulated server and its sites send each other two bytes for a
+    weight. A real one that ``compresses`` sends bf16, and gets updates in int8.
     """
 
     line: str
@@ -73,6 +76,7 @@ class Recipe:
     sampled: int = 0
     server_momentum: float = 0.0
     in_bf16: bool = False
+    compresses: bool = False
 
     def __str__(self) -> str:
         code = self.strategy if self.line == WITH_SERVER else self.line
@@ -120,7 +124,8 @@ class ConvertedApp:
         author = Operator(folder / "author", variables={"UV_OFFLINE": "1"})
         call(author, "convert", str(self.folder), "--apply")
         with (self.folder / "pyproject.toml").open("a") as project:
-            project.write('recorded-update = ""\n')  # the last table is the run config
+            # The last table is the run config.
+            project.write('recorded-update = ""\nstep-seconds = 0.0\n')
         self._update_file = folder / "update.npz"
         self._code = (self.folder / SERVER_FILE).read_text()
         self._app = load_flower_app(self.folder)
@@ -133,18 +138,17 @@ class ConvertedApp:
         files = {**self._files, "recorded-update": str(self._update_file)}
         return {**self._app.config, **files, **recipe.config, **overrides}
 
-    def export(self, recipe: Recipe, folder: Path, log: Path, trains: bool) -> Path:
+    def export(self, recipe: Recipe, folder: Path, log: Path) -> Path:
         """Copy the app to ``folder`` for a deployment, whose evaluations are appended to ``log``.
 
-        Unless it ``trains``, each site adds a recorded update.
+        Each site adds a recorded update, so that no training competes for the shared cores.
         """
         self.write(recipe)
         shutil.copytree(self.folder, folder)
         with (folder / SERVER_FILE).open("a") as code:
             code.write(LOG_EVALUATIONS.format(log=str(log)))
-        if not trains:
-            self._record_update()
-            shutil.copy(recorded_client.__file__, folder / "fashion" / "client_app.py")
+        self._record_update()
+        shutil.copy(recorded_client.__file__, folder / "fashion" / "client_app.py")
         return folder
 
     def write(self, recipe: Recipe) -> Path:
@@ -194,16 +198,13 @@ class ConvertedApp:
             _serve(app, sites, None, folder, runs="")
         return curve
 
-    def simulate(
-        self, recipe: Recipe, sites: int, config: Config, network: Network, trains: bool = True
-    ) -> Run:
-        """Run on the simulated clock. Unless it ``trains``, each site adds a recorded update."""
-        app = self._whole(self._server(recipe), recipe, config)
-        if not trains:
-            self._record_update()
-            client = ClientApp(mods=[] if recipe.line == WITH_SERVER else [gossip_mod])
-            client.train()(recorded_client.train)
-            app = FlowerApp(app.server, client, app.config | {"test-images": 1})
+    def simulate(self, recipe: Recipe, sites: int, config: Config, network: Network) -> Run:
+        """Run on the simulated clock, with sites that add a recorded update."""
+        self._record_update()
+        client = ClientApp(mods=[] if recipe.line == WITH_SERVER else [gossip_mod])
+        client.train()(recorded_client.train)
+        config = self.config(recipe, {**config, "test-images": 1})
+        app = FlowerApp(self._server(recipe).app, client, config)
         with TemporaryDirectory() as folder:
             _serve(app, sites, network, folder, runs=f"{folder}/runs")
             return newest_run(Path(folder, "runs"))

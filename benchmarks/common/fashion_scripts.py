@@ -3,11 +3,13 @@
     python -m common.fashion_scripts JOB_FILE SITE|server
 
 This is Flower's fastest way to deploy a server: its clients keep running, and no model passes
-through a database. It calls the app's own ``train`` and ``evaluate``.
+through a database. It calls the app's own ``train`` and ``evaluate``. A job that ``compresses``
+uses this package's codecs: the server sends its model in bf16, and the sites their updates in int8.
 """
 
 from __future__ import annotations
 
+import json
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -16,8 +18,19 @@ from typing import Any
 import flwr
 import msgspec
 from flwr.app import Array, ArrayRecord, ConfigRecord, Context, Message, RecordDict
-from flwr.common import Code, FitIns, FitRes, Parameters, Status
+from flwr.common import (
+    Code,
+    FitIns,
+    FitRes,
+    Parameters,
+    Status,
+    ndarrays_to_parameters,
+    parameters_to_ndarrays,
+)
 from flwr.server.strategy import FedAvg, FedAvgM
+
+from flwr_gossip.server_free.arrays.models import Model, ReadOnlyModel, raw_metadata_of
+from flwr_gossip.server_free.compression import Codec, coding_words, compress, decompress
 
 NUMPY = "numpy.ndarray"
 
@@ -30,6 +43,7 @@ class Job(msgspec.Struct):
     num_sites: int
     sampled: int
     server_momentum: float
+    compresses: bool
     config: dict[str, Any]
     tensors: dict[str, tuple[str, tuple[int, ...]]]  # name -> dtype and shape
 
@@ -37,6 +51,26 @@ class Job(msgspec.Struct):
         """Return a model for the app. Both APIs use numpy's format, so nothing is copied."""
         pairs = zip(self.tensors.items(), parameters.tensors, strict=True)
         return ArrayRecord({name: Array(*spec, NUMPY, data) for (name, spec), data in pairs})
+
+    def model(self, parameters: Parameters) -> Model:
+        """Return a model for a codec."""
+        return dict(zip(self.tensors, parameters_to_ndarrays(parameters), strict=True))
+
+
+def packed(model: Model, codec: str, round: int, base: Model | None = None) -> Parameters:
+    """Return a model, or its change since ``base``, in the numbers of a codec."""
+    message = compress(model, Codec(codec).quantizer, coding_words(0, round, 0), base)
+    parameters = ndarrays_to_parameters(list(message.values()))
+    parameters.tensor_type = json.dumps([list(message), dict(raw_metadata_of(message))])
+    return parameters
+
+
+def unpacked(parameters: Parameters, base: Model | None = None) -> Parameters:
+    """Undo :func:`packed`."""
+    names, metadata = json.loads(parameters.tensor_type)
+    message = ReadOnlyModel(zip(names, parameters_to_ndarrays(parameters), strict=True))
+    message.metadata = metadata
+    return ndarrays_to_parameters(list(decompress(message, base).values()))
 
 
 def _parameters(record: ArrayRecord) -> Parameters:
@@ -56,10 +90,15 @@ class Site(flwr.client.Client):
 
     def fit(self, ins: FitIns) -> FitRes:
         """Train for a round."""
-        content = {"arrays": self._job.record(ins.parameters), "config": ConfigRecord(ins.config)}
+        job, round = self._job, int(ins.config["server-round"])
+        start = unpacked(ins.parameters) if job.compresses else ins.parameters
+        content = {"arrays": job.record(start), "config": ConfigRecord(ins.config)}
         reply = self._train(Message(RecordDict(content), 1, "train"), self._context).content
         examples = int(reply["metrics"]["num-examples"])
-        return FitRes(Status(Code.OK, ""), _parameters(reply["arrays"]), examples, {})
+        trained = _parameters(reply["arrays"])
+        if job.compresses:
+            trained = packed(job.model(trained), "update:int8", round, job.model(start))
+        return FitRes(Status(Code.OK, ""), trained, examples, {})
 
 
 def serve(job: Job) -> None:
@@ -69,9 +108,20 @@ def serve(job: Job) -> None:
     count = config["test-images"]
 
     class Strategy(FedAvgM if job.server_momentum else FedAvg):
+        def configure_fit(
+            self, server_round: int, parameters: Parameters, client_manager: Any
+        ) -> Any:
+            if job.compresses:
+                self.start = job.model(parameters)
+                parameters = packed(self.start, "bf16", server_round)
+            return super().configure_fit(server_round, parameters, client_manager)
+
         def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
             if failures:  # the round would be shorter without them
                 raise RuntimeError(f"Sites have failed in round {server_round}: {failures}")
+            if job.compresses:
+                for _, result in results:
+                    result.parameters = unpacked(result.parameters, self.start)
             return super().aggregate_fit(server_round, results, failures)
 
         def evaluate(self, server_round: int, parameters: Parameters) -> None:

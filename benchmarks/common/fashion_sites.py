@@ -6,11 +6,20 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from common.fashion_app import WITH_SERVER, Config, ConvertedApp, Recipe, newest_run, sent_bytes
+from common.fashion_app import (
+    STEP_S,
+    WITH_SERVER,
+    Config,
+    ConvertedApp,
+    Recipe,
+    newest_run,
+    sent_bytes,
+)
 from common.fashion_scripts import Job
 from common.nat_variants import join_options, kinds_of
 from common.real_sites import Deployment, call
@@ -29,21 +38,21 @@ from support.source_tree import ROOT
 MBITS = 100
 LINK = Link(f"{MBITS}mbit", tcp="cubic")
 NETWORK = Network(
-    compute_per="measured",
     upload_bytes_per_s=MBITS * 125_000,
     download_bytes_per_s=MBITS * 125_000,
     server_bytes_per_s=MBITS * 125_000,
 )
 ROUNDS = 9
 """Enough for three evaluations of a method that has a mean in every third round."""
+RACE_ROUNDS = 6
 SLOW_ROUNDS = 3
-"""For a server to which all sites send. Its rounds are long, and all alike."""
+"""For a server to which all sites send, and for simulations. Their rounds are all alike."""
 
 
 def cpu_costs(app: ConvertedApp, recipe: Recipe, num_sites: int) -> RoundTimes:
-    """Time rounds on loopback, in which the sites add a recorded update instead of training."""
+    """Time rounds on loopback, in which a local update takes no time."""
     config = app.config(recipe, {"num-server-rounds": ROUNDS, "test-images": 1})
-    with private_folder() as folder, _metered(app, recipe, folder, trains=False) as (copy, meter):
+    with private_folder() as folder, _metered(app, recipe, folder) as (copy, meter):
         if recipe.line == WITH_SERVER:
             _run_scripts(app, copy, recipe, config, [None] * (1 + num_sites))
         else:
@@ -55,27 +64,26 @@ def cpu_costs(app: ConvertedApp, recipe: Recipe, num_sites: int) -> RoundTimes:
 def compare(
     app: ConvertedApp, recipes: Mapping[str, Recipe], num_sites: int, logs: Path | None
 ) -> dict[str, RoundTimes]:
-    """Print the real and the simulated rounds of each recipe, and return the real ones."""
+    """Print and return the real rounds of each recipe; without a server, also simulate them."""
     results = {}
     for label, recipe in recipes.items():
         is_slow = recipe.line == WITH_SERVER and not recipe.sampled
-        rounds = SLOW_ROUNDS if is_slow else ROUNDS
-        config = app.config(recipe, {"num-server-rounds": rounds, "test-images": 250})
-        # Before the sites start, since they would slow down the local updates that are timed.
-        simulated = app.simulate(recipe, num_sites, config, NETWORK)
+        rounds = SLOW_ROUNDS if is_slow else RACE_ROUNDS
+        waits = {"num-server-rounds": rounds, "test-images": 1, "step-seconds": STEP_S}
+        config = app.config(recipe, waits)
         real, real_bytes = _on_links(app, recipe, config, num_sites, logs and logs / label)
         print(f"{label}, {rounds} rounds on {num_sites} sites with {MBITS} Mbit/s:")
-        traffic = f"{real_bytes / 1e6:,.0f} MB, " if real_bytes else ""
+        traffic = f", {real_bytes / rounds / 1e6:,.0f} MB" if real_bytes else ""
         print(
-            f"  real      {real.wall_s:5.1f} s for a round, {traffic}accuracy {real.accuracy:.1%}; "
-            f"CPU s of a round: sites {real.sites_cpu_s:.1f}, server {real.server_cpu_s:.1f}; "
-            f"load {os.getloadavg()[0]:.1f}"
+            f"  real      {real.wall_s:5.1f} s for a round{traffic}; "
+            f"CPU s: sites {real.sites_cpu_s:.1f}, server {real.server_cpu_s:.1f}; "
+            f"the {os.cpu_count()} cores were {real.busy:.0%} busy"
         )
-        print(
-            f"  simulated {_simulated_round_s(simulated):5.1f} s for a round, "
-            f"{sent_bytes(simulated, rounds) / 1e6:,.0f} MB, "
-            f"accuracy {simulated.server_evaluations[-1].metrics['accuracy']:.1%}"
-        )
+        if recipe.line != WITH_SERVER:
+            network = replace(NETWORK, compute_s=recipe.steps * STEP_S)
+            run = app.simulate(recipe, num_sites, {"num-server-rounds": SLOW_ROUNDS}, network)
+            megabytes = sent_bytes(run, SLOW_ROUNDS) / SLOW_ROUNDS / 1e6
+            print(f"  simulated {_simulated_round_s(run):5.1f} s for a round, {megabytes:,.0f} MB")
         results[label] = real
     return results
 
@@ -94,7 +102,7 @@ def _on_links(
         hosts = stack.enter_context(nats.internet(kinds_of("open", num_sites), LINK))
         machines = {name: host.machine for name, host in hosts.items()}
         folder = stack.enter_context(private_folder())
-        copy, meter = stack.enter_context(_metered(app, recipe, folder, trains=True))
+        copy, meter = stack.enter_context(_metered(app, recipe, folder))
         if recipe.line == WITH_SERVER:
             _run_scripts(app, copy, recipe, config, list(machines.values()))
             return meter.times(), None
@@ -110,14 +118,12 @@ def _on_links(
 
 
 @contextmanager
-def _metered(
-    app: ConvertedApp, recipe: Recipe, folder: Path, trains: bool
-) -> Iterator[tuple[Path, RoundMeter]]:
+def _metered(app: ConvertedApp, recipe: Recipe, folder: Path) -> Iterator[tuple[Path, RoundMeter]]:
     """Yield a copy of the app in ``folder``, and the meter that watches its evaluations."""
     log = folder / "evaluations.log"
     meter = RoundMeter(folder, log)
     with repeated(meter.poll, POLL_S):
-        yield app.export(recipe, folder / "app", log, trains), meter
+        yield app.export(recipe, folder / "app", log), meter
 
 
 def _run_scripts(
@@ -137,6 +143,7 @@ def _run_scripts(
         num_sites=len(machines) - 1,
         sampled=recipe.sampled,
         server_momentum=recipe.server_momentum,
+        compresses=recipe.compresses,
         config=dict(config),
         tensors={name: (array.dtype.name, array.shape) for name, array in app.update.items()},
     )

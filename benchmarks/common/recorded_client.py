@@ -6,6 +6,7 @@ from this folder.
 
 from __future__ import annotations
 
+import time
 from functools import cache
 
 import numpy as np
@@ -25,7 +26,8 @@ def _load(file: str) -> dict[str, np.ndarray]:
 
 @app.train()
 def train(message: Message, context: Context) -> Message:
-    """Add the update in the file that the run config names."""
+    """Wait for the time of the local steps, and add the update that the run config names."""
+    time.sleep(context.run_config["local-steps"] * context.run_config["step-seconds"])
     update = _load(str(context.run_config["recorded-update"]))
     arrays = {
         name: Array(np.asarray(array.numpy() + update[name]))

@@ -6,6 +6,7 @@ import os
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
+from operator import sub
 from pathlib import Path
 
 from harness.local_processes import processes_of, read
@@ -16,34 +17,39 @@ _BRIEF_S = 0.5  # a process with less CPU time does no work of a round
 
 @dataclass(frozen=True)
 class RoundTimes:
-    """The seconds of a round, the CPU seconds of all sites together, and those of the server."""
+    """The seconds of a round, the CPU seconds of all sites together, and those of the server.
+
+    ``busy`` is the share of the time in which the machine's cores have worked, for any program.
+    """
 
     wall_s: float
     sites_cpu_s: float
     server_cpu_s: float
-    accuracy: float
+    busy: float
 
 
 class RoundMeter:
     """Watches the programs whose home is in ``folder``; call :meth:`poll` every ``POLL_S``.
 
-    The server appends the round, the time and the accuracy of each evaluation to ``log``.
+    The server appends the round and the time of each evaluation to ``log``.
     """
 
     def __init__(self, folder: Path, log: Path) -> None:
         self._folder = folder
         self._log = log
         self._cpu_s: dict[int, Counter[tuple[str, int]]] = {}  # by round
+        self._ticks: dict[int, tuple[int, int]] = {}
 
     def poll(self) -> None:
         """Read the CPU clocks if the server has evaluated another round."""
         evaluations = self._evaluations()
         if evaluations and (round := evaluations[-1][0]) not in self._cpu_s:
+            self._ticks[round] = _machine_ticks()
             self._cpu_s[round] = _cpu_seconds(self._folder)
 
     def times(self) -> RoundTimes:
         """Return the means from the first evaluated round on, which leaves out the start."""
-        (first, began, _), *_, (last, ended, accuracy) = self._evaluations()
+        (first, began), *_, (last, ended) = self._evaluations()
         # At the last evaluation, programs may have ended before their clocks were read.
         rounds = sorted(self._cpu_s.keys() - {last})
         before, after = self._cpu_s[rounds[0]], self._cpu_s[rounds[-1]]
@@ -54,14 +60,21 @@ class RoundMeter:
             spent[role] += seconds
         num_rounds = rounds[-1] - rounds[0]
         wall_s = (ended - began) / (last - first)
+        idle, total = map(sub, self._ticks[rounds[-1]], self._ticks[rounds[0]])
         return RoundTimes(
-            wall_s, spent["sites"] / num_rounds, spent["server"] / num_rounds, accuracy
+            wall_s, spent["sites"] / num_rounds, spent["server"] / num_rounds, 1 - idle / total
         )
 
-    def _evaluations(self) -> list[tuple[int, float, float]]:
+    def _evaluations(self) -> list[tuple[int, float]]:
         *lines, _ = read(self._log).split("\n")  # the last one may be incomplete
         rows = (line.split() for line in lines)
-        return [(int(round), float(at), float(value)) for round, at, value in rows if round != "0"]
+        return [(int(round), float(at)) for round, at in rows if round != "0"]
+
+
+def _machine_ticks() -> tuple[int, int]:
+    """Return the clock ticks in which the cores were idle so far, and all their ticks."""
+    ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+    return ticks[3] + ticks[4], sum(ticks)
 
 
 def _cpu_seconds(folder: Path) -> Counter[tuple[str, int]]:

@@ -9,10 +9,12 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from flwr.common import parameters_to_ndarrays
 
 import real_race
 from common import fashion_sites, journal, round_meter
 from common.fashion_app import CONVERTED, EXAMPLE, STEPS, cropped, filled, to_bf16
+from common.fashion_scripts import packed, unpacked
 from common.journal import Busy, Journal, work_through
 from common.round_meter import RoundMeter, RoundTimes
 from flwr_gossip.server_free.runs.rows import SegmentRow, ServerEvaluationRow
@@ -38,7 +40,7 @@ class FakeApp:
         final = target if recipe.rate > 0.1 else 0.4
         return [(round, final if round == last else 0.5) for round in range(1, last + 1)]
 
-    def simulate(self, recipe, sites, config, network, trains):
+    def simulate(self, recipe, sites, config, network):
         self.timed.append((recipe, config["num-server-rounds"]))
         self.network = network
         rounds = range(config["num-server-rounds"] + 1)
@@ -62,7 +64,7 @@ def cpu_costs(monkeypatch):
 
 @pytest.mark.parametrize(("method", "steps", "trainers"), [(ORIGINAL, 4, 12), (FEDAVGM, 16, 3)])
 def test_sites_and_servers_are_charged_their_cpu_time(tmp_path, cpu_costs, method, steps, trainers):
-    cpu_costs.return_value = RoundTimes(1.0, sites_cpu_s=6.0, server_cpu_s=0.5, accuracy=0.5)
+    cpu_costs.return_value = RoundTimes(1.0, sites_cpu_s=6.0, server_cpu_s=0.5, busy=0.5)
     app = FakeApp()
     arrival = Race(app, Rules(), tmp_path).result(method, 1, "unequal")
     assert arrival.seconds == arrival.rounds * 1.5
@@ -75,7 +77,8 @@ def test_the_meter_leaves_out_the_start_and_the_last_reading(tmp_path, monkeypat
     for round, at, cpu_s in [(0, 0, 0), (3, 50, 100), (6, 56, 130), (9, 62, 0)]:
         clocks = Counter({("sites", 1): cpu_s, ("server", 2): cpu_s / 10})
         monkeypatch.setattr(round_meter, "_cpu_seconds", Mock(return_value=clocks))
-        log.write_text(f"{log.read_text() if round else ''}{round} {at} 0.75\n")
+        monkeypatch.setattr(round_meter, "_machine_ticks", Mock(return_value=(at, 4 * at)))
+        log.write_text(f"{log.read_text() if round else ''}{round} {at}\n")
         meter.poll()
     assert meter.times() == RoundTimes(2.0, 10.0, 1.0, 0.75)
 
@@ -162,6 +165,21 @@ def test_the_server_rounds_to_bf16_without_bias():
     rounded = to_bf16(np.full(10_000, 1 + 2**-9, np.float32), np.random.default_rng(0))
     assert set(rounded.tolist()) == {1, 1 + 2**-7}
     assert rounded.mean() == pytest.approx(1 + 2**-9, abs=2**-12)
+
+
+def test_a_compressing_server_gets_each_update_in_about_a_quarter_of_its_bytes():
+    rng = np.random.default_rng(0)
+    start, change = (
+        {"w": rng.standard_normal(50_000, "f4")},
+        rng.standard_normal(50_000, "f4") / 100,
+    )
+    sent = packed(start, "bf16", 1)
+    (received,) = parameters_to_ndarrays(unpacked(sent))
+    reply = packed({"w": received + change}, "update:int8", 1, {"w": received})
+    (result,) = parameters_to_ndarrays(unpacked(reply, start))
+    assert np.abs(result - start["w"] - change).max() < 0.01 * np.abs(change).max()
+    assert len(sent.tensors[0]) < 101_000
+    assert len(reply.tensors[0]) < 55_000
 
 
 def test_the_steps_are_those_of_the_example():
