@@ -35,6 +35,8 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """True if that order has ended with round ``last``, perhaps early."""
     has_failed: bool = False
     """True if the training of that round has failed."""
+    lacks_mean: bool = False
+    """True if it has ended that round without a masked mean, as it does without examples."""
     trained: list[int] = []
     """The rounds whose trained model its peer has."""
     ordered: list[tuple[int, int]] = []

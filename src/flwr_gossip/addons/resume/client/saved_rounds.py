@@ -147,6 +147,7 @@ class SavedRounds(RoundSaver):
         latest = rounds[-1] if rounds else None
         # The public copies of such a codec are only in the memory of the clients.
         feeds_back = Codec(self._request.run.options.codec).feeds_back
+        is_masked = self._request.run.options.masks is not None
         return SiteProgress(
             has_saved=keeper.has_index,
             order=stored.order,
@@ -156,6 +157,7 @@ class SavedRounds(RoundSaver):
             needs_all=feeds_back,
             is_at_end=latest is not None and latest.is_last,
             has_failed=latest is not None and latest.outcome.training.fault is not None,
+            lacks_mean=is_masked and latest is not None and latest.outcome.published is None,
             trained=sorted(
                 {id.round for id in inventory if id.kind in (Kind.HALF_STEP, Kind.PART)}
             ),

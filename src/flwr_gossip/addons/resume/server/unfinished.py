@@ -69,6 +69,10 @@ def finished_work(
         return f"{node_list(order.tasks.keys() - done.keys())} cannot go on from there"
     if settings.secure and (lagging := list(_lagging(plan, order, done, last))):
         return f"the others have finished a secure sum, and {node_list(lagging)} cannot do so alone"
+    # Under the default masks, a node that lags behind takes the mean of one that has finished.
+    finishers = [progress for progress in begun.values() if progress.last == last]
+    if all(p.lacks_mean for p in finishers) and list(_lagging(plan, order, done, last)):
+        return f"no site has finished the masked sum of round {last}"
     has_ended = all(node in begun and begun[node].is_at_end for node in done)
     if order.first < order.last and any(p.needs_all for p in begun.values()) and not has_ended:
         return "the state of the codec was lost with the ClientApps"
