@@ -127,16 +127,20 @@ class _Sites:
 
 
 def members_by_round(
-    hosts: Sequence[PeerHost], num_rounds: int, **options: Any
+    hosts: Sequence[PeerHost],
+    num_rounds: int,
+    kind: type[FedAvg] = FedAvg,
+    secure: bool | None = True,
+    **options: Any,
 ) -> list[tuple[int, ...]]:
-    """Run secure FedAvg, and return the members of each round's mean; none if it was skipped.
+    """Run masked FedAvg, and return the members of each round's mean; none if it was skipped.
 
     Raises ``AssertionError`` if sites have begun a round with different models, or if a change is
     not the weighted mean of a group's updates.
     """
     sites, app = _Sites(), CrashingApp(mods=[gossip_mod])
     app.train()(sites.train)
-    strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True, folder="", **options)
+    strategy = serverless(kind(fraction_evaluate=0.0), secure=secure, folder="", **options)
     first = ArrayRecord({"w": Array(np.zeros(len(hosts)))})
     result = play(strategy, app, len(hosts), num_rounds, first, grid=over_grpc(hosts))
     models = []
