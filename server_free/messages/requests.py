@@ -66,6 +66,8 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         models.
     names : dict of int to str
         Node -> the name of its site, for the sites' own logs.
+    have_initial : bool
+        Whether all nodes have the initial arrays, so that a model may leave out unchanged ones.
     """
 
     addresses: tuple[str, ...]
@@ -74,6 +76,7 @@ class RunNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     voters: tuple[int, ...] = ()
     has_returns: bool = False
     names: dict[int, str] = {}
+    have_initial: bool = True
 
 
 class Wishes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
