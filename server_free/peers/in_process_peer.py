@@ -132,7 +132,7 @@ def find_host(address: str) -> InProcessPeer:
         raise PeerUnreachable(
             f"no peer at {address} in this process. An address memory:<id> belongs to a "
             "running InProcessPeer; for another process set the node-config field gossip-peer to "
-            "the address of a peer started with: flwr-gossip peer --listen HOST:PORT --insecure"
+            "the address of a peer started with: flwr-gossip peer --listen HOST:PORT"
         )
     return host
 

@@ -29,7 +29,10 @@ from flwr_gossip.server_free.support.names import node_name
 
 UNREACHABLE_MODES = ("report", "refuse")
 
-OR_REPORT = 'To train without the models that cannot be fetched, set unreachable="report".'
+OR_REPORT = (
+    'To train without the models that cannot be fetched, set unreachable="report". That turns off '
+    "the default masks of serverless."
+)
 
 Pair = tuple[int, int]
 """A reader and a holder."""

@@ -335,8 +335,8 @@ def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
     return PeerUnreachable(
         f"this client's own peer at {local!r} does not answer ({cause}). Check the "
         "node-config field gossip-peer; a peer is started with: flwr-gossip peer --listen "
-        "HOST:PORT --insecure (or with certificates), or together with the SuperNode by: "
-        "flwr-gossip supernode. A peer of another user needs --group"
+        "HOST:PORT, or together with the SuperNode by: flwr-gossip supernode. A peer of another "
+        "user needs --group"
     )
 
 
