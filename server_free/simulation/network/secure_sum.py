@@ -61,6 +61,7 @@ class SumEnd(NamedTuple):
     members: frozenset[int]
     holders: frozenset[int]
     is_skipped: bool = False
+    transfer_s: float = 0.0  # as in `SimulatedSum`
 
 
 class SumWork(NamedTuple):
