@@ -95,9 +95,9 @@ class Transport:
         self._leave(0, frozenset())
 
     def _leave(self, num_done: int, planned: frozenset[int]) -> None:
-        """Publish passes for the rest of this attempt, and for the hellos of later ones."""
-        end = -(-num_done // _STEPS) * _STEPS
-        positions = [*range(num_done, end), *range(end, ATTEMPTS * _STEPS, _STEPS)]
+        """Publish passes for the rest of this attempt, and the next hello: no later one is read."""
+        next_hello = -(-num_done // _STEPS) * _STEPS
+        positions = range(num_done, min(next_hello + 1, ATTEMPTS * _STEPS))
         if passes := list(self._passes(positions, planned)):
             self.peer_client.publish_all(passes)
 
@@ -112,9 +112,7 @@ class Transport:
             message = outgoing.to_each.get(reader, PASS)
             yield Publication(self._id(position, node, reader), to_model(message), ())
 
-    def _passes(
-        self, positions: range | list[int], planned: frozenset[int]
-    ) -> Iterator[Publication]:
+    def _passes(self, positions: range, planned: frozenset[int]) -> Iterator[Publication]:
         for position in positions:
             attempt, step = divmod(position, _STEPS)
             to_each: dict[int, SumMessage] | None = {} if step == Step.PARTS else None
