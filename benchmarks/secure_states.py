@@ -13,7 +13,8 @@ member, and so do its own keys. The promises are:
 - Each result is the exact sum of its roster, and an order has at most one.
 
 A minimum of 1 stands for the default mode. Its coordinator is trusted, so it gives one order, the
-same to all nodes. Any of them may decline it.
+same to all nodes. Any of them may decline it. From six members on, which no search reaches, such an
+order may have several results without a common input.
 
 In a search for **progress**, one member dies at any time, and each reader has got its messages up
 to any point. All others must open the same sum.
@@ -42,11 +43,9 @@ from functools import cache
 from itertools import combinations, permutations, product
 from typing import Any, NamedTuple
 
-from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Step
+from flwr_gossip.addons.secure.protocol import Member, Step, attempts_with
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from support.secure_members import Client, Heard, Masked, Members, Nodes, Violation, members_of
-
-PLACES = ATTEMPTS * len(Step)
 
 Numbers = tuple[int, ...]
 """The state of each client."""
@@ -133,8 +132,8 @@ class Privacy:
     minimums: tuple[int, ...]
     curious: int = 1
     one_order: bool = False
-    attempts: int = ATTEMPTS
-    """With fewer, all clients die after these."""
+    attempts: int | None = None
+    """If given, all clients die after these."""
     restart: bool = False
     has_body: bool = True
     has_ledger: bool = True
@@ -163,6 +162,7 @@ class _Orders:
         smallest = len(self.nodes) if 1 in search.minimums else SMALLEST_GROUP
         sizes = range(smallest, len(self.nodes) + 1)
         self.groups = [frozenset(one) for size in sizes for one in combinations(self.nodes, size)]
+        self.attempts = search.attempts or attempts_with(len(self.nodes) - min(search.minimums))
         self.num_boxes = 0
         self._outcomes = cache(self._outcomes)
         self._by_output = cache(self._by_output)
@@ -217,7 +217,7 @@ class _Orders:
     def _ends(self, beginnings: list[Choice]) -> set[tuple[Numbers, Evidence]]:
         """Return all ends of an order. A ``Box`` stands for all combinations of its choices."""
         level: set[tuple[Box, Evidence]] = {(tuple(beginnings), Evidence())}
-        for place in range(self.search.attempts * len(Step)):
+        for place in range(self.attempts * len(Step)):
             self.num_boxes += len(level)
             level = {after for one in level for after in self._steps(place, *one)}
         ended = {(tuple(map(self._ended, box)), evidence) for box, evidence in level}
@@ -359,7 +359,7 @@ class Progress:
         with members_of(self.kind, self.has_body) as members:
             first = [members.begin(Client(n), nodes, self.minimum, None, True) for n in nodes]
             level = {(tuple(first), frozenset[int]())}
-            for place in range(PLACES):
+            for place in range(attempts_with(1) * len(Step)):
                 num_states += len(level)
                 level = {one for state in level for one in self._steps(members, place, *state)}
             for numbers, _ in level:

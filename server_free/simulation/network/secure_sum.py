@@ -12,15 +12,18 @@ masks is not counted.
 
 Under the default masks, a roll call or an order names the members, and many members add in several
 levels (:mod:`flwr_gossip.addons.secure.groups`). A group that loses its sum is missing from the
-mean. If all do, the nodes that are left hold the round's starting model instead.
+mean. If all do, the nodes that are left hold the round's starting model instead. An upper sum lacks
+a group if all its members from that group drop out. Real nodes then keep different means until the
+next round; here all get the one that most of them have.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import permutations, product
+from itertools import chain, permutations, product
 from typing import NamedTuple
 
 import numpy as np
@@ -198,35 +201,38 @@ class SimulatedSum:
         """Let the nodes find out which of them have a model, and then add up these."""
         if levels:
             calls = [self._call(present.intersection(stage.members)) for stage in levels[0]]
-            self._side_by_side(calls, lambda end: self._call_roll(end.holders, levels[1:]))
+            self._side_by_side(calls, lambda ends: self._call_roll(_holders(ends), levels[1:]))
         elif members := present.intersection(self.work.hiding):
             first, *upper = sum_levels(members)
-            least = SMALLEST_GROUP if upper else 1
+            least = SMALLEST_GROUP if upper else None
             self._side_by_side(
                 [self._stage(stage, members, least) for stage in first],
-                lambda end: self._add_means(end.members | (present - members), end, upper),
+                lambda ends: self._add_means(present - members, ends, upper),
             )
         else:
             self.on_end(SumEnd(present, present))
 
-    def _add_means(self, included: Members, below: SumEnd, levels: Sequence[Level]) -> None:
-        """Add up the means of the groups, level by level."""
-        if below.is_skipped or not levels:
-            self.on_end(below._replace(members=included))
-            return
-        sums = [self._stage(stage, below.holders, 1, needs_majority=False) for stage in levels[0]]
-        self._side_by_side(sums, lambda end: self._add_means(included, end, levels[1:]))
+    def _add_means(self, idle: Members, ends: Sequence[SumEnd], levels: Sequence[Level]) -> None:
+        """Add up the groups' means, level by level; the ``idle`` nodes have nothing to add."""
+        means = {node: end.members for end in ends if not end.is_skipped for node in end.holders}
+        if not means:
+            self.on_end(SumEnd(idle | _holders(ends), _holders(ends), is_skipped=True))
+        elif levels:
+            sums = [self._upper_stage(stage, means) for stage in levels[0]]
+            self._side_by_side(sums, lambda ends: self._add_means(idle, ends, levels[1:]))
+        else:
+            counts = Counter(means.values())
+            usual = max(counts, key=lambda members: (counts[members], len(members)))
+            self.on_end(SumEnd(idle | usual, frozenset(means)))
 
-    def _side_by_side(self, groups: Sequence[Steps], then: Callable[[SumEnd], None]) -> None:
-        """Let groups work at once; ``then`` gets the members and holders of all that succeed."""
+    def _side_by_side(self, groups: Sequence[Steps], then: Callable[[list[SumEnd]], None]) -> None:
+        """Let groups work at once; ``then`` gets their ends."""
         ends: list[SumEnd] = []
 
         def ended(end: SumEnd) -> None:
             ends.append(end)
             if len(ends) == len(groups):
-                opened = [end for end in ends if not end.is_skipped]
-                holders = frozenset(node for end in opened or ends for node in end.holders)
-                then(SumEnd(holders.union(*(end.members for end in opened)), holders, not opened))
+                then(ends)
 
         for steps in groups:
             self._continue(steps, None, ended)
@@ -235,18 +241,25 @@ class SimulatedSum:
         nodes -= yield nodes, Step.HELLO, roll_call_bytes()
         return SumEnd(nodes, nodes)
 
-    def _stage(self, stage: Stage, able: Members, least: int, needs_majority: bool = True) -> Steps:
+    def _upper_stage(self, stage: Stage, means: Mapping[int, Members]) -> Steps:
+        """Add up the most complete of each block's ``means``, which are node -> their inputs."""
+        end = yield from self._stage(stage, frozenset(means), 1)
+        held = ([means[node] for node in block if node in end.members] for block in stage.blocks)
+        added = (max(inputs, key=len) for inputs in held if inputs)
+        return end._replace(members=frozenset(chain(*added)))
+
+    def _stage(self, stage: Stage, able: Members, least: int | None) -> Steps:
         work, members = self.work, able.intersection(stage.members)
         body_bytes = work.sizes.rescaled(work.body_bytes, work.num_planned, len(stage.blocks))
-        quorum = quorum_of(len(members)) if needs_majority else 1
-        return self._sums(members, body_bytes, max(least, quorum))
+        return self._sums(members, body_bytes, least)
 
-    def _sums(self, members: Members, body_bytes: int, least: int = 1) -> Steps:
+    def _sums(self, members: Members, body_bytes: int, least: int | None = 1) -> Steps:
+        """Take a group through its sums, which begin with ``least`` members, or a majority."""
         work, included = self.work, members
         sums = partial(work.sizes.of_training, body_bytes=body_bytes)
         for number in range(len(sums(max(1, len(members))))):
-            needed = least
-            for _ in range(ATTEMPTS):
+            needed = least or quorum_of(len(members))
+            for _ in range(ATTEMPTS):  # here each retry follows the loss of a member
                 for step in sums(max(1, len(members)))[number]:
                     if len(members) < needed or self._are_too_few(members):
                         return SumEnd(members, members, is_skipped=True)
@@ -256,8 +269,9 @@ class SimulatedSum:
                         break
                 else:
                     break
+                needed = min(needed, SMALLEST_GROUP)
                 if step == Step.ACK:  # two members that have sent their tokens could read both sums
-                    needed = max(least, SMALLEST_GROUP)
+                    needed = SMALLEST_GROUP
             else:
                 return SumEnd(frozenset(), members, is_skipped=True)
             if len(included - members) > 1:  # a sum can be opened without one member's release
@@ -294,6 +308,10 @@ class SimulatedSum:
         self._num_steps += 1
         nodes = [self.nodes[node] for node in sorted(members)]
         self.messages.exchange(nodes, size, self._num_steps, ended, is_part)
+
+
+def _holders(ends: Sequence[SumEnd]) -> Members:
+    return frozenset(node for end in ends for node in end.holders)
 
 
 @dataclass(eq=False)

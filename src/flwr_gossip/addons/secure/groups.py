@@ -2,8 +2,11 @@
 
 Up to ``MOST_MEMBERS`` nodes add their updates in one sum. More nodes form *blocks*, each of which
 computes its own mean first. Further sums then add up the blocks' means. These sums run side by
-side, and each has two or three members of every block, so that a dropout loses no block. All of
-them add the same numbers, so all nodes end with the same bits.
+side, and each has two or three members of every block, so that a dropout loses no block. Unless one
+loses all of these, they add the same numbers, so all nodes end with the same bits.
+
+Blocks are as small as they may be without a further level. A dropout makes its whole block repeat
+the sum, during which the next one may drop out.
 """
 
 from __future__ import annotations
@@ -11,7 +14,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 MOST_MEMBERS = 32
-"""The largest number of updates, or of blocks, in one sum. A block has at least half as many."""
+"""The largest number of updates, or of blocks, in one sum."""
+SMALLEST_BLOCK = 8
 
 Nodes = tuple[int, ...]
 
@@ -29,6 +33,8 @@ def blocks_of(nodes: Nodes) -> tuple[Nodes, ...]:
     while size * MOST_MEMBERS < len(nodes):
         size *= MOST_MEMBERS
     count = -(-len(nodes) // size)
+    if size == MOST_MEMBERS:
+        count = max(count, min(len(nodes) // SMALLEST_BLOCK, MOST_MEMBERS))
     return tuple(nodes[index::count] for index in range(count))
 
 

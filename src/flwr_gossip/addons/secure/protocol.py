@@ -22,15 +22,18 @@ with members of its last roster only. That attempt needs three or more members, 
 have not released the earlier sum, and the opener of their pair stays secret for good. This holds
 if at most ``minimum - 2`` members collude. With more, they can subtract their inputs in any case.
 If the members' minimums differ, the smallest counts: a member whose input the colluders can read in
-a retry no longer hides those of the others.
+a retry no longer hides those of the others. None of this depends on the number of attempts, so a
+sum goes on for as long as it loses members (:func:`attempts_with`).
 
 **Small groups.** The default mode (:meth:`SumParams.of_mean`) also sums one or two inputs. But in a
 retry of two, each member knows the opener of their pair, so it could read both sums. A member that
 has sent its token therefore retries only in a roster of three or more, which ends the earlier sum
 for good. A member that has not sent it may retry in any roster, since nobody can remove its own
-mask. Each roster is a majority of the members that have not declined, so a member that is cut off
-never takes its own input for the sum. A member that restarts has forgotten what it has sent, and
-must decline. Like the rule above, this has had no outside review.
+mask. The first roster is a majority of the members that have not declined, and a later one has as
+many or three, so a member that is cut off never takes its own input for the sum. A network that
+splits during a sum may thus give two results, which have no input in common. A member that restarts
+has forgotten what it has sent, and must decline. Like the rule above, this has had no outside
+review.
 
 **Differences from the paper.** The primitives are X25519, HKDF and AES-256-CTR from
 ``cryptography``.
@@ -66,8 +69,8 @@ from .keys import AttemptKeys, public_key_of
 from .masks import Body, Partition, Vector
 from .messages import Ack, Hello, Part, Pass, Release, Sum, SumMessage
 
-ATTEMPTS = 3
-
+ATTEMPTS = 32
+"""The most attempts of any sum; see :func:`attempts_with`."""
 
 STRANGER = -1
 """In ``SumParams.bound_to``: members of an earlier run's sum that this run lacks or reweights."""
@@ -105,12 +108,19 @@ class SumParams:
     bound_to: frozenset[int] | None = None
     """The members with a real input in an earlier, possibly readable sum from the same model."""
     allows_few: bool = False
-    """True if one real input is enough, and the quorum leaves out the members that decline."""
+    """True if one real input is enough."""
+    counts_quorum: bool = False
+    """True if the quorum is a majority of those that do not decline, and at most 3 in a retry."""
 
     @staticmethod
     def of_mean(planned: frozenset[int]) -> SumParams:
         """Return the parameters for a mean that a trusted coordinator orders, without a label."""
-        return SumParams(b"", planned, quorum=1, minimum=1, allows_few=True)
+        return SumParams(b"", planned, quorum=1, minimum=1, allows_few=True, counts_quorum=True)
+
+    @staticmethod
+    def of_stage(planned: frozenset[int], least: int) -> SumParams:
+        """Return those for one of a large mean's many sums, whose result others may do without."""
+        return replace(SumParams.of_mean(planned), quorum=least, counts_quorum=False)
 
     @staticmethod
     def of_training(planned: frozenset[int]) -> SumParams:
@@ -263,7 +273,7 @@ class Member:
         return self._enter_step(Step.HELLO, self._candidates, self._own_hello())
 
     def _after_hellos(self, received: ReceivedMessages) -> Next:
-        if self.params.allows_few and not self.attempt:
+        if self.params.counts_quorum and not self.attempt:
             # A member that declines is in no roster, so any two majorities of the rest still meet.
             declined = {node for node in received if isinstance(received[node].note, Pass)}
             self.params = replace(self.params, quorum=quorum_of(len(self._candidates - declined)))
@@ -281,6 +291,8 @@ class Member:
             return self.params.refusal()
         if self.shortage_in and (reason := self.shortage_in(group)):
             return Skipped(reason)
+        if self.params.counts_quorum:
+            self.params = replace(self.params, quorum=min(self.params.quorum, SMALLEST_GROUP))
         self.exposed_with = None  # enough members have given up the previous attempt
         agreed = msgspec.msgpack.encode([self.params.label, self.attempt, self._hellos])
         context = hashlib.sha256(agreed).digest()
@@ -386,8 +398,8 @@ class Member:
         """Give up an attempt that this member has not released, and never will."""
         self._candidates &= {self.node, *received}
         self._accumulator = Vector(())  # it may be as large as a model
-        if self.attempt + 1 == ATTEMPTS:
-            return Skipped(f"messages were missing in all {ATTEMPTS} attempts")
+        if self.attempt + 1 >= attempts_with(len(self.params.planned - self._candidates)):
+            return Skipped(f"messages were missing in all {self.attempt + 1} attempts")
         self.attempt += 1
         return self._hello()
 
@@ -456,6 +468,11 @@ class Member:
 
     def _lacks_two(self) -> bool:
         return len(self._releases) < len(self._hellos) - 1
+
+
+def attempts_with(num_gone: int) -> int:
+    """Return the attempts of a sum: three, and one more for each member that it has lost."""
+    return min(3 + num_gone, ATTEMPTS)
 
 
 def quorum_of(num_planned: int) -> int:

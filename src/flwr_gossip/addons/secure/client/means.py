@@ -1,8 +1,9 @@
 """Computes a mean under the default masks at one node, through the sums of :mod:`..groups`.
 
 The coordinator is trusted, so there is no ledger, and the weights are public: each member states
-its term's weight in its hello. A sum needs a majority of its members, not counting those that the
-ServerApp has given up. So a node that is cut off never takes its own model for the mean.
+its term's weight in its hello. A single sum begins only with a majority of its members, not
+counting those that the ServerApp has given up. A block needs three. So a node that is cut off never
+takes its own model for the mean.
 """
 
 from __future__ import annotations
@@ -68,13 +69,15 @@ class MaskedMeans:
         is_divided = len(stages) > 1
         label = digest(round, term.lengths(self.options.roles), nodes if is_divided else ())
         for level, stage in enumerate(stages):
-            # The means of blocks are no secret, so their sums need no majority.
-            given_up = partial(set, stage.members) if level else self.given_up
-            transport = replace(self._transport(round, Purpose.UPDATE, level), given_up=given_up)
-            least = SMALLEST_GROUP if is_divided and not level else 1
-            addend = _Addend(node, stage, term, least, self.options, round)
-            params = replace(SumParams.of_mean(frozenset(stage.members)), label=label)
-            end, _, model = masked_mean(addend, params, transport)
+            transport = self._transport(round, Purpose.UPDATE, level)
+            if is_divided:  # the means of blocks are no secret
+                least = 1 if level else SMALLEST_GROUP
+                params = SumParams.of_stage(frozenset(stage.members), least)
+            else:
+                params = SumParams.of_mean(frozenset(nodes))
+                transport = replace(transport, given_up=self.given_up)
+            addend = _Addend(node, stage, term, self.options, round)
+            end, _, model = masked_mean(addend, replace(params, label=label), transport)
             if isinstance(end, Skipped):
                 for later in range(level + 1, len(stages)):
                     self._transport(round, Purpose.SURVEY, later).decline()
@@ -121,7 +124,7 @@ class MaskedMeans:
 
 @dataclass(slots=True)
 class _Addend:
-    """A node's term in the sum of one ``stage``, which needs at least ``least`` terms.
+    """A node's term in the sum of one ``stage``.
 
     If several members have the term of a block, the first adds it, and the others add zeros.
     """
@@ -129,7 +132,6 @@ class _Addend:
     node: int
     stage: Stage
     term: Term
-    least: int
     options: ExchangeOptions
     round: int
     _base: StartModel = field(init=False)
@@ -204,8 +206,6 @@ class _Addend:
             _abouts(group)
         except msgspec.MsgspecError:
             return "a member has sent an invalid weight"
-        if len(group.members) < self.least:
-            return f"only {len(group.members)} of its group took part, and {self.least} are needed"
         if self._survey and not self._adders(group):
             return "all members with a model have dropped out"
         return ""
