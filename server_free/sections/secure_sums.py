@@ -115,7 +115,7 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     members: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)] = ()
     """The nodes whose inputs are in the sum."""
-    retries: Annotated[int, msgspec.Meta(ge=0, le=16)] = 0
+    retries: Annotated[int, msgspec.Meta(ge=0, le=64)] = 0
     skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     """The reason why this node has no result, or ""."""
     is_refusal: bool = False

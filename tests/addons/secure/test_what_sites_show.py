@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from flwr_gossip.addons.secure.client import site_rules
 from flwr_gossip.addons.secure.client.ledger import Ledger
-from flwr_gossip.addons.secure.protocol import OTHER_CONDITIONS, Step
+from flwr_gossip.addons.secure.client.transport import Purpose
+from flwr_gossip.addons.secure.protocol import ATTEMPTS, OTHER_CONDITIONS, Step
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import GossipError, ModError
@@ -132,8 +133,9 @@ def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
 
 def is_first_part(id):
     """Return whether node 0 has sent this as a part of its masked update in round 1."""
-    place = (id.slot >> 20) % (3 * 3 * len(Step))
-    return (id.kind, id.node, id.round, place) == (Kind.MASKED, 0, 1, 3 * len(Step) + Step.PARTS)
+    exchange, position = divmod(id.slot >> 20, ATTEMPTS * len(Step))
+    place = exchange // 8 % len(Purpose), position
+    return (id.kind, id.node, id.round, *place) == (Kind.MASKED, 0, 1, Purpose.UPDATE, Step.PARTS)
 
 
 @pytest.fixture(scope="module")
