@@ -258,8 +258,9 @@ class SimulatedSum:
         """Take a group through its sums, which begin with ``least`` members, or a majority."""
         work, included = self.work, members
         sums = partial(work.sizes.of_training, body_bytes=body_bytes)
+        quorum = least or quorum_of(len(members))
         for number in range(len(sums(max(1, len(members))))):
-            needed = least or quorum_of(len(members))
+            needed = min(quorum, SMALLEST_GROUP) if number else quorum
             for _ in range(ATTEMPTS):  # here each retry follows the loss of a member
                 for step in sums(max(1, len(members)))[number]:
                     if len(members) < needed or self._are_too_few(members):
