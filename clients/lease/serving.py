@@ -21,7 +21,12 @@ from flwr_gossip.clients.user.withheld_errors import error_reply, screened
 from flwr_gossip.server_free.errors import GossipError, PeerError, one_line
 from flwr_gossip.server_free.flower_internals import message_with, pack, unpack, without_lifespan
 from flwr_gossip.server_free.messages import INITIAL_RECORD
-from flwr_gossip.server_free.messages.leases import Ending, LeaseReply, LeaseRequest
+from flwr_gossip.server_free.messages.leases import (
+    MAX_INTERIM_BYTES,
+    Ending,
+    LeaseReply,
+    LeaseRequest,
+)
 from flwr_gossip.server_free.peers.client.connect import describe
 from flwr_gossip.server_free.peers.client.resource_cache import keep_connections
 from flwr_gossip.server_free.support.garbage import frozen_imports
@@ -109,16 +114,19 @@ def is_hung_up(metadata: Metadata) -> bool:
 
 
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
-    """Send records to the ServerApp ahead of the reply to a message; return False without a lease.
+    """Send records to the ServerApp ahead of a message's reply; return False if they cannot go.
 
-    This does not wait. The records are lost if the connection breaks for good.
+    That needs a lease. This does not wait. The records are lost if the connection breaks for good.
     """
     entry = _in_work.get(metadata.message_id)
     if entry is None:
         return False
     inbox, number, _ = entry
+    pieces = pack(message_with(content, metadata))
+    if 2 * sum(map(len, pieces)) > MAX_INTERIM_BYTES:  # the ServerApp might drop it
+        return False
     try:
-        inbox.report(number, b"".join(pack(message_with(content, metadata))), is_final=False)
+        inbox.report(number, b"".join(pieces), is_final=False)
     except PeerError:  # too much is queued already
         return False
     return True

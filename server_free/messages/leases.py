@@ -16,6 +16,9 @@ from . import SERVER, Count, Payload, Seconds
 LAST_REPLY = "flwr-gossip.last-reply"
 """Key of the array that carries ``LeaseReply.reply``: a proxy would refuse so large a value."""
 
+MAX_INTERIM_BYTES = 256 << 20
+"""Limits the unread interim replies to one message, of which a node can send any number."""
+
 Ending = Literal["told", "uncalled", "silent", "cut"]
 """Why a lease has ended.
 

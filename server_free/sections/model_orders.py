@@ -109,7 +109,12 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     upload: int = 0
     """If set, the arrays in the message replace the model's, and the result has this number."""
     change_from: int = -1
-    """The node that may send the mean as a delta from the round's start, which the server has."""
+    """The node that may send the mean as a delta from the round's start, which the server has.
+
+    Under masks, all members of that node's last sum send their parts, and it sends their keys.
+    """
+    start_digest: str = ""
+    """Under masks: the digest of that start. Members with another one send no parts."""
     update_places: dict[int, int] = {}
     """Node -> the buffer (:attr:`Update.place`) for its new update, if it is to store it."""
 

@@ -16,9 +16,7 @@ from flwr.app import Error, Message, RecordDict
 
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.flower_internals import ErrorCode, set_message_id, unpack_reply
-
-MAX_INTERIM_BYTES = 256 << 20
-"""Limits the unread interim replies to one message, of which a node can send any number."""
+from flwr_gossip.server_free.messages.leases import MAX_INTERIM_BYTES
 
 _MESSAGE_BYTES = 4096
 """The memory overhead of a message beyond its content."""

@@ -50,6 +50,7 @@ ONLY_ZEROS = 1
 """The ``model_bytes`` of a member with a model but no real input, as without examples."""
 
 _MAX_TRIES = 20
+_MOST_BUNDLES = 16
 _NO_ROUND = RoundJobs(0)
 
 Members = frozenset[int]
@@ -104,12 +105,14 @@ class Messages:
         step: int,
         then: Callable[[list[Transfer]], None],
         is_part: bool,
+        is_read: bool = False,
     ) -> None:
         """Let two or more nodes each send to all others; ``then`` gets the transfers at their end.
 
         A transfer for each pair would take quadratic time. So the messages for a reader are bundled
         into one transfer from its neighbour, with their longest latency, which loads all links
         alike. Parts take two bundles, since they slow each other down. A lost message goes alone.
+        With ``is_read`` they take more, or the server's copy would occupy a third of each link.
         """
         network, count = self.clock.network, len(nodes)
         ids = np.array([node.node for node in nodes], np.int64)
@@ -119,7 +122,7 @@ class Messages:
         is_lost = network.lost(*pairs).reshape(sources.shape)
         totals = ((~is_lost).sum(axis=1) * (size + network.overhead_bytes)).tolist()
         lost = [(nodes[sources[row, column]], nodes[row]) for row, column in np.argwhere(is_lost)]
-        num_bundles = 2 if is_part and count > 2 else 1
+        num_bundles = min(count - 1, _MOST_BUNDLES if is_read else 1 + is_part)
         ended: list[Transfer] = []
 
         def on_end(transfer: Transfer) -> None:
@@ -181,14 +184,20 @@ Steps = Generator[tuple[Members, Step, int], Members, SumEnd]
 
 @dataclass(slots=True)
 class SimulatedSum:
-    """Simulates the sums of the available ``nodes``; ``transfer_s`` is the time of their parts."""
+    """Simulates the sums of the available ``nodes``; ``transfer_s`` is the time of their parts.
+
+    ``on_sums`` gets the members and the bytes of a part whenever a group of the last level begins
+    to exchange its sums. It returns whether they also send these to the server.
+    """
 
     messages: Messages
     nodes: Mapping[int, Node]
     work: SumWork
     on_end: Callable[[SumEnd], None]
+    on_sums: Callable[[Members, int], bool] = lambda members, size: False
     transfer_s: float = 0.0
     _num_steps: int = 0
+    _is_last_level: bool = False
 
     def begin(self) -> None:
         """Begin the first step."""
@@ -205,6 +214,7 @@ class SimulatedSum:
             self._side_by_side(calls, lambda ends: self._call_roll(_holders(ends), levels[1:]))
         elif members := present.intersection(self.work.hiding):
             first, *upper = sum_levels(members)
+            self._is_last_level = not upper
             least = SMALLEST_GROUP if upper else None
             self._side_by_side(
                 [self._stage(stage, members, least) for stage in first],
@@ -219,6 +229,7 @@ class SimulatedSum:
         if not means:
             self.on_end(SumEnd(idle | _holders(ends), _holders(ends), is_skipped=True))
         elif levels:
+            self._is_last_level = not levels[1:]
             sums = [self._upper_stage(stage, means) for stage in levels[0]]
             self._side_by_side(sums, lambda ends: self._add_means(idle, ends, levels[1:]))
         else:
@@ -296,6 +307,7 @@ class SimulatedSum:
             then(end.value)
             return
         is_part = step in (Step.PARTS, Step.SUMS)
+        is_read = step == Step.SUMS and self._is_last_level and self.on_sums(members, size)
 
         def ended(transfers: list[Transfer]) -> None:
             given_up: set[int] = set()
@@ -309,7 +321,7 @@ class SimulatedSum:
             return
         self._num_steps += 1
         nodes = [self.nodes[node] for node in sorted(members)]
-        self.messages.exchange(nodes, size, self._num_steps, ended, is_part)
+        self.messages.exchange(nodes, size, self._num_steps, ended, is_part, is_read)
 
 
 def _holders(ends: Sequence[SumEnd]) -> Members:

@@ -208,7 +208,8 @@ def test_offline_nodes_are_not_offered():
 def test_a_node_that_leaves_after_its_report_is_missing_in_the_mean(options):
     trace = OnlineTrace({0: ALWAYS, 1: [(0, 2)]})
     network = Network(compute_s=[3, 1], availability=trace)
-    result, project = run(serverless(Own(), **options), network, num_nodes=2, rounds=1)
+    strategy = serverless(Own(), secure=False, **options)  # one of two is no majority for a sum
+    result, project = run(strategy, network, num_nodes=2, rounds=1)
     assert [(one.round, one.holder, one.kind) for one in result.missing_models] == [
         (1, 1, "offline")
     ]

@@ -195,6 +195,8 @@ class Opened(NamedTuple):
 
     group: Group
     total: Vector
+    own_masks: Mapping[int, bytes]
+    """Each member -> the key of its own mask. They open the sums of this attempt's parts."""
 
 
 class Skipped(NamedTuple):
@@ -382,17 +384,17 @@ class Member:
 
     def _open(self) -> Next:
         releases, tokens = self._releases, self._releases[self.node].tokens
-        keys = []
+        keys = {}
         for node in self._hellos:
             if node in releases:
                 openers = releases[node].openers
             else:
                 openers = {other: release.openers[node] for other, release in releases.items()}
-            keys.append(self._keys.own_mask(tokens[node], openers))
-        total = masks.masked(self._accumulator, added=(), subtracted=keys)
+            keys[node] = self._keys.own_mask(tokens[node], openers)
+        total = masks.masked(self._accumulator, added=(), subtracted=keys.values())
         if total.head[0] != len(self._hellos):
             return Skipped("the masks did not cancel, so a member has sent a false message")
-        return Opened(self._group(), Vector(total.head[1:], total.body))
+        return Opened(self._group(), Vector(total.head[1:], total.body), keys)
 
     def _retry(self, received: ReceivedMessages) -> Next:
         """Give up an attempt that this member has not released, and never will."""

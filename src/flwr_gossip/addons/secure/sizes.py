@@ -59,8 +59,7 @@ class SumSizes:
         Small numbers take more bits, so this is the size after an ordinary training.
         """
         if self.secure and self.secure.noise:  # frozen and tied arrays get noise too
-            scale = NoisyBodies(self._base, self.secure.noise, max(2, size)).scale
-            return sum(coding.length * coding.bits // 8 for coding in scale.codings.values())
+            return NoisyBodies(self._base, self.secure.noise, max(2, size)).scale.nbytes
         size = size if self.secure else min(size, MOST_MEMBERS)
         if size not in self._array_bytes:
             self._array_bytes[size] = self._base.usual_bytes(size, self.update_bits, self.roles)

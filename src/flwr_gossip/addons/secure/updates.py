@@ -70,6 +70,11 @@ class Scale:
     """Name -> the array whose mean it gets."""
     non_negative: frozenset[str]
 
+    @property
+    def nbytes(self) -> int:
+        """The size of a body."""
+        return sum(coding.length * coding.bits // 8 for coding in self.codings.values())
+
     def places(self) -> tuple[dict[int, int], dict[str, slice]]:
         """Return bits -> the length of that array of a body, and name -> its slice in it."""
         lengths: dict[int, int] = {}

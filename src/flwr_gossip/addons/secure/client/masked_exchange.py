@@ -36,7 +36,7 @@ from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
 
 from .group import without_result
-from .means import MaskedMeans
+from .means import MaskedMeans, Reader
 from .terms import StoredTerms, Term
 
 
@@ -91,6 +91,7 @@ class OrderedMean(Averaging):
     means: MaskedMeans
     stored: StoredTerms
     publisher: Publisher
+    send_part: Callable[[bytes], None]
     _pack: Callable[[], bytes] = bytes
 
     def publish(
@@ -112,7 +113,8 @@ class OrderedMean(Averaging):
         nodes = tuple(sorted(set(order.averagers) - {VACANT}))
         term = self.stored.term(round, node, own)
         start = self.stored.start(round, slot, node)
-        mean = self.means.mean(round, nodes, term)
+        reader = Reader(order.change_from, order.start_digest, self.send_part)
+        mean = self.means.mean(round, nodes, term, reader)
         added: set[int] = set()
         if not isinstance(mean, Skipped):
             added, self._pack = set(nodes).difference(mean.term.missing), mean.pack
@@ -135,7 +137,7 @@ class OrderedMean(Averaging):
         )
 
     def packed(self, mean: Model) -> bytes:
-        """Return the mean as the integers of its sum, or no bytes if that is impossible."""
+        """Return what opens the parts that the ServerApp has got; no bytes if it has got none."""
         return self._pack()
 
     @property

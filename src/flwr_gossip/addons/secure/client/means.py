@@ -18,9 +18,9 @@ import msgspec
 import numpy as np
 
 from flwr_gossip.addons.secure.groups import Nodes, Stage, sums_of
-from flwr_gossip.addons.secure.masks import Vector
+from flwr_gossip.addons.secure.masks import Body, Vector
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
-from flwr_gossip.addons.secure.packed_sums import pack_sum
+from flwr_gossip.addons.secure.packed_sums import pack_opening, pack_part
 from flwr_gossip.addons.secure.pooling import Bodies
 from flwr_gossip.addons.secure.protocol import Group, Member, Opened, Skipped, SumParams
 from flwr_gossip.addons.secure.updates import StartModel
@@ -30,7 +30,7 @@ from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FetchTimeouts
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
-from flwr_gossip.server_free.sections.secure_sums import Node
+from flwr_gossip.server_free.sections.secure_sums import Node, is_read_in_parts
 
 from .sums import digest, masked_mean
 from .terms import Term
@@ -46,10 +46,18 @@ class _About(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mean(NamedTuple):
-    """A mean, and a function that serializes its sum; see :mod:`..packed_sums`."""
+    """A mean, and a function that serializes what opens its parts; see :mod:`..packed_sums`."""
 
     term: Term
     pack: Callable[[], bytes]
+
+
+class Reader(NamedTuple):
+    """The ServerApp, which wants the parts of the last sum of ``opener`` if it knows their base."""
+
+    opener: int
+    base: str
+    send_part: Callable[[bytes], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +69,9 @@ class MaskedMeans:
     options: ExchangeOptions
     given_up: Callable[[], Set[int]]
 
-    def mean(self, round: int, nodes: Nodes, term: Term) -> Mean | Skipped:
+    def mean(
+        self, round: int, nodes: Nodes, term: Term, reader: Reader | None = None
+    ) -> Mean | Skipped:
         """Return the mean of the terms of ``nodes``, all of which must make this call."""
         node = self.peer_client.context.node
         stages = sums_of(nodes, node)
@@ -77,6 +87,9 @@ class MaskedMeans:
                 params = SumParams.of_mean(frozenset(nodes))
                 transport = replace(transport, given_up=self.given_up)
             addend = _Addend(node, stage, term, self.options, round)
+            if reader and level == len(stages) - 1 and reader.opener in stage.members:
+                addend.reader = reader
+                transport = replace(transport, on_sum=addend.send_part)
             end, _, model = masked_mean(addend, replace(params, label=label), transport)
             if isinstance(end, Skipped):
                 for later in range(level + 1, len(stages)):
@@ -134,6 +147,7 @@ class _Addend:
     term: Term
     options: ExchangeOptions
     round: int
+    reader: Reader | None = None
     _base: StartModel = field(init=False)
     _survey: tuple[int, ...] = ()
     _surveyed: dict[Nodes, _About] = field(default_factory=dict)  # by block
@@ -158,7 +172,14 @@ class _Addend:
 
     def bodies(self, surveyed: Opened) -> Bodies:
         self._survey, size = surveyed.total.head, len(self._surveyed)
-        return Bodies.after_survey(self._base, self._survey, size, self.options, self.round)
+        bodies = Bodies.after_survey(self._base, self._survey, size, self.options, self.round)
+        if self.reader:  # all members decide alike
+            bases = {about.base for about in _abouts(surveyed.group).values()}
+            model_bytes = sum(array.nbytes for array in self._base.model.values())
+            is_known = self._base.is_common and bases == {self.reader.base}
+            if not (is_known and is_read_in_parts(bodies.scale.nbytes, model_bytes)):
+                self.reader = None
+        return bodies
 
     def vector(self, group: Group, bodies: Bodies) -> Vector:
         block = self._block(self.node)
@@ -180,12 +201,17 @@ class _Addend:
             )
         return Term(mean, self._base, self.total_weight(opened), tuple(sorted(missing)))
 
+    def send_part(self, part: Body) -> None:
+        """Send the masked sum of this node's part to the ServerApp, if that can use it."""
+        if self.reader:
+            self.reader.send_part(pack_part(part))
+
     def packed(self, opened: Opened, mean: Model) -> bytes:
-        """Return the sum for the ServerApp; empty if that cannot know its base."""
-        if not self._base.is_common:
+        """Return what opens the parts that the ServerApp has got; empty if it has got none."""
+        if not self.reader:
             return b""
         size, weight = len(self._surveyed), self.total_weight(opened)
-        return pack_sum(mean, self._survey, size, weight, opened.total.body)
+        return pack_opening(mean, self._survey, size, weight, opened.own_masks)
 
     def _block(self, node: int) -> Nodes:
         return next(block for block in self.stage.blocks if node in block)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from logging import DEBUG
 
+from flwr_gossip.addons.secure.masks import Body
 from flwr_gossip.addons.secure.messages import PASS, Pass, SumMessage, from_model, to_model
 from flwr_gossip.addons.secure.protocol import ATTEMPTS, Member, Opened, Skipped, Step, StepMessages
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
@@ -41,6 +42,7 @@ class Transport:
     """Carries one sum; ``level`` counts those of a large mean, see :mod:`..groups`.
 
     ``given_up`` returns the nodes that do not count for the quorum unless they take part.
+    ``on_sum`` gets the part that this member has added up, still masked, in each attempt.
     """
 
     peer_client: PeerClient
@@ -49,6 +51,7 @@ class Transport:
     purpose: Purpose
     level: int = 0
     given_up: Callable[[], Set[int]] = frozenset
+    on_sum: Callable[[Body], None] = lambda part: None
 
     def run(self, member: Member, before_sending: Callable[[], None]) -> Opened | Skipped:
         """Take a member through its sum; ``before_sending`` is called before each of its steps."""
@@ -68,6 +71,8 @@ class Transport:
                 evictable = []
             evictable += [p.id for p in publications if len(p.message) > 1]
             self.peer_client.publish_all(publications)
+            if outgoing.step == Step.SUMS and outgoing.to_all:
+                self.on_sum(outgoing.to_all.body)
             senders, num_done = sorted(outgoing.senders), position + 1
             del upcoming, outgoing, publications  # the parts take as much memory as a model
             received = self._receive(position, senders)

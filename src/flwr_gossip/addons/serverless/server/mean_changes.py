@@ -1,9 +1,9 @@
-"""Delta compression of the mean that the ServerApp fetches, in a run with an update codec.
+"""Rebuilds a mean at the ServerApp from its round's start, under masks or with an update codec.
 
-The nodes compute such a mean as the round's starting model plus compressed averages, the *change*.
-If the ServerApp has that starting model, a node sends only the change; see
-:mod:`.compression.changes`, or under masks :mod:`.packed_sums`. Otherwise, as after a resume or an
-unread mean, it sends the full model.
+The nodes compute such a mean from the starting model and a *change*: compressed averages, or the
+integers of a masked sum. If the ServerApp has that starting model, it gets only the change; see
+:mod:`.compression.changes` and :mod:`.packed_sums`. Otherwise, as after a resume or an unread mean,
+a node sends the full model.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Set
 from dataclasses import dataclass, field
 
 from flwr_gossip.addons.secure.packed_sums import unpack_sum
+from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.compression.changes import unpack_mean
@@ -19,16 +20,17 @@ from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.server_free.support.logs import warn_once
+from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.spec import RunSpec
 
 _UNUSABLE = "The compressed mean of round %d cannot be used, so the server fetches it whole: %s"
 
 
 def has_mean_changes(spec: RunSpec) -> bool:
-    """Return whether each mean of a run is its round's start plus compressed averages."""
+    """Return whether each mean of a run is its round's start plus a change."""
     settings = spec.settings
     is_plain_mean = not (settings.secure or settings.method.steps_after_mixing)
-    return is_plain_mean and Codec(settings.codec).sends_updates
+    return is_plain_mean and (spec.is_masked or Codec(settings.codec).sends_updates)
 
 
 @dataclass(slots=True)
@@ -55,17 +57,25 @@ class MeanChanges:
         """Return whether this mean can be rebuilt from a change."""
         return bool(mean.weights) and not mean.stand_ins and mean.round in self._start
 
-    def rebuild(self, spec: RunSpec, mean: ModelAtNodes, change: memoryview | None) -> Model | None:
-        """Rebuild the mean from a node's change, or return None.
+    def start_digest(self, mean: ModelAtNodes) -> str:
+        """Return the digest of the start from which a mean can be rebuilt."""
+        return quick_digest(self._start[mean.round])
+
+    def rebuild(
+        self, spec: RunSpec, mean: ModelAtNodes, answers: Answers, sender: int
+    ) -> Model | None:
+        """Rebuild the mean from the change of ``sender``, or return None.
 
         After an invalid change, this mean has to be sent whole.
         """
+        change = answers.reports[sender].change
         if change is None or mean.round not in self._start:
             return None
         start, masks = self._start[mean.round], spec.masks(is_simulated=False)
         try:
             if masks:
-                model = unpack_sum(change, start, masks.update_bits, spec.initial.roles)
+                parts = {n: r.part for n, r in answers.reports.items() if r.part is not None}
+                model = unpack_sum(change, parts, start, masks.update_bits, spec.initial.roles)
             else:
                 model = unpack_mean(change, start, from_record(spec.initial.shared))
             spec.initial.roles.check_values(model, "it")

@@ -1,0 +1,186 @@
+"""The ServerApp gets a masked mean in parts while real peers add it up, and nothing but a mean."""
+
+from contextlib import contextmanager, nullcontext
+from math import inf
+from unittest.mock import patch
+
+import msgspec
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_gossip import Network, gossip_mod, serverless
+from flwr_gossip.addons.secure import groups
+from flwr_gossip.addons.secure.client import means
+from flwr_gossip.addons.secure.client.transport import Purpose
+from flwr_gossip.addons.secure.protocol import Step
+from flwr_gossip.addons.serverless.server.model_store import ModelStore
+from flwr_gossip.clients import assembly
+from flwr_gossip.server_free.messages import PART_RECORD
+from flwr_gossip.server_free.simulation import OnlineTrace
+from support.apps import CrashingApp, by_flower, over_grpc, play
+from support.secure_sites import tls_peers
+from support.secure_stage import Death, dying
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
+
+NODES, SIZE = 4, 25_000
+
+
+def run(grid, nodes=NODES, rounds=3, dtype="f4", **options):
+    """Return the result, and the models that the ServerApp has read and the sites have trained."""
+    app, read, given = CrashingApp(mods=[gossip_mod]), {}, {}
+
+    @app.train()
+    def train(message, context):
+        node, round = context.node_config["partition-id"], message.content["config"]["server-round"]
+        (model,) = message.content["arrays"].to_numpy_ndarrays()
+        given.setdefault(round - 1, set()).add(model.tobytes())
+        change = 1e-3 * np.random.default_rng([node, round]).standard_normal(SIZE)
+        metrics = MetricRecord({"num-examples": 1 + node})
+        content = {"arrays": ArrayRecord([model + change.astype(dtype)]), "metrics": metrics}
+        return Message(RecordDict(content), reply_to=message)
+
+    def evaluate(round, arrays):
+        read[round] = {arrays["0"].numpy().tobytes()}
+
+    strategy = serverless(FedAvg(fraction_evaluate=0), folder="", **options)
+    initial = ArrayRecord([np.random.default_rng(0).standard_normal(SIZE).astype(dtype)])
+    result = play(strategy, app, nodes, rounds, initial, grid=grid, evaluate_fn=evaluate)
+    assert given == {round: read[round] for round in range(rounds)}
+    return result
+
+
+@contextmanager
+def arrivals():
+    """Yield round -> what the ServerApp has got of its mean: models, parts, and keys."""
+    found, add_answers = {}, ModelStore.add_answers
+
+    def note(store, ref, order, answers, **options):
+        for reported in answers.reports.values():
+            for name in ("model", "part", "change"):
+                if getattr(reported, name) is not None:
+                    found.setdefault(answers.last, []).append(name)
+                    found[answers.last].sort()
+        add_answers(store, ref, order, answers, **options)
+
+    with patch.object(ModelStore, "add_answers", note):
+        yield found
+
+
+def in_parts(count):
+    return ["change", *["part"] * count]
+
+
+def on(**options):
+    return {"network": Network(**{"server_bytes_per_s": inf, **options})}
+
+
+@pytest.mark.parametrize("codec", ["none", "update:int8"])
+@pytest.mark.parametrize("has_leases", [True, False])
+def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
+    ahead, send = [], assembly.send_interim
+
+    def note(metadata, content):
+        ahead.append(PART_RECORD in content and send(metadata, content))
+        return ahead[-1]
+
+    with (
+        nullcontext() if has_leases else by_flower(),
+        patch.object(assembly, "send_interim", note),
+        arrivals() as found,
+    ):
+        result = run(over_grpc(hosts), codec=codec)
+    assert found == {1: ["model"], 2: in_parts(NODES), 3: in_parts(NODES)}
+    assert ahead == [has_leases] * 2 * NODES
+    assert result.digest == run({}, codec=codec).digest
+
+
+@pytest.mark.parametrize(("codec", "share"), [("none", 1), ("update:int8", 0.5)])
+def test_a_simulation_counts_the_bytes_of_the_parts(codec, share):
+    for grid in ({}, on()):
+        two, three = (run(grid, rounds=n, codec=codec).traffic.bytes_through_server for n in (2, 3))
+        assert 0 < three - two - share * 4 * SIZE < 20_000  # the orders and reports
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f8"])
+def test_a_sum_that_is_larger_than_its_mean_stays_at_the_sites(hosts, dtype):
+    with arrivals() as found:
+        run(over_grpc(hosts), rounds=2, dtype=dtype)
+    assert found == {1: ["model"], 2: ["model"]}
+
+
+def test_sites_with_another_start_than_the_servers_send_no_parts(hosts):
+    with (
+        patch("flwr_gossip.addons.serverless.server.mean_changes.quick_digest", lambda _: "other"),
+        arrivals() as found,
+    ):
+        run(over_grpc(hosts), rounds=2)
+    assert found == {1: ["model"], 2: ["model"]}
+
+
+def test_only_one_sum_of_the_last_level_goes_to_the_server(monkeypatch, tmp_path):
+    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
+    with tls_peers(8, tmp_path) as hosts, arrivals() as found:
+        result = run(over_grpc(hosts), nodes=8, rounds=2)
+    assert found[2] == in_parts(4)
+    assert result.digest == run({}, nodes=8, rounds=2).digest
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda part: part[:-1] + bytes([part[-1] ^ 1]),
+        lambda part: part[:-1],
+        lambda part: msgspec.msgpack.encode([(4, bytes(8))]),
+        lambda part: msgspec.msgpack.encode([]),
+    ],
+    ids=["a bit", "cut", "short", "empty"],
+)
+def test_after_a_wrong_part_the_server_fetches_the_mean(hosts, damage, caplog):
+    pack_part = means.pack_part
+    with patch.object(means, "pack_part", lambda p: damage(pack_part(p))), arrivals() as found:
+        run(over_grpc(hosts))
+    assert found[2] == sorted([*in_parts(NODES), "model"])
+    assert caplog.text.count("so the server fetches it whole") == 1
+
+
+def test_the_server_gets_the_keys_of_the_last_attempt_only(hosts):
+    openings, pack_opening = [], means.pack_opening
+
+    def note(*arguments):
+        openings.append(set(arguments[-1]))
+        return pack_opening(*arguments)
+
+    # All four have sent their parts of the first attempt by then.
+    death = Death(3, 2, Purpose.UPDATE, Step.ACK, has_sent=False)
+    with dying([death], hosts), patch.object(means, "pack_opening", note), arrivals() as found:
+        run(over_grpc(hosts), rounds=2)
+    assert (found[2], openings) in [(in_parts(3), [{0, 1, 2}]), (["model", *["part"] * 3], [])]
+
+
+def test_the_server_fetches_the_mean_if_a_site_dies_with_its_part(hosts):
+    death = Death(3, 2, Purpose.UPDATE, Step.RELEASE, has_sent=False)
+    with dying([death], hosts), arrivals() as found:
+        run(over_grpc(hosts))
+    assert "model" in found[2]
+
+
+def test_reading_a_mean_costs_each_site_one_more_part():
+    two, three = (run(on(upload_bytes_per_s=4 * SIZE), rounds=n) for n in (2, 3))
+    seconds = three.simulated_seconds - two.simulated_seconds
+    assert seconds == pytest.approx(1 + 3 / 4 + 4 / 4, abs=0.1)
+
+
+def test_a_simulated_server_fetches_the_mean_if_the_site_with_the_keys_leaves():
+    def leaving(at_s):
+        trace = OnlineTrace({node: [(0, inf if node else at_s)] for node in range(NODES)})
+        return run(on(availability=trace, upload_bytes_per_s=4 * SIZE), rounds=2)
+
+    whole = leaving(inf)
+    cut = leaving(whole.simulated_seconds - 1.5)
+    assert {(one.round, one.holder) for one in cut.missing_models} == {(2, 0)}
+    assert cut.traffic.bytes_through_server == pytest.approx(
+        whole.traffic.bytes_through_server, rel=0.02
+    )
