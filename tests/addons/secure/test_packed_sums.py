@@ -17,6 +17,7 @@ from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
 from flwr_gossip.addons.serverless.server.model_store import ModelStore
 from flwr_gossip.clients import assembly
+from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import PART_RECORD
 from flwr_gossip.server_free.simulation import OnlineTrace
 from support.apps import CrashingApp, by_flower, over_grpc, play
@@ -95,6 +96,38 @@ def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
     assert found == {1: ["model"], 2: in_parts(NODES), 3: in_parts(NODES)}
     assert ahead == [has_leases] * 2 * NODES
     assert result.digest == run({}, codec=codec).digest
+
+
+def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_the_model(hosts):
+    app, rng = CrashingApp(mods=[gossip_mod]), np.random.default_rng(0)
+    weights, frozen, variance = rng.standard_normal((3, SIZE), np.float32)
+    first = {"w": weights, "tied": weights, "frozen": frozen, "running_var": variance[:9] ** 2}
+    first["num_batches_tracked"] = np.array(0)
+
+    @app.train()
+    def train(message, context):
+        node, model = context.node_config["partition-id"], from_record(message.content["arrays"])
+        model["w"] = model["tied"] = model["w"] + np.float32(1e-3 * node) * frozen
+        model["running_var"] = model["running_var"] * np.float32(1 + node)
+        model["num_batches_tracked"] = np.array(model["num_batches_tracked"] + node)
+        content = {"arrays": to_record(model), "metrics": MetricRecord({"num-examples": 1 + node})}
+        return Message(RecordDict(content), reply_to=message)
+
+    class Shrinking(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            model = dict(reversed(from_record(arrays).items()))
+            model["w"] = model["tied"] = model["w"] / 2
+            return to_record(model) if server_round == 2 else arrays, metrics
+
+    def digest(grid):
+        strategy = serverless(Shrinking(fraction_evaluate=0), folder="")
+        return play(strategy, app, NODES, 4, to_record(first), grid=grid).digest
+
+    with arrivals() as found:
+        real = digest(over_grpc(hosts))
+    assert found == {1: ["model"], **dict.fromkeys((2, 3, 4), in_parts(NODES))}
+    assert real == digest({})
 
 
 @pytest.mark.parametrize(("codec", "share"), [("none", 1), ("update:int8", 0.5)])
