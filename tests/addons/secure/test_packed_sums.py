@@ -95,7 +95,11 @@ def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
         result = run(over_grpc(hosts), codec=codec)
     assert found == {1: ["model"], 2: in_parts(NODES), 3: in_parts(NODES)}
     assert ahead == [has_leases] * 2 * NODES
-    assert result.digest == run({}, codec=codec).digest
+    for grid in ({}, on()):
+        simulated = run(grid, codec=codec)
+        assert simulated.digest == result.digest
+        through = simulated.traffic.bytes_through_server  # without the orders' certificates
+        assert 0 < result.traffic.bytes_through_server - through < 4 * SIZE
 
 
 def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_the_model(hosts):
@@ -204,6 +208,12 @@ def test_reading_a_mean_costs_each_site_one_more_part():
     two, three = (run(on(upload_bytes_per_s=4 * SIZE), rounds=n) for n in (2, 3))
     seconds = three.simulated_seconds - two.simulated_seconds
     assert seconds == pytest.approx(1 + 3 / 4 + 4 / 4, abs=0.1)
+
+
+def test_a_simulated_server_gets_one_sum_of_the_last_level(monkeypatch):
+    monkeypatch.setattr(groups, "MOST_MEMBERS", 6)
+    one, two = (run(on(), nodes=8, rounds=n).traffic.bytes_through_server for n in (1, 2))
+    assert 4 * SIZE < two - one < 5 * SIZE
 
 
 def test_a_simulated_server_fetches_the_mean_if_the_site_with_the_keys_leaves():
