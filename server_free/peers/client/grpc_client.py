@@ -17,11 +17,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
-from concurrent.futures import Future, wait
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PeerError
@@ -196,46 +196,6 @@ class GrpcPeerClient(PeerClient):
 
         self._loop.run(send)
 
-    def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
-        """Fetch as :meth:`fetch_each` does, but switch between the threads only once.
-
-        That matters for the many tiny messages of a masked sum.
-        """
-        if len(wants) < 2:
-            return super().fetch(wants, timeouts)
-        answers: list[Model | Missing] = []
-
-        async def fetch_all() -> None:
-            window = ReceiveWindow()
-            requests = (RequestedModel(id, 0, window, at, {}) for at, id in enumerate(wants))
-            tasks = [asyncio.create_task(self._fetch(request, timeouts)) for request in requests]
-            try:
-                for position, task in enumerate(tasks):
-                    answers.append(await task)
-                    if window.release(position):
-                        window.notify()
-            finally:
-                for task in tasks:
-                    task.cancel()
-
-        with self._loop.in_use() as thread:
-            fetching = asyncio.run_coroutine_threadsafe(fetch_all(), thread.loop)
-            try:
-                self._wait(fetching, lambda: wants[len(answers) :][:1])
-                fetching.result()
-            finally:
-                fetching.cancel()
-        return answers
-
-    def _wait(self, work: Future[Any], awaited: Callable[[], Sequence[ModelId]] = tuple) -> None:
-        """Wait for work in the loop, and follow the run; ``awaited`` returns what it waits for."""
-        while not wait([work], LONG_WAIT_S).done:
-            for id in awaited():
-                self._check_needed(id)
-            self._missing.note_failed(self._failed_nodes())
-            self._follow_pause()
-        self._follow_pause()
-
     def fetch_each(
         self,
         wants: Sequence[ModelId],
@@ -262,7 +222,11 @@ class GrpcPeerClient(PeerClient):
             try:
                 for position in range(len(wants)):
                     # If the wait is interrupted, the fetch is cancelled below.
-                    self._wait(fetches[0], [wants[position]].copy)
+                    while not wait([fetches[0]], LONG_WAIT_S).done:
+                        self._check_needed(wants[position])
+                        self._missing.note_failed(self._failed_nodes())
+                        self._follow_pause()
+                    self._follow_pause()
                     yield fetches.popleft().result()
                     if window.release(position):
                         loop.call_soon_threadsafe(window.notify)
@@ -338,7 +302,10 @@ class GrpcPeerClient(PeerClient):
         with self._loop.in_use() as thread:
             probing = asyncio.run_coroutine_threadsafe(probe(), thread.loop)
             try:
-                self._wait(probing)
+                while not wait([probing], LONG_WAIT_S).done:
+                    self._missing.note_failed(self._failed_nodes())
+                    self._follow_pause()
+                self._follow_pause()
                 return probing.result()
             finally:
                 probing.cancel()
