@@ -23,7 +23,7 @@ from flwr_gossip.server_free.support.logs import warn_once
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.spec import RunSpec
 
-_UNUSABLE = "The compressed mean of round %d cannot be used, so the server fetches it whole: %s"
+_UNUSABLE = "The parts of the mean of round %d cannot be used, so the server fetches it whole: %s"
 
 
 def has_mean_changes(spec: RunSpec) -> bool:
