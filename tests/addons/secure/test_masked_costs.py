@@ -95,8 +95,8 @@ def test_the_levels_have_the_sums_of_each_node(count):
 @pytest.mark.slow
 @kinds
 def test_many_nodes_pay_for_a_sum_in_each_level(kind):
-    # Two groups of 17 nodes, and then seven sums of four and one of six.
-    models = 2 * 2 * 16 + 2 * (7 * 3 + 5)
+    # Two groups of nine nodes and two of eight, and then three sums of eight and one of ten.
+    models = 2 * 2 * (8 + 7) + 2 * (3 * 7 + 9)
     timed, untimed = (run(kind, grid, nodes=34, rounds=1) for grid in (on(), {}))
     between = timed.traffic.bytes_between_clients
     assert models < between / BYTES < 1.3 * models  # the keys and the survey come on top
