@@ -1,5 +1,6 @@
 """A sum under the default masks needs a majority of the round's sites, not of the survey's."""
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -7,6 +8,9 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 from msgspec.structs import replace
 
+from flwr_gossip.addons.secure.client.means import MaskedMeans
+from flwr_gossip.addons.secure.client.transport import Transport
+from flwr_gossip.addons.secure.messages import Pass, SumMessage
 from flwr_gossip.addons.secure.protocol import Member
 from flwr_gossip.strategies import serverless
 from support.apps import deployed, to_vector
@@ -30,3 +34,10 @@ def test_a_member_that_excludes_others_twice_is_not_left_alone_with_one(hosts):
         result = deployed(serverless(FedAvg(), folder=""), hosts, None, 1)
     np.testing.assert_array_equal(to_vector(result.arrays), fedavg([()]))
     assert result.secure_sums[1].lost
+
+
+def test_a_roll_call_believes_nobody_about_the_node_itself():
+    means = MaskedMeans(SimpleNamespace(context=SimpleNamespace(node=0)), None, None, frozenset)
+    claims = {4: SumMessage(Pass(), (np.array([2 * 0, 2 * 8 + 1], np.uint32),))}
+    with patch.object(Transport, "exchange", return_value=claims):
+        assert means.roll_call(1, tuple(range(40)), own={}) == {8: True}

@@ -123,11 +123,11 @@ class MaskedMeans:
         """Publish ``known``, and return the senders' entries: in step 0, only their own."""
         codes = np.array([2 * node + has_failed for node, has_failed in known.items()], np.uint32)
         transport = self._transport(round, Purpose.ROLL_CALL, step)
-        heard = {}
+        heard, others = {}, nodes - {self.peer_client.context.node}  # it knows its own entry
         for sender, message in transport.exchange(SumMessage(Pass(), (codes,)), senders).items():
             for code in (code for array in message.body for code in array[: len(nodes)].tolist()):
                 node, has_failed = divmod(code, 2)
-                if node in nodes and (step or node == sender):
+                if node in others and (step or node == sender):
                     heard[node] = bool(has_failed)
         return heard
 
