@@ -3,7 +3,8 @@
 Run it before and after the change, on the same machine, and compare the outputs with ``diff``. A
 digest covers the final model and all metrics. The runtimes in one process try every pair of
 algorithm and codec, and the others each algorithm and each codec once. ``options`` covers the
-add-ons: ``serverless``, secure sums, ``wait_for``, ``robust``, failing nodes and a resume.
+add-ons: ``serverless`` with and without masks, secure sums, ``wait_for``, ``robust``, failing nodes
+and a resume.
 
     python benchmarks/digests.py [RUNTIME ...]
 """
@@ -36,6 +37,11 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from support.apps import over_grpc, peers
 from support.local_flower import SuperLink, run_app, simulation_superlink, superlink, supernodes
 
+SERVERLESS: dict[str, Callable[..., Any]] = {
+    "serverless": lambda **options: serverless(FedAvg(), **options),
+    "sampling": lambda **options: serverless(FedAvg(fraction_train=0.75), seed=1, **options),
+    "optimizer": lambda **options: serverless(FedAdam(), **options),
+}
 OPTIONS: dict[str, Callable[..., Any]] = {
     "ring": partial(Gossip, "ring"),
     "teleportation": partial(Teleportation, 2, "one-peer-exponential"),
@@ -45,9 +51,8 @@ OPTIONS: dict[str, Callable[..., Any]] = {
     "wait_for": partial(Gossip, "complete", wait_for=0.75),
     "default gossip": Gossip,
     "default teleportation": partial(Teleportation, 2),
-    "serverless": lambda **options: serverless(FedAvg(), **options),
-    "sampling": lambda **options: serverless(FedAvg(fraction_train=0.75), seed=1, **options),
-    "optimizer": lambda **options: serverless(FedAdam(), **options),
+    **{name: partial(make, secure=False) for name, make in SERVERLESS.items()},
+    **{f"masked {name}": make for name, make in SERVERLESS.items()},
 }
 
 
@@ -90,7 +95,7 @@ def options() -> Iterator[str]:
         for (place, grid), name in product(grids.items(), OPTIONS):
             if (place, name) == ("grpc", "wait_for"):  # its numbers depend on real times
                 continue
-            if (place, name) == ("grpc", "secure"):
+            if place == "grpc" and name.startswith(("secure", "masked")):
                 grid = over_grpc(secure_hosts)
             for app in (client, failing_client):
                 how = "failing" if app is failing_client else "whole"

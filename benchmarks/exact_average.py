@@ -1,14 +1,16 @@
 """Measure the traffic and the simulated time of an exact average, and the CPU time of its clock.
 
+All averages are without masks.
+
 ``traffic``
     The models that a node sends in a round on ``home`` links, on average and at most, once the
     speeds are known. The timeline counts them without any arrays, so 100 MB need no memory. The
     other side is a simpler rule: a part for each node if it has 16 kB, else whole models. The
     manual promises about two models on average, so the exit code is 1 above 2.2.
 ``time``
-    The simulated seconds of ``serverless(FedAvg())`` and of FedAvg with a server of 1 Gbit/s, for a
-    model of 308 kB and trainings of 1 s. Both have an ``evaluate_fn``, so the mean goes to the
-    server in each round. The last column is without it.
+    The simulated seconds of ``serverless(FedAvg(), secure=False)`` and of FedAvg with a server of
+    1 Gbit/s, for a model of 308 kB and trainings of 1 s. Both have an ``evaluate_fn``, so the mean
+    goes to the server in each round. The last column is without it.
 ``cpu``
     The CPU seconds of a whole run with a tiny model: an ordered one without and with a network, and
     a planned one, which has no ``evaluate_fn``.
@@ -92,7 +94,7 @@ def simulated_s(
         return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
 
     fedavg = FedAvg(fraction_train=active / nodes, fraction_evaluate=0.0)
-    strategy = fedavg if has_server else serverless(fedavg)
+    strategy = fedavg if has_server else serverless(fedavg, secure=False)
     initial = ArrayRecord([np.zeros(model_bytes // 4, np.float32)])
     evaluate_fn = _first_weight if reads_mean else None
     random.seed(0)
@@ -131,7 +133,7 @@ def traffic_table() -> tuple[Table, list[str]]:
 
 def time_table(rounds: int, seeds: int) -> Table:
     """Return the table with the means over the networks' seeds."""
-    table = Table("network", "active", "FedAvg", "serverless", "ratio", "without reading")
+    table = Table("network", "active", "FedAvg", "secure=False", "ratio", "without reading")
     for (name, preset), (nodes, active) in product(NETWORKS.items(), CASES):
         networks = [preset(server_bytes_per_s=SERVER_BYTES_PER_S, seed=n) for n in range(seeds)]
         theirs, ours, planned = (

@@ -4,7 +4,8 @@ Four sites on loopback "train" by sleeping for 0.2 s. All systems use TLS. The S
 of ``flwr-gossip join``, with a store and an open port, and ``flwr-gossip run`` gives our strategies
 a checkpoint. The systems are:
 
-- gossip, teleportation (all four active), serverless: this package, on real SuperNodes;
+- gossip, teleportation (all four active), serverless (``secure=False``): this package, on real
+  SuperNodes;
 - fedavg: plain FedAvg on the same SuperNodes, for two rounds, since each takes many seconds;
 - start_server: FedAvg with Flower's deprecated ``start_server``, whose clients keep running;
 - floor-pairs, floor-mean: one process for each site and lasting gRPC streams, with no server and no

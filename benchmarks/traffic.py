@@ -3,7 +3,7 @@
 Runs one app in a simulation, and on a SuperLink with four SuperNodes and their peers, on loopback.
 The nodes evaluate in each round. Four nodes exchange the small model whole, and average the large
 one in parts. Both sides count the same messages, so a simulated figure that is more than 15 % off
-is wrong, and the exit code is then 1.
+is wrong, and the exit code is then 1. No strategy masks its updates here.
 
     python benchmarks/traffic.py [--rounds N]
 """

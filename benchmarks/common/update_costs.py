@@ -26,6 +26,7 @@ STRATEGIES: dict[str, Callable[[int], Any]] = {
         active, "one-peer-exponential", fraction_evaluate=0.0
     ),
     "serverless": lambda _: serverless(FedAvg(fraction_evaluate=0.0)),
+    "serverless, secure=False": lambda _: serverless(FedAvg(fraction_evaluate=0.0), secure=False),
 }
 """Name -> the strategy for a number of trainings in each round."""
 

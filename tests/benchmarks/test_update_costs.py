@@ -17,7 +17,13 @@ def of_fedavg():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "most"), [("Gossip", 2.42), ("Teleportation", 2.38), ("serverless", 3.02)]
+    ("name", "most"),
+    [
+        ("Gossip", 2.42),
+        ("Teleportation", 2.38),
+        ("serverless, secure=False", 3.02),
+        ("serverless", 3.93),
+    ],
 )
 def test_an_update_makes_a_few_times_the_calls_of_fedavg(name, most, of_fedavg):
     assert 1 < calls(name, ACTIVE) / of_fedavg < most

@@ -59,7 +59,7 @@ def main(grid: Grid, context: Context) -> None:
         return MetricRecord({"accuracy": float(accuracy), "recall": float(recall)})
 
     strategy = FedAvg(fraction_evaluate=0.0, min_available_nodes=int(sites.max()) + 1)
-    if config["wait-for"]:
-        strategy = serverless(strategy, wait_for=config["wait-for"])
+    if config["wait-for"]:  # below 1 it rules out masks, so the run that waits for all has none
+        strategy = serverless(strategy, wait_for=config["wait-for"], secure=False)
     initial = ArrayRecord([initial_model(config["seed"])])
     strategy.start(grid, initial, config["rounds"], timeout=config["timeout"], evaluate_fn=test)

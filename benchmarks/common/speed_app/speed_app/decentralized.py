@@ -28,5 +28,5 @@ def main(grid: Grid, context: Context) -> None:
     elif trial.system == "teleportation":
         strategy = flwr_gossip.Teleportation(task.SITES, "one-peer-exponential", **options)
     else:
-        strategy = flwr_gossip.serverless(fedavg.strategy_of(trial))
+        strategy = flwr_gossip.serverless(fedavg.strategy_of(trial), secure=False)
     fedavg.run(strategy, grid, trial)

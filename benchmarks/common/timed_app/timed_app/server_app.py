@@ -47,8 +47,8 @@ def choose(name: str, config: UserConfig) -> Strategy:
     if name == "FedAvg":
         return fedavg
     options: dict[str, Any] = {"codec": config["codec"]}
-    if name == "serverless":
-        return serverless(fedavg, **options)
+    if name == "serverless":  # the real peers have no TLS, so the simulation must not mask either
+        return serverless(fedavg, secure=False, **options)
     options["fraction_evaluate"] = fraction
     if name == "Teleportation":
         return Teleportation(int(config["num-active"]), str(config["topology"]), **options)
