@@ -11,7 +11,8 @@ or with Gossip on "one-peer-exponential", and write each training into a ledger.
 Each event gets a run of its own, which is then recomputed in numpy. It passes if:
 
 - it ends by itself with the model of the unbroken run. If the event hits a site or a half, that one
-  may miss rounds, and the model is the reference's without the rounds that the result names;
+  may miss rounds, and the model is the reference's without the rounds that the result names.
+  Such an event may also cost all sites the one masked sum that it interrupts;
 - no site trains more than one round twice, loses its state, or trains apart: from another model
   than the reference's, or while it and others do without each other;
 - with open ports, Gossip trains for at least half of the time without its coordinator.

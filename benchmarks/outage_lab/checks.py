@@ -96,7 +96,7 @@ def judge(
 ) -> Judgement:
     """Compare a finished run with the reference; ``trainings`` are sorted by their end."""
     mixing = as_reported(strategy, num_rounds, result)
-    is_unbroken = not mixing.left_out().any()
+    is_unbroken = not (mixing.left_out().any() or mixing.skipped)
     reference = recompute(mixing, trainings)
     difference = float(np.abs(reference.weights - result.weights).max())
     misses = []
@@ -104,7 +104,7 @@ def judge(
         misses.append(f"the final model is {difference:.1e} from the reference")
     if strategy == "serverless" and (wrong := _wrongly_evaluated(result, reference)):
         misses.append(f"evaluate_fn lacks the reference's model in {_rounds_text(wrong)}")
-    if lacking := sorted(set(range(1, num_rounds + 1)) - set(result.counted)):
+    if lacking := sorted(set(range(1, num_rounds + 1)) - {*result.counted, *mixing.skipped}):
         misses.append(f"the result has no metrics of {_rounds_text(lacking)}")
 
     run = _Run(trainings, mixing, reference, _usual_round_s(trainings, incidents))
@@ -189,6 +189,10 @@ class _Run:
         left_out = self._left_out(began, end)
         if left_out and not any(group >= set(left_out) for group in may_lose):
             misses += [f"site {n} is missing in {_rounds_text(t)}" for n, t in left_out.items()]
+        # Only a site that drops out can cost a masked sum, and only the one that is under way.
+        skipped = [round for round in self._rounds(began, end) if round in self._mixing.skipped]
+        if len(skipped) > (1 if may_lose else 0):
+            misses.append(f"the masked sum is lost in {_rounds_text(skipped)}")
         if (twice := self._twice(began, end)) > (1 if incident else 0):
             misses.append(f"a site trained {twice} rounds twice")
         for site in SITES:
@@ -209,13 +213,20 @@ class _Run:
         during = self._during(began, end)
         return self._most([one for one in during if self._first[one.site, one.round] is not one])
 
+    def _rounds(self, began: float, end: float) -> list[int]:
+        """Return the rounds whose faults belong to a period."""
+        return [
+            round
+            for round, closed in self._closed.items()
+            if began <= closed and (closed < end or end == math.inf)
+        ]
+
     def _left_out(self, began: float, end: float) -> dict[int, list[int]]:
         """Return site -> the rounds whose training the final model lacks."""
         found: dict[int, list[int]] = {}
-        for round, closed in self._closed.items():
-            if began <= closed and (closed < end or end == math.inf):
-                for site in np.flatnonzero(self._is_left_out[round - 1]):
-                    found.setdefault(int(site), []).append(round)
+        for round in self._rounds(began, end):
+            for site in np.flatnonzero(self._is_left_out[round - 1]):
+                found.setdefault(int(site), []).append(round)
         return dict(sorted(found.items()))
 
     def _is_apart(self, training: Training) -> bool:

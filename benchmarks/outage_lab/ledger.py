@@ -36,6 +36,8 @@ class Result(msgspec.Struct, frozen=True):
     evaluated: dict[int, list[float]]
     """Round -> the digest of the model that ``evaluate_fn`` got."""
     problems: list[str]
+    lost: list[int] = []
+    """The rounds in which sites have lost a masked sum."""
 
 
 class Ledger:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 import numpy as np
@@ -28,26 +28,32 @@ class Mixing:
         The models that a reader has done without.
     served : sequence of int
         The sites in the final mean.
+    skipped : collection of int
+        The rounds that have no mean, since their masked sum was lost. The model stays as it was.
     """
 
     matrices: Vector
     missing: NDArray[np.bool_]
     served: Sequence[int] = SITES
+    skipped: Collection[int] = ()
 
     def counted(self) -> NDArray[np.bool_]:
         """Return which trainings have gone into the final model, (rounds, sites)."""
         counted = np.zeros(self.matrices.shape[:2], bool)
         readers = np.isin(SITES, self.served)
         for place in reversed(range(len(counted))):
-            counted[place] = self.matrices[place, readers].any(axis=0)
-            readers = counted[place]
+            if place + 1 not in self.skipped:
+                counted[place] = self.matrices[place, readers].any(axis=0)
+                readers = counted[place]
         return counted
 
     def left_out(self) -> NDArray[np.bool_]:
-        """Return which trainings the final model lacks, wholly or in part, (rounds, sites)."""
+        """Return which trainings the means lack, wholly or in part, (rounds, sites)."""
         counted = self.counted()
         readers = np.vstack([counted[1:], np.isin(SITES, self.served)])
-        return ~counted | (self.missing & readers[:, :, None]).any(axis=1)
+        left_out = ~counted | (self.missing & readers[:, :, None]).any(axis=1)
+        left_out[[round - 1 for round in self.skipped]] = False
+        return left_out
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +104,10 @@ def as_reported(strategy: str, num_rounds: int, result: Result) -> Mixing:
     for reader, round, holder in result.missing:
         missing[round - 1, reader, holder] = True
     if strategy == "serverless":
-        return _fedavg_as_read([result.counted.get(round, ()) for round in rounds], missing)
+        mixing = _fedavg_as_read([result.counted.get(round, ()) for round in rounds], missing)
+        skipped = [round for round in result.lost if round not in result.counted]
+        mixing.missing[[round - 1 for round in skipped]] = False
+        return replace(mixing, skipped=skipped)
     plan = Plan.from_json(result.plan)
     matrices = np.array([weights(plan, round, result.missing) for round in rounds])
     # A site that returns together with its whole row starts from its first other neighbour.

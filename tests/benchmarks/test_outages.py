@@ -31,7 +31,7 @@ def config(folder, strategy="serverless"):
     return values | {"folder": str(folder)}
 
 
-def made_up(away=(), forgets=False, alone=False):
+def made_up(away=(), forgets=False, alone=False, lost=()):
     """Return a run of FedAvg in which round t begins at time t, and site 3 misses some rounds."""
     weights = app.initial()["weights"]
     states = [app.Local.new(app.initial()["norm"])] * len(SITES)
@@ -48,9 +48,12 @@ def made_up(away=(), forgets=False, alone=False):
             states[3] = app.Local.new(app.initial()["norm"])
         if round in away and alone:
             trainings.append(Training(3, round, states[3].round, 1, round, round + 0.5, [0.0] * 8))
-        weights = np.average(models, axis=0, weights=[app.EXAMPLES[n] for n in counted[round]])
+        if round in lost:
+            del counted[round]
+        else:
+            weights = np.average(models, axis=0, weights=[app.EXAMPLES[n] for n in counted[round]])
         evaluated[round] = app.digest(weights)
-    return Result("", weights.tolist(), [], [], counted, evaluated, []), trainings
+    return Result("", weights.tolist(), [], [], counted, evaluated, [], list(lost)), trainings
 
 
 def misses(run, incident=CUT):
@@ -119,6 +122,20 @@ def test_a_site_may_miss_the_rounds_of_its_fault():
     assert (judgement.misses, judgement.is_unbroken) == ([], False)
     assert (effect.left_out, effect.meanwhile, effect.back_rounds) == ({3: 5}, 2, 2)
     assert effect.back_s == pytest.approx(9 - 6.2)
+
+
+@pytest.mark.slow
+def test_a_dropout_may_cost_one_masked_sum():
+    run = made_up(away=range(5, 9), lost=[4])
+    judgement = judge("serverless", ROUNDS, *run, [CUT])
+    assert (judgement.misses, judgement.is_unbroken) == ([], False)
+    assert judgement.effects[0].left_out == {3: 4}
+
+    assert misses(made_up(lost=[4, 5])) == "cut: the masked sum is lost in 2 rounds from 4 to 5"
+    harmless = replace(CUT, may_lose=())
+    assert misses(made_up(lost=[4]), harmless) == "cut: the masked sum is lost in round 4"
+    silent = msgspec.structs.replace(run[0], lost=[])
+    assert "the result has no metrics of round 4" in misses((silent, run[1]))
 
 
 @pytest.mark.slow

@@ -146,6 +146,7 @@ def _described(result: Any) -> dict[str, object]:
         },
         "evaluated": {round: metrics["digest"] for round, metrics in evaluated.items()},
         "problems": result.problems(),
+        "lost": [round for round, one in result.secure_sums.items() if one.lost],
     }
 
 
