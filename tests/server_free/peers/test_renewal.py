@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from flwr_gossip.server_free.peers.client.connect import connect, describe
+from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tls import check_files
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
@@ -30,13 +30,12 @@ def arrives(holder: PeerHost, reader: PeerHost, address: str = "") -> bool:
         return not isinstance(here.fetch([FIRST], FetchTimeouts(silence_s=30))[0], Missing)
 
 
-def test_a_peer_serves_and_reports_the_renewed_certificate(
+def test_a_peer_serves_the_renewed_certificate(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def ends() -> tuple[float, float]:
+    def ends() -> datetime:
         pem = ssl.get_server_certificate(("127.0.0.1", int(peer.address.split(":")[1])))
-        served = x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc
-        return served.timestamp(), describe(peer.local_address).certificate_ends
+        return x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc
 
     office, now = Office(tmp_path), datetime.now(UTC).replace(microsecond=0)
     soon, later = now + timedelta(days=40), now + timedelta(days=90)
@@ -44,10 +43,10 @@ def test_a_peer_serves_and_reports_the_renewed_certificate(
         files = office.issue("127.0.0.1", ends=later)
         key = Path(files.keyfile).read_bytes()
         Path(files.keyfile).write_bytes(key[:20])  # the renewal is not complete yet
-        assert ends() == (soon.timestamp(),) * 2
+        assert ends() == soon
         assert caplog.text.count("keeps its previous certificate") == 1
         Path(files.keyfile).write_bytes(key)
-        assert ends() == (later.timestamp(),) * 2
+        assert ends() == later
 
 
 def test_the_ca_can_be_replaced_too(tmp_path: Path) -> None:

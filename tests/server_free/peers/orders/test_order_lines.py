@@ -209,9 +209,7 @@ def test_a_server_app_that_dies_with_its_superlink_does_not_end_the_run(
     lines, desk = open_line(stack, stack.enter_context(PeerHost()))
     monkeypatch.setattr(f"{OrderInbox.__module__}._HANG_UP_S", LONGEST_S)
     monkeypatch.setattr(f"{OrderConnections.__module__}.FAREWELL_S", 0 if is_orphan else LONGEST_S)
-    if is_orphan:
-        lines._parent = -1
-    lines.close()
+    lines.close(ends_work=not is_orphan)
     with desk._changed:
         assert desk._changed.wait_for(lambda: desk.is_hung_up, LONGEST_S)
     assert (desk.ended_at == math.inf) == is_orphan
