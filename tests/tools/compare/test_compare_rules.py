@@ -7,7 +7,10 @@ from random import Random
 from types import SimpleNamespace
 
 import msgspec
+import numpy as np
 import pytest
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import (
     DifferentialPrivacyClientSideFixedClipping,
     FedAdam,
@@ -15,10 +18,10 @@ from flwr.serverapp.strategy import (
     FedMedian,
 )
 
-from flwr_gossip import Gossip, Teleportation
+from flwr_gossip import Gossip, Teleportation, gossip_mod
 from flwr_gossip.server_free.algorithms.overlap import Overlap
 from flwr_gossip.server_free.errors import PlanError, RunError
-from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import serverless
 from flwr_gossip.strategies.bridge.strategy_info import Setting
@@ -300,8 +303,44 @@ def test_a_switch_states_its_code_its_gain_and_its_price(tmp_path):
     assert "fewer rounds" not in found.reason
     assert found.cautions == [
         "It takes 72 local updates against 72, and about 9 kB of traffic against 9 kB. Your "
-        "evaluations run only every 3 rounds, not in every round."
+        "evaluations run only every 3 rounds, not in every round.",
+        "It has no masks, so sites will see each other's models.",
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "winner", "caution"),
+    [
+        (lambda: serverless(FedAvg()), "bf16", "drops the masks of your line, so sites will see"),
+        (lambda: serverless(FedAvg()), "wait_for", "drops the masks of your line, so sites will"),
+        (lambda: serverless(FedAvg()), "server", "drops the masks of your line, so the server"),
+        (lambda: serverless(FedAvg()), "int8", ""),
+        (lambda: serverless(FedAvg(), secure=False), "bf16", ""),
+        (lambda: serverless(FedAvg(), topology="ring"), "bf16", ""),
+        (lambda: Gossip(strategy=FedAvg()), "bf16", ""),
+        (FedAvg, "int8", ""),
+    ],
+)
+def test_a_switch_says_if_it_drops_the_masks(tmp_path, make, winner, caution):
+    def round_s(trial):
+        mixing = trial.entrant.mixing or PLAIN
+        wins = {
+            "bf16": mixing.average_every,
+            "wait_for": mixing.wait_for < 1,
+            "int8": mixing.codec == "update:int8",
+            "server": trial.entrant == OWN,
+        }
+        return 20.0 if wins[winner] else 40.0
+
+    runner = MadeUp(round_s)
+    runner.strategy = project_of(make()).facts
+
+    found = answer(tmp_path, runner)
+
+    assert found.headline == SWITCH
+    assert len(found.cautions) == 1 + bool(caution)
+    assert caution in found.cautions[-1]
 
 
 def test_a_gain_by_fewer_rounds_is_called_that(tmp_path):
@@ -536,6 +575,39 @@ def test_the_clock_chooses_a_codec_only_for_a_large_model():
 
     assert codecs(WORK) == {"none"}
     assert codecs(large) > {"none"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("codec", "nodes", "active"), [("none", 8, 8), ("update:int4", 8, 8), ("update:int8", 12, 6)]
+)
+def test_the_predicted_round_of_serverless_is_that_of_a_masked_run(codec, nodes, active):
+    size = 50_000
+    work = msgspec.structs.replace(WORK, model_bytes=4 * size, num_numbers=size)
+    network = Network(upload_bytes_per_s=1e5, download_bytes_per_s=1e5, latency_s=0.05)
+    facts = msgspec.structs.replace(FEDAVG, num_active=active)
+    app = ClientApp(mods=[gossip_mod])
+    rng = np.random.default_rng(0)
+
+    @app.train()
+    def train(message, context):
+        (weights,) = message.content["arrays"].to_numpy_ndarrays()
+        arrays = ArrayRecord([weights + rng.normal(0, 0.01, size).astype(np.float32)])
+        content = RecordDict({"arrays": arrays, "metrics": MetricRecord({"num-examples": 10})})
+        return Message(content, reply_to=message)
+
+    def simulated_s(rounds):
+        strategy = FedAvg(fraction_train=active / nodes, fraction_evaluate=0.0)
+        initial = ArrayRecord([rng.normal(size=size).astype(np.float32)])
+        with InProcessGrid(app, nodes, network=network) as grid:
+            wrapped = serverless(strategy, codec=codec, seed=0, folder="")
+            return wrapped.start(grid, initial, rounds).simulated_seconds
+
+    predicted_s = Predictor(network, nodes, facts, work, 10).round_s(
+        Candidate(mixing=Mixing(codec=codec))
+    )
+
+    assert predicted_s == pytest.approx((simulated_s(8) - simulated_s(2)) / 6, rel=0.02)
 
 
 def test_noisy_updates_make_the_theory_ask_for_more_neighbours():

@@ -22,6 +22,7 @@ from .trials import FinishedTrial
 from .turning import switching_mbits
 from .values import Candidate, Goal, StrategyFacts
 from .wording import code_of
+from .wrappers import has_masks
 
 SWITCH, KEEP = "Switch.", "Keep your strategy."
 
@@ -123,9 +124,25 @@ def _switch(
     # The trials have had lower minimums if the project's own are never reached.
     as_tried = structs.replace(winner, least=winner.least or leaderboard.setup.least)
     code = code_of(as_tried, strategy, leaderboard.predictor.num_nodes, num_rounds)
+    cautions = [price]
+    if exposure := _exposure(winner, strategy, leaderboard.predictor.num_nodes):
+        cautions.append(exposure)
     return StrategyAdvice(
-        SWITCH, reason, winner, num_rounds, "", [price], _where(winner, strategy), code
+        SWITCH, reason, winner, num_rounds, "", cautions, _where(winner, strategy), code
     )
+
+
+def _exposure(winner: Candidate, strategy: StrategyFacts, num_nodes: int) -> str:
+    """Return a sentence on who gets to see the sites' models after a switch; "" if nobody does."""
+    if has_masks(strategy, winner, num_nodes):
+        return ""
+    if strategy.has_masks:
+        if winner.has_server:
+            return "It drops the masks of your line, so the server will see each site's model."
+        return "It drops the masks of your line, so sites will see each other's models."
+    if strategy.written or winner.has_server:
+        return ""
+    return "It has no masks, so sites will see each other's models."
 
 
 def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:

@@ -1,10 +1,11 @@
 """Predicts a candidate strategy's time to the target for ``compare``, without training it.
 
-A network simulation gives the time of a round. The number of rounds comes from the theory of
-effective neighbours (Vogels, Hendrikx & Jaggi, arXiv:2301.02151), by which averaging more models
-reduces noise. It is fitted to the app's own run: the updates give the noise ratio, and the rounds
-to the target give the learning rate. The theory is exact only for quadratics, so the predictions
-merely choose what is tried. Candidates with ``average_every`` are always tried, so they need none.
+A network simulation gives the time of a round, with its masked sums if the candidate has them. The
+number of rounds comes from the theory of effective neighbours (Vogels, Hendrikx & Jaggi,
+arXiv:2301.02151), by which averaging more models reduces noise. It is fitted to the app's own run:
+the updates give the noise ratio, and the rounds to the target give the learning rate. The theory is
+exact only for quadratics, so the predictions merely choose what is tried. Candidates with
+``average_every`` are always tried, so they need none.
 """
 
 from __future__ import annotations
@@ -15,13 +16,18 @@ from math import ceil, floor, inf, log, log10, sqrt
 
 import numpy as np
 
+from flwr_gossip.addons.secure.sizes import SumSizes
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.algorithms import DSGD
 from flwr_gossip.server_free.algorithms.overlap import Overlap
+from flwr_gossip.server_free.arrays.roles import BY_NAME
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.sections.secure_sums import UPDATE_BITS
+from flwr_gossip.server_free.simulation.network.jobs import RoundJobs
 from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.planned_averages import Exchange, SlotBytes
 from flwr_gossip.server_free.simulation.network.server_clock import (
     TIMEOUT_S,
     RoundTrip,
@@ -31,6 +37,7 @@ from flwr_gossip.server_free.simulation.network.timeline import Timeline
 from flwr_gossip.server_free.topologies import from_spec
 
 from .values import Candidate, Mixing, StrategyFacts, Work
+from .wrappers import has_masks
 
 _REMAINING = 0.05
 """The share of the initial error that is left at the default target."""
@@ -41,6 +48,7 @@ _OVERLAP_ROUNDS = 1.4
 BYTES_PER_NUMBER = {"bf16": 2.0, "update:int8": 1.04, "update:int4": 0.54}
 """The codecs that are tried."""
 
+_MOST_NUMBERS = 100_000  # of the array that stands for the model in a masked sum
 _MIN_ROUNDS = 3  # the minimum number of simulated rounds
 _SAMPLE_TIMES_S = np.arange(0.0, 300.0, 5.0)  # the times at which outages are counted
 
@@ -81,8 +89,7 @@ class Predictor:
         if mixing.wait_for < 1:
             times = self._reply_times(count, self.server_bytes_per_s)
             saved_s = times.max(axis=1).mean() - np.quantile(times, mixing.wait_for)
-            pace_s = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
-            seconds = self.rounds(candidate) * max(0.0, pace_s - float(saved_s))
+            seconds = self.rounds(candidate) * max(0.0, self._pace_of(candidate) - float(saved_s))
         return seconds * (1 - (mixing.momentum or candidate.server_momentum))
 
     def rounds(self, candidate: Candidate) -> float:
@@ -99,12 +106,11 @@ class Predictor:
 
     def round_s(self, candidate: Candidate) -> float:
         """Return the mean time of a round, with the wait for devices that leave during it."""
-        mixing, count = candidate.mixing, self.active(candidate)
-        if mixing is None:
+        mixing, count = candidate.mixing or Mixing(), self.active(candidate)
+        if candidate.has_server:
             seconds, timeout_s = self.server_round_s(candidate, self.server_bytes_per_s), TIMEOUT_S
         else:
-            seconds = self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap)
-            timeout_s = mixing.peer_timeout
+            seconds, timeout_s = self._pace_of(candidate), mixing.peer_timeout
         if candidate.deadline_s:
             return seconds
         return seconds + timeout_s * min(1.0, count * seconds * self._leaving_per_s)
@@ -148,16 +154,45 @@ class Predictor:
             clock.run_until(inf, lambda total=number * active: len(times) == total)  # type: ignore[misc]
         return np.reshape(times, (num_rounds, active))
 
-    def _simulate_pace_s(self, spec: str, active: int, codec: str, overlap: bool) -> float:
+    def _pace_of(self, candidate: Candidate) -> float:
+        mixing, count = candidate.mixing or Mixing(), self.active(candidate)
+        is_masked = has_masks(self.strategy, candidate, self.num_nodes)
+        return self._pace_s(mixing.topology, count, mixing.codec, mixing.overlap, is_masked)
+
+    def _simulate_pace_s(
+        self, spec: str, active: int, codec: str, overlap: bool, is_masked: bool
+    ) -> float:
         algorithm = Overlap(0.0) if overlap else DSGD()
         count, work = self.num_nodes, self._work
         schedule = AllActive(count) if active == count else Teleport(count, active)
         num_rounds = 1 + max(_MIN_ROUNDS - 1, min(8, ceil(60 / active)))
         plan = Plan(from_spec(spec, active), schedule, num_rounds, algorithm=algorithm)
-        sent = min(work.model_bytes, work.num_numbers * BYTES_PER_NUMBER.get(codec, inf))
-        timeline = Timeline(self._network, plan, int(sent), whole_bytes=work.model_bytes)
+        if is_masked and codec in UPDATE_BITS:  # secure=True refuses the other codecs
+            timeline: Timeline = _MaskedTimeline(self._network, plan, work, codec)
+        else:
+            sent = min(work.model_bytes, work.num_numbers * BYTES_PER_NUMBER.get(codec, inf))
+            timeline = Timeline(self._network, plan, int(sent), whole_bytes=work.model_bytes)
         ends = [timeline.play(number).seconds for number in range(1, num_rounds + 1)]
         return (ends[-1] - ends[0]) / (num_rounds - 1)
+
+
+class _MaskedTimeline(Timeline):
+    """A timeline whose means are masked sums.
+
+    Only the size of the model is known, so one array stands for it, and its bytes are scaled up.
+    """
+
+    def __init__(self, network: Network, plan: Plan, work: Work, codec: str) -> None:
+        length = min(max(1, work.num_numbers), _MOST_NUMBERS)
+        dtype = np.float64 if work.model_bytes > 6 * work.num_numbers else np.float32
+        self._sums = SumSizes({"w": np.ones(length, dtype)}, BY_NAME, UPDATE_BITS[codec], None)
+        sent = self._sums.body_bytes(plan.num_slots) * max(length, work.num_numbers) // length
+        super().__init__(network, plan, sent, whole_bytes=work.model_bytes)
+
+    def _add_averages(
+        self, previous: RoundJobs, round: RoundJobs, sizes: SlotBytes
+    ) -> dict[int, Exchange]:
+        return self._averages.add_secure(self._clock, previous, round, sizes, self._sums, None)
 
 
 def _fit_theory(work: Work, active: int, rounds: float) -> tuple[float, float]:

@@ -166,6 +166,8 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
         The momentum and the evaluations of the project's conversion; None if it needs a server.
     is_adaptive : bool
         True if its optimizer is FedAdam, FedYogi or FedAdagrad.
+    has_masks : bool
+        True if the project is converted, and its line masks the updates.
     """
 
     name: str
@@ -185,6 +187,7 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_central_dp: bool = False
     converted: Mixing | None = PLAIN
     is_adaptive: bool = False
+    has_masks: bool = False
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,7 +1,7 @@
 """Maps names to the wrappers with which ``flwr-gossip compare`` runs a strategy without a server.
 
-A trial uses them to build its candidate (a strategy with its settings), and :func:`is_refused` to
-check beforehand that they accept the candidate's options.
+A trial uses them to build its candidate (a strategy with its settings). :func:`is_refused` checks
+beforehand that they accept the candidate's options, and :func:`has_masks` whether they mask.
 """
 
 from __future__ import annotations
@@ -19,14 +19,31 @@ from flwr_gossip.addons.serverless.function import serverless
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies.bridge.strategy_info import Setting
 from flwr_gossip.strategies.gossip import Gossip
+from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.teleportation import Teleportation
+from flwr_gossip.strategies.values.spec import why_unmasked
 
-from .values import Candidate, StrategyFacts, call_of, fraction_for
+from .values import COMPLETE, Candidate, StrategyFacts, call_of, fraction_for
 
 WRAPPERS: dict[str, Any] = {
     f.__qualname__: f for f in (serverless, Gossip, Teleportation, Teleportation.for_devices)
 }
 """By the names that :func:`.call_of` returns."""
+
+
+def has_masks(strategy: StrategyFacts, candidate: Candidate, num_nodes: int) -> bool:
+    """Return True if a candidate masks the updates, given peers with TLS."""
+    if candidate.has_server:
+        return False
+    if candidate.is_converted and strategy.written:
+        return strategy.has_masks
+    if strategy.kept.get("secure"):
+        return True
+    name, arguments = call_of(strategy, candidate, num_nodes)
+    if name != "serverless":
+        return False
+    topology = arguments.pop("topology", COMPLETE)
+    return not why_unmasked(Settings(**arguments | strategy.kept), topology, has_tls=True)
 
 
 def is_refused(strategy: StrategyFacts, candidate: Candidate, num_nodes: int) -> bool:
