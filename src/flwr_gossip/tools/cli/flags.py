@@ -65,7 +65,7 @@ class PeerOptions:
         bool,
         typer.Option(
             "--insecure",
-            help="Send models unencrypted. For trusted networks only.",
+            help="Send models unencrypted and unmasked. For trusted networks only.",
             rich_help_panel=_ENCRYPTION,
         ),
     ] = False

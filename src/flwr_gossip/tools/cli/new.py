@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from .strategy_flag import StrategyChoice, choice_line
+from .strategy_flag import MASKED, UNMASKED, StrategyChoice, choice_line
 
 _NAME = re.compile(r"[A-Za-z]([A-Za-z0-9_-]{0,30}[A-Za-z0-9])?")  # Flower allows 32 characters
 
@@ -82,7 +82,8 @@ def new_app(
         (folder / path).parent.mkdir(parents=True, exist_ok=True)
         (folder / path).write_text(text, "utf-8")
     install = "" if find_spec(framework) else f"    pip install {framework}\n"
-    choice = choice_line([strategy.name])
+    is_masked = strategy == StrategyChoice.serverless
+    choice = choice_line([strategy.name], MASKED if is_masked else UNMASKED)
     print(_NEXT.format(name=name, package=package, install=install, choice=choice))
 
 

@@ -14,8 +14,12 @@ class StrategyChoice(StrEnum):
     serverless = "serverless"
 
 
-def choice_line(names: Sequence[str], remark: str = "") -> str:
-    """Return the line that names a project's strategies, and the flag for the others."""
+MASKED = "Sites will see only means of masked updates."
+UNMASKED = "Sites will see each other's models."
+
+
+def choice_line(names: Sequence[str], what_sites_see: str) -> str:
+    """Return a line with a project's strategies, what they reveal, and the flag for the others."""
     others = " or ".join(f"--strategy {s}" for s in StrategyChoice if [s.name] != list(names))
     calls = " or ".join(f"{name}(...)" for name in names)
-    return f"The strategy is {calls}. {remark}For another: {others}"
+    return f"The strategy is {calls}. {what_sites_see} For another: {others}"

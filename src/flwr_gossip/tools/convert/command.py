@@ -24,7 +24,7 @@ from flwr_gossip.server_free.support.shells import for_shell, shell_line
 from flwr_gossip.tools.cli.flower_warnings import flower_warnings
 from flwr_gossip.tools.cli.strategy_flag import choice_line
 
-from .choice import SERVERLESS
+from .choice import what_sites_see
 from .conversion import Answer, Conversion
 from .packaging import clone, resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore
@@ -78,7 +78,7 @@ def convert_app(
     # A pin that is too old may be among the requirements that uv has left out.
     is_ready = not (unresolved or conflicts(conversion.own_project))
     if conversion.strategies:
-        print(choice_line(conversion.strategies, _what_sites_see(conversion)))
+        print(choice_line(conversion.strategies, what_sites_see(conversion)))
     copy = conversion.folder / COPY
     for path, (old, new) in {} if check else conversion.changes.items():
         if path != copy:
@@ -199,14 +199,6 @@ def _check_requirements(conversion: Conversion) -> str:
         if "flwr-gossip" in reason:  # uv stops at the first conflict, so these are two
             reason += f"\nWithout flwr-gossip, {original.reason}"
     return f"{cause} Change the requirements that uv names, and run this command again. {reason}"
-
-
-def _what_sites_see(conversion: Conversion) -> str:
-    if conversion.is_secure:
-        return ""
-    if conversion.strategies == [SERVERLESS]:
-        return "By default it masks the updates, so sites see only means. "
-    return "Sites will see each other's models. "
 
 
 def _print_commands(conversion: Conversion) -> None:

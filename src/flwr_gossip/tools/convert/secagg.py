@@ -1,10 +1,10 @@
 """Replaces Flower's secure aggregation with ``secure=True``, for ``flwr-gossip convert``.
 
-``secure=True`` is the option of ``serverless`` for secure aggregation among the nodes. Without
-Flower's SecAgg workflow and client mod, a project would send its models unmasked. So they are
-removed only if the one strategy that gets ``secure=True`` is certainly the one that the workflow
-runs. Any other mention of them blocks the conversion, also in code that the project's defaults
-switch off.
+``secure=True`` is the option of ``serverless`` for secure aggregation among the nodes. The default
+masks are no substitute for Flower's SecAgg workflow and client mod, since they trust the
+coordinator, and other options turn them off. So these are removed only if the one strategy that
+gets ``secure=True`` is certainly the one that the workflow runs. Any other mention of them blocks
+the conversion, also in code that the project's defaults switch off.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ _MOD = r"flwr\.(\w+\.)+secagg(plus)?_mod"
 _CLIENT_APP = r"flwr\.(\w+\.)+ClientApp"
 _MOD_NAME = r"([\w.]+[.:])?secagg(plus)?_mod"
 _WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
+_FIRST_MODEL_NAMES = re.compile(r"initial(ize)?_parameters")
 _METRIC_FUNCTIONS = ("fit_metrics_aggregation_fn", "evaluate_metrics_aggregation_fn")
 _AGGREGATING = ("aggregate_fit", "aggregate_evaluate")
 _CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
@@ -63,6 +64,10 @@ _SITE_METRICS = (
 _REPLACED = (
     "secure=True replaces Flower's secure aggregation. {} The workflow's arguments are dropped:{}"
 )
+_FIRST_MODEL = (
+    "With secure=True, the strategy needs initial_parameters, and none was found. Without them, "
+    "all sites would get one site's unmasked model, so the run stops."
+)
 _SCRIPTS = (
     "scripts start it. Their app, serverless_app.py, will need serverless(strategy, secure=True) "
     "before its first run"
@@ -74,7 +79,8 @@ _EDIT_WORKFLOW = (
 )
 _EDIT_STRATEGY = (
     "Write serverless(strategy, secure=True) here, around the outermost strategy (from "
-    "flwr_gossip.strategies import serverless). Without secure=True, the models travel unmasked."
+    "flwr_gossip.strategies import serverless). Without secure=True, the masks do not guard "
+    "against the coordinator."
 )
 _EDIT_MOD = (
     "Remove this mod of Flower's secure aggregation. serverless(strategy, secure=True) and "
@@ -132,6 +138,8 @@ class SecAgg:
         conversion.warnings[_REPLACED.format(metrics, _dropped(self.step))].append(
             code.location(self.step)
         )
+        if not any(_FIRST_MODEL_NAMES.search(other.text) for other in {*code.module.values()}):
+            conversion.warnings[_FIRST_MODEL].append(code.location(self.step))
         for mod_list, mod in self.mods.items():
             _replace_mod(code.module[mod], mod_list, mod)
         removed = [self.assignment or self.step, *self.mods.values()]
