@@ -17,19 +17,23 @@ from pathlib import Path
 import numpy as np
 import pytest
 import trustme
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 from packaging.requirements import Requirement
 from packaging.version import Version
 from typer.main import get_command
 from typer.testing import CliRunner
 
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.cli.app import app
-from support.apps import initial, local_update, play, quadratic_app, to_vector
+from support.apps import initial, local_update, over_grpc, play, quadratic_app, to_vector
 from support.reference import dense
 from support.simulated_apps import run_app_in_process, run_command
 
@@ -106,6 +110,40 @@ def test_peers_with_mutual_tls_and_metrics(tmp_path: Path) -> None:
             assert b"gossip" in connection.getresponse().read()
     assert result.traffic.bytes_between_clients > 0
     check_reference(result)
+
+
+@pytest.mark.parametrize(
+    ("dtype", "codec", "tolerance"),
+    [("float64", "none", 1e-12), ("float32", "none", 1e-6), ("float32", "update:int8", 0.05)],
+)
+def test_the_default_masks_give_the_mean_of_fedavg(
+    dtype: str, codec: str, tolerance: float
+) -> None:
+    """The masks are integer arithmetic, for which numpy 1 and 2 promote dtypes differently."""
+    rng = np.random.default_rng(0)
+    first = rng.normal(size=20_000).astype(dtype)
+    steps = rng.normal(size=(NODES, first.size)).astype(dtype)
+    client = ClientApp(mods=[gossip_mod])
+
+    @client.train()
+    def step(message: Message, context: Context) -> Message:
+        (weights,) = message.content["arrays"].to_numpy_ndarrays()
+        node = int(context.node_config["partition-id"])
+        metrics = MetricRecord({"num-examples": node + 1})
+        content = {"arrays": ArrayRecord([weights + steps[node]]), "metrics": metrics}
+        return Message(RecordDict(content), reply_to=message)
+
+    def final(**grid: object) -> np.ndarray:
+        strategy = serverless(FedAvg(fraction_evaluate=0.0), codec=codec, peer_timeout=60.0)
+        with InProcessGrid(client, NODES, **grid) as opened:
+            return strategy.start(opened, ArrayRecord([first]), 2).arrays["0"].numpy()
+
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(own_key=True)) for _ in range(NODES)]
+        on_peers = final(**over_grpc(hosts))
+    expected = first + 2 * np.average(steps, axis=0, weights=range(1, NODES + 1))
+    np.testing.assert_allclose(on_peers, expected, rtol=tolerance, atol=tolerance)
+    np.testing.assert_array_equal(final(), on_peers)
 
 
 def test_checkpoint_and_resume(tmp_path: Path) -> None:

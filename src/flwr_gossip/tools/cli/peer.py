@@ -121,7 +121,7 @@ def run_supernode(
     The options after `--` go to flower-supernode, with gossip-peer added to its node-config:
 
     ```sh
-    flwr-gossip supernode --listen 127.0.0.1:9400 --insecure -- \
+    flwr-gossip supernode --listen 127.0.0.1:9400 -- \
       --insecure --superlink 127.0.0.1:8000 \
       --node-config "partition-id=0 num-partitions=4"
     ```
