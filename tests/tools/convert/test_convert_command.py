@@ -603,6 +603,30 @@ def test_an_app_without_a_part_to_convert(
     assert (done.exit_code, says in done.output) == (1, True), done.output
 
 
+SECAGG_SERVER = """\
+from flwr.server import LegacyContext, ServerApp
+from flwr.server.strategy import FedAvg
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+
+app = ServerApp()
+
+@app.main()
+def main(grid, context):
+    context = LegacyContext(context, strategy=FedAvg({}))
+    workflow = DefaultWorkflow(fit_workflow=SecAggPlusWorkflow(3, 2))
+    workflow(grid, context)
+"""
+
+
+@pytest.mark.parametrize("arguments", ["", "initial_parameters=first_model()"])
+def test_a_secagg_project_hears_if_it_lacks_a_first_model(arguments: str, tmp_path: Path) -> None:
+    client = OLD_CLIENT.replace("(client_fn)", "(client_fn, mods=[secaggplus_mod])")
+    client = f"from flwr.client.mod import secaggplus_mod\n{client}"
+    planned = plan_conversion(make_app(tmp_path, SECAGG_SERVER.format(arguments), client))
+    assert planned.is_secure and not planned.obstacles
+    assert any("needs initial_parameters" in text for text in planned.warnings) != bool(arguments)
+
+
 def test_a_project_from_before_apps(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(
         "import flwr as fl\nfl.server.start_server()\nfl.client.start_client()\n"
