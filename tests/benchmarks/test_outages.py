@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 
 import msgspec
@@ -11,7 +12,10 @@ from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 import outages
+from flwr_gossip.addons.secure.client.transport import Purpose, Transport
+from flwr_gossip.addons.secure.protocol import Skipped
 from flwr_gossip.server_free.peers.client.grpc_client import GrpcPeerClient
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.simulation import InProcessGrid
 from outage_lab import usage
@@ -112,6 +116,27 @@ def test_a_site_that_is_outvoted_leaves_the_run_unbroken(reader, holders, tmp_pa
     assert f"Models that did not arrive: {len(holders)}" in result.problems
     judgement = judge("serverless", 3, result, Ledger(tmp_path).read(), [])
     assert (judgement.misses, judgement.is_unbroken) == ([], True)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+def test_the_oracle_follows_a_run_that_loses_a_masked_sum(tmp_path, monkeypatch):
+    def run_or_lose(transport, *arguments):
+        end = run(transport, *arguments)
+        is_lost = (transport.round, transport.purpose) == (2, Purpose.UPDATE)
+        return Skipped("the releases were lost") if is_lost else end
+
+    run = Transport.run
+    monkeypatch.setattr(Transport, "run", run_or_lose)
+    monkeypatch.chdir(tmp_path)
+    values = config(tmp_path)
+    context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=values)
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(own_key=True)) for _ in SITES]
+        with InProcessGrid(app.client, len(SITES), run_config=values, **over_grpc(hosts)) as grid:
+            app.server(grid, context)
+    judgement = judge("serverless", 3, read_result(tmp_path), Ledger(tmp_path).read(), [])
+    assert judgement.misses == ["without any event, the masked sum is lost in round 2"]
 
 
 @pytest.mark.slow
