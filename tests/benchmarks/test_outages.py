@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from dataclasses import replace
 
 import msgspec
@@ -11,7 +12,10 @@ from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
 import outages
+from flwr_gossip.addons.secure.client.transport import Purpose, Transport
+from flwr_gossip.addons.secure.protocol import Skipped
 from flwr_gossip.server_free.peers.client.grpc_client import GrpcPeerClient
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.simulation import InProcessGrid
 from outage_lab import usage
@@ -31,7 +35,7 @@ def config(folder, strategy="serverless"):
     return values | {"folder": str(folder)}
 
 
-def made_up(away=(), forgets=False, alone=False):
+def made_up(away=(), forgets=False, alone=False, lost=()):
     """Return a run of FedAvg in which round t begins at time t, and site 3 misses some rounds."""
     weights = app.initial()["weights"]
     states = [app.Local.new(app.initial()["norm"])] * len(SITES)
@@ -48,9 +52,12 @@ def made_up(away=(), forgets=False, alone=False):
             states[3] = app.Local.new(app.initial()["norm"])
         if round in away and alone:
             trainings.append(Training(3, round, states[3].round, 1, round, round + 0.5, [0.0] * 8))
-        weights = np.average(models, axis=0, weights=[app.EXAMPLES[n] for n in counted[round]])
+        if round in lost:
+            del counted[round]
+        else:
+            weights = np.average(models, axis=0, weights=[app.EXAMPLES[n] for n in counted[round]])
         evaluated[round] = app.digest(weights)
-    return Result("", weights.tolist(), [], [], counted, evaluated, []), trainings
+    return Result("", weights.tolist(), [], [], counted, evaluated, [], list(lost)), trainings
 
 
 def misses(run, incident=CUT):
@@ -112,6 +119,27 @@ def test_a_site_that_is_outvoted_leaves_the_run_unbroken(reader, holders, tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+def test_the_oracle_follows_a_run_that_loses_a_masked_sum(tmp_path, monkeypatch):
+    def run_or_lose(transport, *arguments):
+        end = run(transport, *arguments)
+        is_lost = (transport.round, transport.purpose) == (2, Purpose.UPDATE)
+        return Skipped("the releases were lost") if is_lost else end
+
+    run = Transport.run
+    monkeypatch.setattr(Transport, "run", run_or_lose)
+    monkeypatch.chdir(tmp_path)
+    values = config(tmp_path)
+    context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=values)
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(own_key=True)) for _ in SITES]
+        with InProcessGrid(app.client, len(SITES), run_config=values, **over_grpc(hosts)) as grid:
+            app.server(grid, context)
+    judgement = judge("serverless", 3, read_result(tmp_path), Ledger(tmp_path).read(), [])
+    assert judgement.misses == ["without any event, the masked sum is lost in round 2"]
+
+
+@pytest.mark.slow
 def test_a_site_may_miss_the_rounds_of_its_fault():
     result, trainings = made_up(away=range(4, 9))
     judgement = judge("serverless", ROUNDS, result, trainings, [CUT])
@@ -119,6 +147,20 @@ def test_a_site_may_miss_the_rounds_of_its_fault():
     assert (judgement.misses, judgement.is_unbroken) == ([], False)
     assert (effect.left_out, effect.meanwhile, effect.back_rounds) == ({3: 5}, 2, 2)
     assert effect.back_s == pytest.approx(9 - 6.2)
+
+
+@pytest.mark.slow
+def test_a_dropout_may_cost_one_masked_sum():
+    run = made_up(away=range(5, 9), lost=[4])
+    judgement = judge("serverless", ROUNDS, *run, [CUT])
+    assert (judgement.misses, judgement.is_unbroken) == ([], False)
+    assert judgement.effects[0].left_out == {3: 4}
+
+    assert misses(made_up(lost=[4, 5])) == "cut: the masked sum is lost in 2 rounds from 4 to 5"
+    harmless = replace(CUT, may_lose=())
+    assert misses(made_up(lost=[4]), harmless) == "cut: the masked sum is lost in round 4"
+    silent = msgspec.structs.replace(run[0], lost=[])
+    assert "the result has no metrics of round 4" in misses((silent, run[1]))
 
 
 @pytest.mark.slow
