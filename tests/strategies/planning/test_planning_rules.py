@@ -42,7 +42,7 @@ def planned(strategy):
     """Return the spec and the plan of a run of four nodes."""
     model = InitialModel.of(initial(), strategy.settings, False)
     return SimpleNamespace(
-        has_optimizer=False, settings=strategy.settings, initial=model
+        has_optimizer=False, is_masked=False, settings=strategy.settings, initial=model
     ), strategy.plan(4, 3)
 
 

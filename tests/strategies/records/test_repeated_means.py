@@ -21,7 +21,7 @@ SLOW = pytest.mark.slow
 
 
 def fedavg():
-    return serverless(FedAvg(fraction_evaluate=0))
+    return serverless(FedAvg(fraction_evaluate=0), secure=False)
 
 
 def run(strategy, grid, nodes=NODES, rounds=1, reads_mean=True):
