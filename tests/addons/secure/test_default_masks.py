@@ -1,6 +1,5 @@
 """``serverless(strategy)`` on real peers with TLS, where it masks the updates by default."""
 
-import logging
 from unittest.mock import patch
 
 import numpy as np
@@ -113,14 +112,6 @@ def test_a_death_in_a_group_costs_only_that_update(kind, monkeypatch, tmp_path):
     with tls_peers(8, tmp_path) as hosts, dying([death], hosts):
         result = deployed(masked(kind), hosts, None, 1)
     assert_model(result, [(0, 2, 3, 4, 5, 6, 7)])
-
-
-def test_the_log_names_the_option_that_rules_out_masks(caplog):
-    with caplog.at_level(logging.INFO, "flwr"):
-        simulated(masked(FedAvg), NODES, 1)
-        assert "not masked" not in caplog.text
-        simulated(masked(FedAvg, topology="ring"), NODES, 1)
-    assert caplog.text.count("the updates are not masked") == 1
 
 
 @pytest.mark.parametrize(

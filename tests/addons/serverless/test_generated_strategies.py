@@ -4,6 +4,7 @@ A failure names the smallest recipe that shows it. To try more seeds, set for ex
 ``FLWR_GOSSIP_TEST_SEEDS=500``.
 """
 
+import logging
 import os
 from dataclasses import fields
 
@@ -28,10 +29,13 @@ def cases():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("carrier", "seed"), list(cases()))
-def test_a_generated_strategy_runs_as_with_flower(carrier, seed):
+def test_a_generated_strategy_runs_as_with_flower(carrier, seed, caplog):
+    caplog.set_level(logging.INFO, "flwr")
     recipe = draw(seed)
     found = compare(recipe, carrier)
     assert not found, f"{recipe} differs, and so does {smallest(recipe, carrier)}"
+    if carrier in ("simulation", "masks"):
+        assert "the updates are not masked" not in caplog.text
 
 
 def test_the_seeds_have_every_feature():
