@@ -17,8 +17,9 @@ import numpy as np
 import pytest
 from flwr.clientapp.mod import LocalDpMod
 from flwr.clientapp.typing import Mod
+from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip import Gossip, Mixer, Round, Teleportation
+from flwr_gossip import Gossip, Mixer, Round, Teleportation, serverless
 from flwr_gossip.clients.exchange.custom_mixer import CustomMixer
 from flwr_gossip.clients.exchange.whole_models import WholeModels
 from flwr_gossip.server_free.algorithms import Algorithm, State
@@ -40,6 +41,7 @@ from support.averaging_paths import (
     AVERAGINGS,
     COLUMNS,
     CUSTOM_MIXER,
+    MASKED_PATHS,
     METRICS,
     PATHS,
     RINGS,
@@ -59,6 +61,7 @@ from support.averaging_paths import (
 )
 from support.logs import warnings_in
 from support.reference import Vector
+from support.secure_sites import tls_peers
 from support.source_tree import ROOT, source_files
 
 IS_BIAS = np.isin(range(X0.size), range(X0.size)[COLUMNS["b"]])
@@ -575,6 +578,50 @@ def test_an_option_gives_the_numbers_of_the_reference(
         final = as_vector(run.result.arrays)
         np.testing.assert_allclose(final, case.final(z), rtol=0, atol=tolerance)
         check_path(run, case, path)
+
+
+class Directed(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        return super().aggregate_train(server_round, replies)
+
+
+def masked(path: Path, fraction_evaluate: float, **options: Any) -> Decentralized:
+    # Equal weights come from a metric, since weighting="equal" would rule out a directed run.
+    key = options.pop("weighted_by_key", "num-examples" if "weighting" in options else "one")
+    kind = Directed if path.is_directed else FedAvg
+    return serverless(kind(fraction_evaluate=fraction_evaluate, weighted_by_key=key), **options)
+
+
+MASKED_CASES = [
+    pytest.param(case, path, id=f"{case.option}-{path.name}")
+    for case in CASES
+    if case.strategy is gossip and SECURE.isdisjoint(case.refused)
+    for path in MASKED_PATHS
+    if not (path.is_directed and "algorithm" in case.options)  # that option needs a plan
+]
+
+
+@pytest.fixture(scope="module")
+def tls_hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerHost]]:
+    with tls_peers(MASKED_PATHS[0].num_slots, tmp_path_factory.mktemp("keys")) as started:
+        yield started
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_probes")
+@pytest.mark.parametrize(("case", "path"), MASKED_CASES)
+def test_an_option_that_suits_masks_gives_those_numbers_under_them(
+    case: Case, path: Path, tls_hosts: list[PeerHost], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "flwr")
+    run = run_case(replace(case, strategy=masked), path, tls_hosts)
+    assert "not masked" not in caplog.text
+    distance, z = compare(run, case, path, case.expected)
+    tolerance = max(case.tolerance, path.tolerance)
+    assert distance <= tolerance, "the models are not those of the reference"
+    assert not (run.result.failures or run.result.missing_models)
+    np.testing.assert_allclose(as_vector(run.result.arrays), case.final(z), rtol=0, atol=tolerance)
+    assert run.averaged_by[1][path.averaging]
 
 
 def run_case(case: Case, path: Path, hosts: list[PeerHost]) -> Run:

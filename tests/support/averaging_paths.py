@@ -22,6 +22,8 @@ from flwr.clientapp.typing import Mod
 
 from flwr_gossip import Mixer
 from flwr_gossip.addons.secure.client.group_mean import GroupMean
+from flwr_gossip.addons.secure.client.masked_exchange import MaskedFrom, OrderedMean
+from flwr_gossip.addons.secure.client.open_mean import OpenMean
 from flwr_gossip.addons.secure.client.unmasked_mean import UnmaskedMean
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.all_reduce import AllReduce
@@ -52,6 +54,7 @@ _LEARNING_RATE = 0.4
 METRICS = {
     "num-examples": 1 + np.arange(len(_TARGETS)),
     "quality": 3 - np.arange(len(_TARGETS)) % 3,
+    "one": np.ones(len(_TARGETS), int),
 }
 """The train metrics of each node."""
 
@@ -92,6 +95,7 @@ class Path:
     tolerance: float = 1e-9
     fallbacks: int = 0
     """The number of nodes in a round that may leave their sum to ``WholeModels``."""
+    is_directed: bool = False
 
 
 class WeightedMean(Mixer):
@@ -132,7 +136,16 @@ PATHS = (
 RINGS = frozenset(path for path in PATHS if path.topology == "ring")
 SECURE = frozenset(path for path in PATHS if "secure" in path.options)
 VECTORIZED = frozenset(path for path in PATHS if path.averaging is None)
-AVERAGINGS = frozenset(path.averaging for path in PATHS if path.averaging)
+
+MASKED_PATHS = (
+    Path("OpenMean", OpenMean, "complete", 4),
+    Path("OpenMean, directed", OpenMean, "complete", 4, is_directed=True),
+    Path("MaskedFrom", MaskedFrom, "complete", 4, _PATIENT, has_peers=True),
+    Path("OrderedMean", OrderedMean, "complete", 4, has_peers=True, is_directed=True),
+)
+"""The paths of ``serverless`` under its default masks. Their peers need TLS."""
+
+AVERAGINGS = frozenset(path.averaging for path in PATHS + MASKED_PATHS if path.averaging)
 
 # ----- the runs
 
@@ -247,7 +260,7 @@ def _counting_averages(averaged_by: dict[int, Counter[type]]) -> Iterator[None]:
         def spy(self: Any, slot: int, round: int, *args: Any, **kwargs: Any) -> Any:
             thread.has_passed_on = False
             mixed = average(self, slot, round, *args, **kwargs)
-            if not thread.has_passed_on:
+            if not thread.has_passed_on or averaging is OpenMean:  # it replaces the numbers
                 count(averaging, round)
             return mixed
 
