@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from flwr_gossip import InProcessGrid, gossip_mod, serverless
 from flwr_gossip.addons.serverless.server import mean_changes
-from flwr_gossip.clients import session
+from flwr_gossip.clients import assembly
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.compression.changes import unpack_mean
 from flwr_gossip.server_free.errors import WireError
@@ -156,8 +156,8 @@ def test_it_also_travels_in_flowers_messages_and_after_a_crash(changes):
     "damage", [lambda sent: sent[:1000], lambda sent: sent[:-9000] + bytes(100) + sent[-8900:]]
 )
 def test_after_a_damaged_change_the_mean_comes_whole(damage, monkeypatch, caplog):
-    expected, pack = Run().deploy().digest, session.pack_mean
-    monkeypatch.setattr(session, "pack_mean", lambda *given: damage(pack(*given)))
+    expected, pack = Run().deploy().digest, assembly.pack_mean
+    monkeypatch.setattr(assembly, "pack_mean", lambda mean, **more: damage(pack(mean, **more)))
     with caplog.at_level(logging.WARNING):
         assert Run().deploy().digest == expected
     assert caplog.text.count("cannot be used, so the server fetches it whole") == 1
@@ -173,7 +173,8 @@ def test_any_other_bytes_are_refused(content):
 @pytest.mark.slow
 def test_a_simulation_counts_the_change_too(monkeypatch):
     network = {"network": Network.sites(upload_bytes_per_s=1e5, compute_s=1.0)}
-    real, simulated, timed = Run().deploy(), Run().start({}), Run().start(network)
+    real, simulated = Run().deploy(), Run().start({}, secure=False)  # its peers have no TLS
+    timed = Run().start(network)
     through = real.traffic.bytes_through_server
     assert simulated.traffic.bytes_through_server == pytest.approx(through, rel=0.15)
     monkeypatch.setattr(mean_changes, "has_mean_changes", lambda spec: False)
