@@ -228,7 +228,7 @@ def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypat
         return accept(self, id, Missing(id, "damaged", "a bad line") if is_lost else answer, oldest)
 
     monkeypatch.setattr(Fetcher, "accept", losing)
-    result = project.start(serverless(make("FedAdagrad")))
+    result = project.start(serverless(make("FedAdagrad"), secure=False))
     assert [(one.reader_slot, one.slot) for one in result.missing_models] == [(0, 1)]
     starts = [{project.given[node, t][0].tobytes() for node in range(5)} for t in range(1, 9)]
     assert [len(one) for one in starts] == [1, 1, 1, 2, 1, 1, 1, 1]

@@ -488,7 +488,9 @@ def test_the_report_calls_losses_that_differ_by_rounding_the_same(tmp_path):
 
 
 @pytest.mark.slow
-def test_with_many_nodes_the_log_names_a_sparser_topology(caplog):
+@pytest.mark.parametrize("secure", [False, None])
+def test_with_many_nodes_the_log_names_a_sparser_topology_unless_that_costs_masks(secure, caplog):
     caplog.set_level(logging.INFO, logger="flwr")
-    Project(num_nodes=40, rounds=1).start(serverless(FedAvg(fraction_evaluate=0.0)))
-    assert any("39 others" in line and "base-graph:3" in line for line in caplog.messages)
+    Project(num_nodes=40, rounds=1).start(serverless(FedAvg(fraction_evaluate=0.0), secure=secure))
+    is_named = any("39 others" in line and "base-graph:3" in line for line in caplog.messages)
+    assert is_named == (secure is False)

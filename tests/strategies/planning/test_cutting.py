@@ -41,7 +41,7 @@ Trained = Callable[[int], int]
 
 STRATEGIES: dict[str, Callable[..., Any]] = {
     "planned": lambda **options: Gossip("complete", rounds_per_message=2, **options),
-    "ordered": lambda **options: serverless(Own(fraction_evaluate=0.0), **options),
+    "ordered": lambda **options: serverless(Own(fraction_evaluate=0.0), secure=False, **options),
 }
 
 
