@@ -4,8 +4,8 @@ Four sites on loopback "train" by sleeping for 0.2 s. All systems use TLS. The S
 of ``flwr-gossip join``, with a store and an open port, and ``flwr-gossip run`` gives our strategies
 a checkpoint. The systems are:
 
-- gossip, teleportation (all four active), serverless (``secure=False``): this package, on real
-  SuperNodes;
+- gossip, teleportation (all four active), serverless, unmasked (the same with ``secure=False``):
+  this package, on real SuperNodes;
 - fedavg: plain FedAvg on the same SuperNodes, for two rounds, since each takes many seconds;
 - start_server: FedAvg with Flower's deprecated ``start_server``, whose clients keep running;
 - floor-pairs, floor-mean: one process for each site and lasting gRPC streams, with no server and no
@@ -66,7 +66,7 @@ SYSTEMS = (
 )
 DEFAULT = (
     "gossip+new,gossip,start_server,teleportation,floor-pairs,serverless,floor-mean,"
-    "gossip+eval,serverless+eval,start_server+eval,fedavg"
+    "gossip+eval,serverless+eval,unmasked+eval,start_server+eval,fedavg"
 )
 QUICK = "gossip,start_server,floor-pairs"
 PARAMETERS = 60_000
@@ -87,6 +87,8 @@ RATIOS = (
     ("gap_ms", "gossip", "start_server"),
     ("gap_ms", "teleportation", "start_server"),
     ("cpu_ms", "serverless+eval", "start_server+eval"),
+    ("own_cpu_ms", "serverless+eval", "unmasked+eval"),
+    ("own_cpu_ms", "serverless", "unmasked"),
     ("own_cpu_ms", "gossip+eval", "start_server+eval"),
     ("own_cpu_ms", "gossip+eval", "floor-pairs"),
     ("own_cpu_ms", "gossip", "floor-pairs"),

@@ -40,7 +40,7 @@ from support.local_servers import environment
 from support.workers import Process, anonymous_bytes, family, file_bytes, processes
 
 APP = Path(__file__).parent / "speed_app"
-ON_SUPERNODES = ("gossip", "teleportation", "serverless", "fedavg")
+ON_SUPERNODES = ("gossip", "teleportation", "serverless", "unmasked", "fedavg")
 FLOORS = ("floor-pairs", "floor-mean")
 PROGRAMS = ("client", "peer", "SuperNode", "server", "SuperLink")
 WARM_UP = 5

@@ -28,5 +28,6 @@ def main(grid: Grid, context: Context) -> None:
     elif trial.system == "teleportation":
         strategy = flwr_gossip.Teleportation(task.SITES, "one-peer-exponential", **options)
     else:
-        strategy = flwr_gossip.serverless(fedavg.strategy_of(trial), secure=False)
+        secure = False if trial.system == "unmasked" else None
+        strategy = flwr_gossip.serverless(fedavg.strategy_of(trial), secure=secure)
     fedavg.run(strategy, grid, trial)
