@@ -150,7 +150,7 @@ os._exit(0)
 FILLING_THE_DISK = """
 import gc, itertools, logging, os, resource, sys, tempfile
 from pathlib import Path
-from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from support.stored_data import SAVED, train, unpack
 
 version, parent = sys.argv[1:]
@@ -177,6 +177,8 @@ def child(folder, last):
         train("default", folder, SAVED + 2, resume=folder / "default/checkpoint")
     except CheckpointError as error:
         assert "cannot be written" in str(error)
+    except PlanError as error:
+        assert "cannot be hidden from Git" in str(error) and "File too large" in str(error)
     os._exit(0 if next(writes) <= last else 7)
 
 for last in range(1000):
