@@ -90,8 +90,9 @@ def test_the_remaining_time_includes_the_wait(hosts, monkeypatch, caplog):
     assert "About 1 min left for 2 rounds, at 30 s per round." in caplog.messages
 
 
-@pytest.mark.parametrize("kind", [FedAvg, Directed])
-def test_the_short_messages_of_a_sum_do_not_hide_a_slow_link(hosts, kind, statuses, monkeypatch):
+@pytest.fixture
+def slow_link(monkeypatch):
+    """Delay the large messages of one site, and return a model that has such messages."""
     add_model = TrafficMeter.add_model
 
     def add_slowly(meter, id, nbytes, seconds, is_relayed):
@@ -100,9 +101,21 @@ def test_the_short_messages_of_a_sum_do_not_hide_a_slow_link(hosts, kind, status
         add_model(meter, id, nbytes, seconds, is_relayed)
 
     monkeypatch.setattr(TrafficMeter, "add_model", add_slowly)
-    arrays = ArrayRecord([np.linspace(1, 2, NODES * MIN_STREAMED_BYTES // 4)])
+    return ArrayRecord([np.linspace(1, 2, NODES * MIN_STREAMED_BYTES // 4)])
+
+
+@pytest.mark.parametrize("kind", [FedAvg, Directed])
+def test_the_short_messages_of_a_sum_do_not_hide_a_slow_link(hosts, kind, statuses, slow_link):
     strategy = serverless(kind(fraction_evaluate=0.0), folder="")
-    play(strategy, shifting_app(), NODES, 3, arrays, grid=over_grpc(hosts))
+    play(strategy, shifting_app(), NODES, 3, slow_link, grid=over_grpc(hosts))
     (link,) = [status["slowest_link"] for status in statuses if status["slowest_link"]]
     # In a round, a site gets a masked part and the sum of a part from each other site.
     assert link.seconds == pytest.approx(2 * SLOW_S, rel=0.1)
+
+
+@pytest.mark.parametrize("kind", [FedAvg, Directed])
+def test_a_slow_sum_leads_to_the_advice_on_a_codec(hosts, kind, slow_link, caplog):
+    caplog.set_level(logging.INFO, "flwr")
+    strategy = serverless(kind(fraction_evaluate=0.0), folder="", rounds_per_message=1)
+    play(strategy, shifting_app(), NODES, 3, slow_link, grid=over_grpc(hosts))
+    assert caplog.text.count('codec="update:int4" would be faster') == 1
