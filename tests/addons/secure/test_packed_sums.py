@@ -19,6 +19,7 @@ from flwr_gossip.addons.serverless.server.model_store import ModelStore
 from flwr_gossip.clients import assembly
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import PART_RECORD
+from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.simulation import OnlineTrace
 from support.apps import CrashingApp, by_flower, over_grpc, play
 from support.secure_sites import tls_peers
@@ -100,6 +101,18 @@ def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
         assert simulated.digest == result.digest
         through = simulated.traffic.bytes_through_server  # without the orders' certificates
         assert 0 < result.traffic.bytes_through_server - through < 4 * SIZE
+
+
+def test_a_site_reads_nothing_back_from_its_own_peer(hosts):
+    is_own, fetch = [], NodePeers.fetch
+
+    def note(peers, wanted, *others):
+        is_own.append(wanted.id.round and wanted.id.node == peers._context.node)
+        return fetch(peers, wanted, *others)
+
+    with patch.object(NodePeers, "fetch", note):
+        run(over_grpc(hosts), rounds=2)
+    assert is_own and not any(is_own)
 
 
 def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_the_model(hosts):

@@ -111,8 +111,8 @@ class OrderedMean(Averaging):
         if round != order.model.round or not own:
             raise PeerError(f"it has no part in a masked mean of round {round}.")
         nodes = tuple(sorted(set(order.averagers) - {VACANT}))
-        term = self.stored.term(round, node, own)
-        start = self.stored.start(round, slot, node)
+        start = self.stored.start(round, min(own), node)
+        term = self.stored.term(round, node, own, start)
         reader = Reader(order.change_from, order.start_digest, self.send_part)
         mean = self.means.mean(round, nodes, term, reader)
         added: set[int] = set()

@@ -71,15 +71,21 @@ class StoredTerms(NamedTuple):
         """Return the model with which a training began; raises ``PeerError`` if it is gone."""
         return self._read(ModelId(round, slot, node, Kind.BASE))
 
-    def term(self, round: int, node: int, weights: Mapping[int, float]) -> Term:
-        """Return the term of a node, given its slots' weights; it may have trained several."""
+    def term(
+        self, round: int, node: int, weights: Mapping[int, float], start: ValidModel | None = None
+    ) -> Term:
+        """Return the term of a node, given its slots' weights; it may have trained several.
+
+        Pass the ``start`` of its first slot if that was read: only one read comes from the cache.
+        """
         models = {slot: self._read(ModelId(round, slot, node, self.kind)).model for slot in weights}
         first, total = min(weights), math.fsum(weights.values())
         trained = models[first]
         if len(models) > 1:
             shares = {slot: weight / total for slot, weight in weights.items()}
             trained = mix(models, shares, first, self.roles)
-        return Term.of(trained, self.start(round, first, node).model, total, self.signature)
+        start = start or self.start(round, first, node)
+        return Term.of(trained, start.model, total, self.signature)
 
     def _read(self, id: ModelId) -> ValidModel:
         answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
