@@ -185,8 +185,8 @@ class Checkpoint:
         return self._run_no
 
     def abandon_order(self) -> None:
-        """Let a resumed run train the current segment again, since it has ended in an error."""
-        with suppress(OSError):  # that error is the one to report
+        """Let a resumed run train the current segment again, after an error or a masked sum."""
+        with suppress(OSError):  # that error, or the segment's own, is the one to report
             self._append(Abandoned())
 
     def weigh_equally(self) -> None:
