@@ -139,6 +139,17 @@ def test_a_codec_loses_no_more_than_without_masks(update_bits, size, bits, outli
     assert outlier or used == bits
 
 
+@pytest.mark.parametrize(("ratio", "bits"), [(100, 16), (250, 16), (1000, 32)])
+def test_int8_compresses_a_layer_whose_rows_change_unequally(ratio, bits):
+    start, *changes = np.random.default_rng(0).standard_normal((13, 2**17), np.float32)
+    changes = np.array(changes) / 1e5
+    changes[:, :256] *= ratio
+    mean, used = masked_mean(start, list(start + changes), [100] * 12, 8)
+    error = (mean - start - changes.mean(axis=0))[256:]
+    assert bits <= used < 1.1 * bits
+    assert np.std(error) < 0.15 * np.std(changes.mean(axis=0)[256:])  # that of int4
+
+
 def test_int4_spends_more_bits_on_changes_as_large_as_the_weights():
     start, *arrays = np.random.default_rng(0).standard_normal((4, 2**12), np.float32)
     assert masked_mean(start, arrays, [1, 1, 1], 4)[1] == 16

@@ -17,10 +17,10 @@ another one at all members. Means of integers and bools are rounded. An array wi
 number at any member, such as a variance, gets none.
 
 With ``update_bits``, the weights' changes are rounded at random (:class:`.Rounded`), to 8 or 16
-bits: a sum needs log2(g) bits more than its g terms. An array gets more if it would be less precise
-than under the codec, which has a scale for each block. The randomness comes from the seed, as it
-hides nothing. Replies that are changes or gradients are rounded directly; see
-:mod:`...server_free.compression.small_replies`.
+bits: a sum needs log2(g) bits more than its g terms. An array has a single scale, where the codec
+has one for each block. So it gets more bits if its largest changes would leave a typical block
+coarser than int4 does. The randomness comes from the seed, as it hides nothing. Replies that are
+changes or gradients are rounded directly; see :mod:`...server_free.compression.small_replies`.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ _SPARE_BITS = 14  # few numbers need more than two limbs, so these can have a ma
 
 _BLOCK_PEAK = 3.6  # the four quarters of ``Counts.spikiness``, less the rounding of the bounds
 _SHORT_BITS = 12  # what both codecs spend on a short array
+_INT4_LEVELS = 7
 _USUAL_SPIKINESS = 6  # that of normally distributed changes
 
 _SAMPLE_SIZE = 4096
@@ -292,7 +293,7 @@ class StartModel:
 def _rounded(
     findings: Findings, length: int, size: int, update_bits: int, are_changes: bool
 ) -> Rounded | None:
-    """Return the narrowest coding that is as precise as the codec, if there is one."""
+    """Return the narrowest coding that is precise enough for the codec, if there is one."""
     from_zero = are_changes and findings.peak < findings.change
     bound = findings.peak if from_zero else findings.change
     # The codecs keep zeros exact.
@@ -308,11 +309,14 @@ def _rounded(
 
 
 def _narrow_width(update_bits: int, length: int, size: int, spikiness: int) -> int | None:
-    """Return the bits in which ``size`` members lose no more than a codec of ``update_bits``."""
+    """Return the bits in which ``size`` members can add numbers of ``update_bits``, or None."""
     levels = 2 ** ((_SHORT_BITS if length < SHORT else update_bits) - 1) - 1
+    # The largest change of a real network's layer is often 100 times that of a typical block. If
+    # such a block kept all levels of int8, most numbers would need 32 bits.
+    typical_levels = levels if length < SHORT else _INT4_LEVELS
     for bits in (8, 16):
         steps = 2 ** (bits - 1) - 1 - size
-        if levels * size <= steps and levels * spikiness <= _BLOCK_PEAK * steps:
+        if levels * size <= steps and typical_levels * spikiness <= _BLOCK_PEAK * steps:
             return bits
     return None
 
