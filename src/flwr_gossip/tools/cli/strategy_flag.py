@@ -14,7 +14,7 @@ class StrategyChoice(StrEnum):
     serverless = "serverless"
 
 
-MASKED = "Sites will see only means of masked updates."
+MASKED = "Sites and the server will see only means of masked updates."
 UNMASKED = "Sites will see each other's models."
 
 
