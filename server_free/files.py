@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import errno
+import gzip
 import json
 import os
 import re
@@ -14,12 +15,9 @@ import shutil
 import tempfile
 import time
 import zlib
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from functools import cache
-from gzip import GzipFile
-from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -63,61 +61,34 @@ class FolderInUse(OSError):
 
 
 def read_text(path: str | os.PathLike[str], max_bytes: int = 1 << 26) -> str:
-    """Return the text of a UTF-8 file of up to ``max_bytes``, by default 64 MiB.
+    """Return the text of a UTF-8 file of up to ``max_bytes``; unpack it if its name ends in .gz.
 
     Raises ``PlanError``, which names the file and the reason.
     """
+    opener = gzip.open if Path(path).suffix.lower() == ".gz" else open
+    content = bytearray()
     try:
-        # Editors may write a byte order mark.
-        return _read_bytes(path, max_bytes).decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        raise PlanError(
-            f"{path} is not text: {error.reason} at byte {error.start}; save it in UTF-8."
-        ) from error
-
-
-def read_saved_text(
-    path: str | os.PathLike[str], max_bytes: int, may_be_gzipped: bool = False
-) -> str:
-    """Return the text of a file as spreadsheets and Windows save it; raises as ``read_text``.
-
-    Without a byte order mark, bytes that are not UTF-8 become escapes such as ``\\xfc``. Their
-    encoding is unknown, but they are never part of a number.
-    """
-    content = _read_bytes(path, max_bytes)
-    if may_be_gzipped and content.startswith(b"\x1f\x8b"):
-        content = _gunzip(path, content, max_bytes)
-    encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
-    text = content.decode(encoding, "backslashreplace")
-    if "\0" in text:
-        raise PlanError(
-            f"{path} is not text: it has a zero byte. If it is a workbook, an archive or a pickle, "
-            "save its content as CSV in UTF-8."
-        )
-    return text
-
-
-def _gunzip(path: str | os.PathLike[str], content: bytes, max_bytes: int) -> bytes:
-    try:
-        content = GzipFile(fileobj=BytesIO(content)).read(max_bytes + 1)
-    except (OSError, EOFError, zlib.error) as error:
-        raise PlanError(f"{path} cannot be unpacked: {error}.") from error
-    if len(content) > max_bytes:
-        raise PlanError(f"{path} must have at most {max_bytes:,} bytes when it is unpacked.")
-    return content
-
-
-def _read_bytes(path: str | os.PathLike[str], max_bytes: int) -> bytes:
-    try:
-        with Path(path).open("rb") as file:
-            size = os.fstat(file.fileno()).st_size  # 0 for a pipe
-            content = b"" if size > max_bytes else file.read(-1 if size else max_bytes + 1)
-    except (OSError, ValueError) as error:  # a path with a zero byte is a ValueError
+        with opener(path, "rb") as file:
+            while len(content) <= max_bytes and (chunk := file.read(1 << 20)):
+                content += chunk
+    except (OSError, EOFError, zlib.error, ValueError) as error:  # ValueError: a zero in the path
         reason = getattr(error, "strerror", None) or error
         raise PlanError(f"{Path(path)} cannot be read: {reason}.") from error
-    if max(size, len(content)) > max_bytes:
-        raise PlanError(f"{path} is too large: the limit is {max_bytes:,} bytes.")
-    return content
+    if len(content) > max_bytes:
+        raise PlanError(f"{path} is too large: the limit is {max_bytes:,} bytes of text.")
+    if b"\0" in content:
+        raise PlanError(
+            f"{path} is not text in UTF-8: it may be UTF-16, a workbook or an archive. Save it as "
+            'UTF-8, in a spreadsheet as "CSV UTF-8". The name of a gzipped file must end in .gz.'
+        )
+    try:
+        return content.decode("utf-8-sig")  # editors may write a byte order mark
+    except UnicodeDecodeError as error:
+        line = content.count(b"\n", 0, error.start) + 1
+        raise PlanError(
+            f"{path} is not text in UTF-8: line {line} has another encoding. Save it as UTF-8, in "
+            'a spreadsheet as "CSV UTF-8".'
+        ) from error
 
 
 def write_atomic(

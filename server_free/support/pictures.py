@@ -18,6 +18,7 @@ from flwr_gossip.server_free.files import FOR_ALL, write_atomic
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
+    from matplotlib.text import Text
     from numpy.typing import ArrayLike, NDArray
 
 GREY = "#888888"
@@ -58,6 +59,13 @@ def new_figure(width: float, height: float) -> Figure:
     figure = Figure(figsize=(width, height), dpi=110, layout="constrained")
     FigureCanvasAgg(figure)
     return figure
+
+
+def keep_as_text(*texts: Text) -> None:
+    """Show users' words as they are: ``$`` begins no formula, and control characters are blank."""
+    for text in texts:
+        printable = (c if c.isprintable() or c == "\n" else " " for c in text.get_text())
+        text.set(text="".join(printable), parse_math=False)
 
 
 def color_of(index: int) -> str:

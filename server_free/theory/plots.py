@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.support.logs import format_count
-from flwr_gossip.server_free.support.pictures import color_of, new_figure
+from flwr_gossip.server_free.support.pictures import color_of, keep_as_text, new_figure
 from flwr_gossip.server_free.topologies import Topology, from_spec
 
 from .neighbors import effective_neighbors, effective_neighbors_limit
@@ -63,7 +63,7 @@ def draw_topology(topology: Topology, *, gamma: float = 0.95) -> Figure:
     across = -(-num_drawn // bands)
     width, height = (8.0, 4.6) if num_drawn == 1 else (max(6.0, 3.1 * across), 5.6 * bands)
     figure = new_figure(width + 5.0, height)
-    figure.suptitle(_title(topology), fontsize=13)
+    keep_as_text(figure.suptitle(_title(topology), fontsize=13))
     left, right = figure.subfigures(1, 2, squeeze=False, width_ratios=(width, 5.0))[0]
     if num_drawn == 1:
         panels = left.subplots(1, 2, width_ratios=(1, 1.1)).reshape(2, 1)
@@ -96,7 +96,7 @@ def draw_curves(
     figure = new_figure(9.5, 6.0)
     axes = figure.subplots()
     _draw_curves(axes, curves, gamma, worst=False)
-    axes.set_title(title, fontsize=11)
+    keep_as_text(axes.set_title(title, fontsize=11))
     return figure
 
 
@@ -218,7 +218,8 @@ def _draw_curves(
     axes.set_xlabel("$\\gamma$ (towards 1: small learning rates, late in training)")
     axes.set_ylabel("$n_W(\\gamma)$")
     axes.grid(alpha=0.25)
-    axes.legend(fontsize=8, loc="lower right", bbox_to_anchor=(1.0, 0.09))
+    legend = axes.legend(fontsize=8, loc="lower right", bbox_to_anchor=(1.0, 0.09))
+    keep_as_text(*legend.get_texts())
 
 
 def _draw_extremes(

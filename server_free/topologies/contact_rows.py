@@ -1,8 +1,9 @@
 """Parses a contact trace for :mod:`.contacts`, and maps its device ids to node numbers.
 
-Each row says that two moving devices met at some time. A file without a header has the columns
-``t i j``, as SocioPatterns publishes them. Labels may follow, but no further numbers, which could
-be the end of a contact, or its real time.
+A row says that two moving devices met at a moment or during an interval, or that their link went
+up or down. A file without a header has the columns ``t i j``, as SocioPatterns publishes them, or
+the ONE simulator's ``t CONN i j up``. Labels may follow, but no further numbers, which could be the
+end of a contact, or its real time.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from __future__ import annotations
 import re
 import unicodedata
 from array import array
-from collections.abc import Iterable, Sequence
-from itertools import product
+from collections.abc import Iterable, Iterator
+from logging import WARNING
 from math import inf, isfinite
 from numbers import Real
 from typing import Any, NamedTuple
@@ -20,80 +21,82 @@ import numpy as np
 from numpy.typing import NDArray
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
-from flwr_gossip.server_free.support.logs import sanitize
+from flwr_gossip.server_free.support.logs import format_count, log
 from flwr_gossip.server_free.support.tables import (
     ERROR_CELL,
-    MAX_HEADER_LENGTH,
     Row,
     Table,
-    bare_cells,
     column_key,
     is_number,
     parse_number,
-    split_cells,
 )
 
-from .graph_files import MAX_BYTES, in_order
+from .graph_files import check_spelling, in_order
 
 DeviceId = int | float | str
+_Contact = tuple[float, float, DeviceId, DeviceId]
+"""The start, the end and the two devices."""
 
 _COLUMNS = ("time", "id1", "id2")
-_TIMES = ["time", "t", "times", "timestamp", "seconds", "contacttime"]
-_PAIRS = [("i", "j"), ("u", "v"), ("a", "b"), ("source", "target"), ("from", "to"), ("src", "dst")]
-_PAIRS += [
-    (noun + first, noun + second)
-    for noun in ("id", "node", "device")
-    for first, second in ("12", "ab", "ij")
-]
-_HEADERS = [(time, *pair) for time, pair in product(_TIMES, _PAIRS)]
-_INTERVAL = re.compile(
-    "(t|time|contact)?(end|stop|finish|until|duration)(time|timestamp)?"
-    "(ms|s|sec|seconds|min|minutes|h|hours)?"
-)
-_COMMENT = re.compile(r"(\s#|#\s|^%).*")  # "phone#1" is a name
+_OTHER_UNIT = "(ms|min|minutes|h|hours)"
+_SYNONYMS = {
+    "time": "(t|timestamp|seconds|froms|(t|time|contact)?(start|begin|time)(time)?)1?(s|sec)?",
+    "id1": "[iua]|source|from|src|(id|node|device|user|host)[1ai]",
+    "id2": "[jvb]|target|to|dst|(id|node|device|user|host)[2bj]",
+    "end": "(t2|time2|tos|(t|time|contact)?(end|stop|finish|until)(time|timestamp)?)"
+    f"(s|sec|seconds|{_OTHER_UNIT})?",
+    "duration": f"(contact)?dur(ation)?(s|sec|seconds|{_OTHER_UNIT})?",
+}
+_UP, _DOWN = ("up", "connect"), ("down", "disconnect", "disconnected")
 _NUMBER_AND_MORE = re.compile(r"[\d.]+[\s#]")
 _NO_ID = re.compile("|NA|(?i:nan|n/a|null|none|-?inf)")
 _MAX_TIME_S = 1e11  # Unix times in milliseconds are larger
-_ONE_MOMENT = "a row is a contact at one moment. Write a row for each window of a contact"
-_ADVICE = f"add the header {','.join(_COLUMNS)}, in the order of your columns"
+_ADVICE = "add a header such as time,id1,id2 or start,end,id1,id2, in the order of your columns"
 
 
 class Trace(NamedTuple):
-    """The rows of a trace: their times, (rows,), and their devices as indices of ``ids``."""
+    """A trace's contacts: their times, (rows,), and their devices as indices of ``ids``.
 
-    times: NDArray[np.float64]
+    A contact at a moment ends when it starts, and one that never ends has the end ``inf``.
+    """
+
+    starts: NDArray[np.float64]
+    ends: NDArray[np.float64]
     pairs: NDArray[np.int64]
     ids: list[DeviceId]
 
 
-def read_rows(rows: Iterable[Sequence[Any]]) -> Trace:
-    """Parse rows of (time, id, id), from an iterable or a data frame."""
+def read_rows(rows: Any) -> Trace:
+    """Parse rows of (time, id, id), or a data frame, which may also have the columns of a file."""
     if hasattr(rows, "itertuples"):  # iterating over a data frame gives the names of its columns
-        rows = _with_time_first(rows).itertuples(index=False)
+        if any(isinstance(name, str) for name in rows.columns):
+            if len(rows.columns) > len(_COLUMNS):
+                return read_table("the data frame as CSV", rows.to_csv(index=False))
+            rows = _with_time_first(rows)
+        rows = rows.itertuples(index=False)
     if not isinstance(rows, Iterable):
         raise PlanError(f"contacts must be a path or rows of (time, id, id), got {rows!r:.80}.")
     return _build_trace("contacts", (_check_row(index, row) for index, row in enumerate(rows)))
 
 
 def _with_time_first(frame: Any) -> Any:
-    """Return a data frame with the time first. If its columns have names, one must be the time."""
-    times = [name for name in frame.columns if column_key(str(name)) in _TIMES]
-    if not times and any(isinstance(name, str) for name in frame.columns):
+    times = [name for name in frame if re.fullmatch(_SYNONYMS["time"], column_key(str(name)))]
+    if not times:
         raise PlanError(f"contacts must have a column 'time', got {list(frame.columns)!r:.80}.")
     return frame[[*times, *(name for name in frame.columns if name not in times)]]
 
 
-def _check_row(index: int, row: Any) -> tuple[float, DeviceId, DeviceId]:
+def _check_row(index: int, row: Any) -> _Contact:
     values = list(row) if isinstance(row, Iterable) and not isinstance(row, str) else []
     if len(values) == 3:
         time, *ids = values
         are_ids = all(id != "" if isinstance(id, str) else _is_finite(id) for id in ids)
         if are_ids and _is_finite(time) and time >= 0:
-            return time, ids[0], ids[1]
+            return time, time, ids[0], ids[1]
+    more = " For intervals, give a data frame with the columns start, end, id1 and id2."
     raise PlanError(
         f"contacts[{index}] must be a time in seconds from 0, and two ids that are numbers or "
-        f"names, got {row!r:.80}."
+        f"names, got {row!r:.80}.{more * (len(values) > 3)}"
     )
 
 
@@ -101,69 +104,114 @@ def _is_finite(value: Any) -> bool:
     return isinstance(value, Real) and isfinite(value)
 
 
-def read_file(path: str) -> Trace:
-    """Return the trace in a text file, which may be gzipped."""
-    text = read_saved_text(path, MAX_BYTES, may_be_gzipped=True)
-    # Trying all headers on each line would take seconds, so try only headers whose words occur.
-    letters = column_key(text[:MAX_HEADER_LENGTH])
-    possible = [names for names in _HEADERS if all(name in letters for name in names)]
-    headers = possible or [_COLUMNS]
-    table = Table(path, text, _COLUMNS, headers, split_bare=_split_bare)
-    if not table.header:
-        text = _with_header_uncommented(text, headers)
-        table = Table(path, text, _COLUMNS, headers, split_bare=_split_bare)
-    for name in filter(lambda name: _INTERVAL.fullmatch(column_key(name)), table.header):
-        raise PlanError(f"{path} has the column {sanitize(name)!r}, but {_ONE_MOMENT}, without it.")
-    id_cache: dict[str, DeviceId] = {}
-    trace = _build_trace(path, (_parse_row(row, id_cache) for row in table))
-    if not table.header and _third_is_not_id(trace):
+def read_table(source: str, text: str) -> Trace:
+    """Return the trace in the text of a file."""
+    table = Table(source, text, _COLUMNS, _SYNONYMS)
+    for name in (table.header[table.indices[c]] for c in table.indices.keys() - _COLUMNS):
+        if re.search(f"{_OTHER_UNIT}$", column_key(name)):
+            raise PlanError(f"{source} must have times in seconds, but has the column {name!r}.")
+    _, rows = table.title_and_rows(lambda cells: is_number(cells[0]) and any(cells[2:]), _ADVICE)
+    trace = _build_trace(source, _contacts_in(table, rows))
+    if not table.header and (trace.ends == trace.starts).all() and _third_is_not_id(trace):
         cause = f"the third column looks more like a time or a weight than an id; {_ADVICE}"
         raise table.error(next(iter(table)).line, cause)
+    _check_further_columns(table)
     return trace
 
 
-def _with_header_uncommented(text: str, headers: Sequence[tuple[str, ...]]) -> str:
-    """Turn a comment such as numpy's "# i j t" into the header, unless the time is first anyway."""
-    for comment in re.finditer(r"(?<![^\r\n]) *#([^\r\n]*)", text[:MAX_HEADER_LENGTH]):
-        keys = [column_key(name) for name in re.split(r"[\s,;|]+", comment[1].strip())]
-        if keys[0] not in _TIMES and sorted(keys[:3]) in map(sorted, headers):
-            return text[: comment.start()] + text[comment.start(1) :]
-    return text
+def _contacts_in(table: Table, rows: Iterable[Row]) -> Iterator[_Contact]:
+    """Yield the contact in each row, and then those between the events of each link."""
+    id_cache: dict[str, DeviceId] = {}
+    events: list[tuple[float, bool, DeviceId, DeviceId]] = []
+    has_moments = False
+    for row in rows:
+        if not table.header:
+            _check_bare(row)
+        time, read = row.number("time"), table.indices.values()
+        if not 0 <= time < inf:
+            raise row.error("time", "0 or more seconds")
+        for column in _COLUMNS[1:]:
+            if row.text(column) not in id_cache:
+                id_cache[row.text(column)] = _device_id(row, column)
+        first, second = id_cache[row.text("id1")], id_cache[row.text("id2")]
+        words = {cell.lower() for index, cell in enumerate(row.cells) if index not in read}
+        if len(read) == len(_COLUMNS) and not words.isdisjoint(_UP + _DOWN):
+            events.append((time, words.isdisjoint(_DOWN), first, second))
+        else:
+            has_moments = True
+            yield time, _end(row, time), first, second
+        if events and has_moments:
+            raise table.error(row.line, "either all rows or none must say up or down")
+    yield from _between_events(str(table.path), events)
 
 
-def _split_bare(line: str) -> list[str]:
-    """Split a row that has no header. Between tabs, a cell may have spaces or be empty."""
-    line = _COMMENT.sub("", line.strip())
-    has_tabs = re.match(r"[^\s,;|]+\t(?![,;|]).*\t", line)
-    return split_cells(line, "\t") if has_tabs else bare_cells(line, _COMMENT)
-
-
-def _is_time_and_ids(cells: list[str]) -> bool:
-    """Return whether a row without a header can only mean ``t i j``, followed by any labels."""
-    return (
-        len(cells) >= 3
-        and is_number(cells[0])
-        and not any(map(_NUMBER_AND_MORE.match, cells[1:3]))  # "2 MED" may be an id and a label
-        and not any(map(is_number, cells[3:]))
-    )
-
-
-def _parse_row(row: Row, id_cache: dict[str, DeviceId]) -> tuple[float, DeviceId, DeviceId]:
-    """Return a row's time and two ids; ``id_cache`` maps texts to parsed ids."""
+def _check_bare(row: Row) -> None:
+    """Refuse a row without a header unless it can only mean ``t i j``; drop the word CONN."""
     cells = row.cells
-    if not row.table.header and not _is_time_and_ids(cells):
+    if len(cells) > 4 and cells[1].upper() == "CONN":
+        if cells[4].lower() not in _UP + _DOWN:
+            raise row.table.error(row.line, f"a link must go up or down, got {cells[4][:40]!r}")
+        del cells[5:], cells[1]
+    has_label_in_id = any(map(_NUMBER_AND_MORE.match, cells[1:3]))  # such as "2 MED"
+    if (
+        len(cells) < 3
+        or not is_number(cells[0])
+        or has_label_in_id
+        or any(map(is_number, cells[3:]))
+    ):
         cause = f"{' '.join(cells)[:60]!r} is not a time in seconds and two ids"
         raise row.table.error(row.line, f"{cause}; correct it, or {_ADVICE}")
-    ids = [row.text(column) for column in _COLUMNS[1:]]
-    if any(cell.lower() == "down" and cell not in ids for cell in cells):
-        raise row.table.error(row.line, f"a link goes down here, but {_ONE_MOMENT}")
-    time = row.number("time")
-    if not 0 <= time < inf:
-        raise row.error("time", "0 or more seconds")
-    for column, text in zip(_COLUMNS[1:], ids, strict=True):
-        if text not in id_cache:
-            id_cache[text] = _device_id(row, column)
-    return time, id_cache[ids[0]], id_cache[ids[1]]
+
+
+def _end(row: Row, start: float) -> float:
+    for column, offset in (("end", 0.0), ("duration", start)):
+        if column in row.table.indices:
+            if not (end := offset + row.number(column)) >= start:
+                raise row.error(column, f"{start - offset:.15g} or more seconds, or inf")
+            return end
+    return start
+
+
+def _between_events(
+    source: str, events: list[tuple[float, bool, DeviceId, DeviceId]]
+) -> Iterator[_Contact]:
+    """Yield the contacts between events of (time, goes up, id, id), as the ONE simulator does."""
+    up_since: dict[frozenset[DeviceId], _Contact] = {}
+    num_idle = 0
+    for time, goes_up, first, second in sorted(events, key=lambda event: event[0]):
+        link = frozenset([first, second])
+        if goes_up:
+            up_since.setdefault(link, (time, inf, first, second))
+        elif link in up_since:
+            yield up_since.pop(link)[0], time, first, second
+        else:
+            num_idle += 1
+    if num_idle:
+        text = "%s: skipped %s in which a link goes down that is not up."
+        log(WARNING, text, source, format_count(num_idle, "row"))
+    yield from up_since.values()
+
+
+def _check_further_columns(table: Table) -> None:
+    """Make sure that no column with the ends or durations of contacts is ignored in silence."""
+    advice = "If it says how long the contacts last, name it end or duration"
+    for index, name in enumerate(table.header if len(table.indices) == len(_COLUMNS) else ()):
+        if not name or index in table.indices.values():
+            continue
+        times, values = array("d"), array("d")
+        for row in table:
+            if cell := "".join(row.cells[index : index + 1]):
+                if not (value := parse_number(cell)[0]) >= 0:
+                    break  # a label, or a signal strength
+                times.append(row.number("time"))
+                values.append(value)
+        else:
+            lengths = np.subtract(values, times)
+            if lengths.any() and lengths.min() >= 0 and min(values) <= max(times):
+                cause = f"the column {name[:40]!r} looks like the ends of the contacts"
+                raise PlanError(f"{table.path}: {cause}. Name it end, or remove it.")
+            if values:
+                log(WARNING, "%s: the column %r is ignored. %s.", table.path, name[:40], advice)
 
 
 def _device_id(row: Row, column: str) -> DeviceId:
@@ -175,25 +223,42 @@ def _device_id(row: Row, column: str) -> DeviceId:
         return int(text)
     # "1e10" is a hexadecimal name. As numbers, "1_12" would equal "11_2", and "1.1" equal "1.10".
     is_numeric = is_number(text) and not text.isalnum() and "_" not in text
-    if is_numeric and (number := row.number(column, whole=True)).is_integer():
+    if is_numeric and (number := row.number(column)).is_integer():
         return number
     return unicodedata.normalize("NFC", text)
 
 
-def _build_trace(source: str, rows: Iterable[tuple[float, DeviceId, DeviceId]]) -> Trace:
+def _build_trace(source: str, contacts: Iterable[_Contact]) -> Trace:
     times, devices = array("d"), array("q")
     index_of: dict[DeviceId, int] = {}
-    for time, *ids in rows:
-        times.append(time)
-        devices.extend([index_of.setdefault(id, len(index_of)) for id in ids])
-    if not times:
-        raise PlanError(f"{source} must have rows with a time and two ids, but has none.")
-    if (latest := max(times)) > _MAX_TIME_S:
-        raise PlanError(f"{source} must have times in seconds, got {latest:.0f}. Convert them.")
+    for start, end, *pair in contacts:
+        times.extend([start, end])
+        devices.extend([index_of.setdefault(id, len(index_of)) for id in pair])
     ids = [id if isinstance(id, str) or id != int(id) else int(id) for id in index_of]
     if len(set(map(str, ids))) < len(ids):
         raise PlanError(f"{source} has an id both as a number and as text. Use one type.")
-    return Trace(np.array(times), np.array(devices).reshape(-1, 2), ids)
+    check_spelling(source, map(str, ids))
+    spans, pairs = np.array(times).reshape(-1, 2), np.array(devices, np.int64).reshape(-1, 2)
+    trace = _without_markers(source, Trace(spans[:, 0], spans[:, 1], pairs, ids))
+    if not len(trace.starts):
+        raise PlanError(f"{source} must have rows with a time and two ids, but has none.")
+    if (latest := spans[spans < inf].max()) > _MAX_TIME_S:
+        raise PlanError(f"{source} must have times in seconds, got {latest:.0f}. Convert them.")
+    return trace
+
+
+def _without_markers(source: str, trace: Trace) -> Trace:
+    """Drop the rows with -1 or -2, by which Bluetooth scans say "nobody" and "a stranger"."""
+    negative = {i: str(id) for i, id in enumerate(trace.ids) if re.match(r"-[\d.]+$", str(id))}
+    if not negative or not {"-1", "-2"}.issuperset(negative.values()):
+        return trace
+    is_kept = ~np.isin(trace.pairs, list(negative)).any(axis=1)
+    skipped = format_count(f"{np.count_nonzero(~is_kept):,}", "row")
+    markers = " or ".join(sorted(negative.values()))
+    log(WARNING, "%s: skipped %s with the id %s, which is no device.", source, skipped, markers)
+    kept, pairs = np.unique(trace.pairs[is_kept], return_inverse=True)
+    ids = [trace.ids[index] for index in kept]
+    return Trace(trace.starts[is_kept], trace.ends[is_kept], pairs.reshape(-1, 2), ids)
 
 
 def _third_is_not_id(trace: Trace) -> bool:
@@ -201,14 +266,14 @@ def _third_is_not_id(trace: Trace) -> bool:
     numbers = np.array([parse_number(str(id))[0] for id in trace.ids])
     if np.isnan(numbers).any():
         return False
-    second, third = numbers[trace.pairs.T]
-    if (np.diff(third) >= 0).all() and (np.diff(trace.times) < 0).any():
+    first, (second, third) = trace.starts, numbers[trace.pairs.T]
+    if (np.diff(third) >= 0).all() and (np.diff(first) < 0).any():
         return True
     # Both id columns draw from the same devices, so their values should overlap.
-    is_first_alike = np.isin(trace.times, second).mean() > np.isin(third, second).mean() + 0.25
+    is_first_alike = np.isin(first, second).mean() > np.isin(third, second).mean() + 0.25
     num_second, num_third = len(np.unique(second)), len(np.unique(third))
     is_apart = third.min() > second.max() + 1 or 2 * num_third <= num_second
-    return (is_first_alike and is_apart) or num_third > 4 * len(np.union1d(trace.times, second))
+    return (is_first_alike and is_apart) or num_third > 4 * len(np.union1d(first, second))
 
 
 def number_devices(

@@ -93,7 +93,7 @@ def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
     return from_neighbors(spec, neighbors)
 
 
-def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
+def from_edge_file(path: str | os.PathLike[str], num_nodes: int | None = None) -> Topology:
     """Return the topology of an edge list, or of a GraphML, GML or Matrix Market file.
 
     An edge list has an undirected edge in each line: two nodes, 0..n-1 or 1..n, such as ``0 1``.
@@ -104,8 +104,9 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
     ----------
     path : str or path
         Text of at most 256 MiB, which is about 20 million edges. Its content shows its format.
-    num_nodes : int
-        Number of nodes n.
+        A file whose name ends in ``.gz`` is unpacked.
+    num_nodes : int, optional
+        The number of nodes n that the file must have.
 
     Raises
     ------
@@ -116,7 +117,8 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
         raise PlanError(f"edges: path must be the path of a text file, got {path!r}.")
     name = os.fsdecode(path)
     spec = f"edges:{name}"
-    num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
+    if num_nodes is not None:
+        num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
     graph = read_graph(name, num_nodes)
     nodes = in_order(graph)
     names = tuple(map(str, names_in(graph, nodes)))

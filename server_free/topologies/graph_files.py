@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, parse_number
+from flwr_gossip.server_free.support.validation import check_size
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -28,17 +29,18 @@ MAX_BYTES = 1 << 28
 
 _GML = re.compile(r"(?m)^[ \t]*graph\s*\[")
 _ENDS = ("source", "target")
-_OTHER_NAMES = [("from", "to"), ("src", "dst"), ("node1", "node2")]
-_LETTERS = [("u", "v"), ("i", "j")]
+_SYNONYMS = {"source": "from|src|node1", "target": "to|dst|node2"}
+_WITH_LETTERS = {"source": "from|src|node1|u|i", "target": "to|dst|node2|v|j"}
+_ATTRIBUTES = re.compile(r"""\{(?:.*['"]weight['"]+: *([^ ,}]+))?.*\}""")
 _ADVICE = "add a header such as source,target,weight"
 
 
-def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
-    """Return the graph in a file; raise ``PlanError`` unless it has ``num_nodes`` nodes."""
+def read_graph(path: str, num_nodes: int | None) -> nx.Graph[Any]:
+    """Return the graph in a file; raise ``PlanError`` if it has other than ``num_nodes`` nodes."""
     import networkx
 
     graph: nx.Graph[Any]
-    text = read_saved_text(path, MAX_BYTES).rstrip()
+    text = read_text(path, MAX_BYTES).rstrip()
     try:
         if re.match(r"\s*%%MatrixMarket", text):
             kind = "Matrix Market"
@@ -56,7 +58,10 @@ def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
         raise
     except Exception as error:  # the libraries raise KeyError, TypeError and many others
         raise PlanError(f"{path} cannot be read as {kind}: {sanitize(str(error), 200)}") from error
-    if len(graph) != num_nodes:
+    if num_nodes is None:  # the count cannot reveal a misspelt name
+        check_spelling(path, map(str, graph))
+        check_size(f"the number of nodes in {path}", len(graph))
+    elif len(graph) != num_nodes:
         # Sort without regard to case, so that different spellings of a name are adjacent.
         names = sorted((sanitize(repr(node)) for node in graph), key=str.casefold)
         raise PlanError(
@@ -64,6 +69,17 @@ def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
             f"{format_list(names, 40) or 'none'}."
         )
     return graph
+
+
+def check_spelling(source: str, names: Iterable[str]) -> None:
+    """Raise ``PlanError`` if two names differ only in letter case."""
+    spellings: dict[str, str] = {}
+    for name in names:
+        if (other := spellings.setdefault(name.casefold(), name)) != name:
+            raise PlanError(
+                f"{source} has the ids {other[:40]!r} and {name[:40]!r}, which differ only in "
+                "letter case. Spell them alike, or rename one."
+            )
 
 
 def names_in(graph: nx.Graph[Any], nodes: list[Any]) -> list[Any]:
@@ -107,13 +123,14 @@ def _parse_gml(text: str) -> nx.Graph[Any]:
     return graph
 
 
-def _parse_matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
+def _parse_matrix_market(path: str, text: str, num_nodes: int | None) -> nx.Graph[Any]:
     import networkx
     from scipy.io import mminfo, mmread
     from scipy.sparse import coo_array
 
     content = ("\n".join(filter(str.strip, text.splitlines())) + "\n").encode()
     rows, columns, entries, *_ = mminfo(io.BytesIO(content))
+    num_nodes = num_nodes or rows
     # scipy and networkx allocate what the header announces.
     if not rows == columns == num_nodes or max(rows, entries) > len(content):
         raise PlanError(
@@ -125,27 +142,38 @@ def _parse_matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     return networkx.from_scipy_sparse_array(matrix, create_using=networkx.DiGraph)
 
 
-def _parse_edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
+def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[Any]:
     import networkx
 
+    # Of the attributes that networkx writes, only the weight matters. No node has a point.
+    text = _ATTRIBUTES.sub(lambda match: str(parse_number(match[1] or "1")[0]), text)
     # Among nodes that are named by letters, "i j" is an edge and no header.
     letter_pairs = set(re.findall(r"(?im)^[ \"']*[a-z][ \t\"',;|]+[a-z]\b", text))
-    table = Table(path, text, _ENDS, _OTHER_NAMES + ([] if len(letter_pairs) > 1 else _LETTERS))
-    rows = list(table) if table.header else _without_title(list(table), num_nodes)
-    if num_nodes > 1 and not rows:
+    table = Table(path, text, _ENDS, _SYNONYMS if len(letter_pairs) > 1 else _WITH_LETTERS)
+    title, below = table.title_and_rows(_has_numbered_nodes, _ADVICE)
+    rows = list(below)
+    if rows and is_number(rows[0].cells[0]) and not any(rows[0].cells[1:]):
+        title.append(rows.pop(0))
+    if num_nodes != 1 and not rows:
         raise PlanError(f"{path} has no edges; write one per line, as two nodes such as '0 1'.")
     for row in rows:
         if len(row.cells) < 2:
             raise table.error(row.line, f"{row.cells[0][:40]!r} is not an edge; write two nodes")
     has_names = bool(rows) and not any(is_number(row.text(end)) for row in rows for end in _ENDS)
     nodes = [_node_name(row, end) if has_names else row.whole(end) for row in rows for end in _ENDS]
+    count = num_nodes or len(set(nodes))
+    for row in title:
+        if is_number(row.cells[0]) and parse_number(row.cells[0])[0] != count:
+            cause = f"{row.cells[0][:40]} is neither an edge nor the number of nodes, {count}"
+            raise table.error(row.line, cause)
     if not has_names:
-        first = int(0 not in nodes and num_nodes in nodes)
+        first = int(0 not in nodes and count in nodes)
         for index, node in enumerate(nodes):
-            if not isinstance(node, int) or not first <= node < first + num_nodes:
-                allowed = f"the nodes 0..{num_nodes - 1}, or 1..{num_nodes} throughout"
+            if not isinstance(node, int) or not first <= node < first + count:
+                allowed = f"the nodes 0..{count - 1}, or 1..{count} throughout"
                 raise rows[index // 2].error(_ENDS[index % 2], allowed)
-        if first and not table.header and nodes[:2] == [num_nodes, len(rows) - 1]:
+        stated = num_nodes or len(set(nodes[2:]))
+        if rows and not table.header and nodes[:2] == [stated, len(rows) - 1]:
             cause = "this may be an edge, or the numbers of nodes and edges"
             raise table.error(rows[0].line, f"{cause}; remove it, or {_ADVICE}")
     graph: nx.Graph[Any] = networkx.empty_graph(0 if rows else 1)
@@ -153,28 +181,19 @@ def _parse_edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     return graph
 
 
+def _has_numbered_nodes(cells: list[str]) -> bool:
+    return any(cells[1:]) and any(
+        is_number(cell) or ERROR_CELL.fullmatch(cell) for cell in cells[:2]
+    )
+
+
 def _node_name(row: Row, end: str) -> str:
     third = "".join(row.cells[2:3])
-    if third and not (row.table.header or is_number(third) or third.startswith("{")):
+    if third and not (row.table.header or is_number(third)):
         raise row.table.error(row.line, f"{third[:40]!r} may be a third node; {_ADVICE}")
     if not row.text(end) or ERROR_CELL.fullmatch(row.text(end)):
         raise row.error(end, "the name or the number of a node")
     return row.text(end)
-
-
-def _without_title(rows: list[Row], num_nodes: int) -> list[Row]:
-    """Return the rows from the first edge on. Above it may be text and the number of nodes."""
-    for index, row in enumerate(rows):
-        cells = row.cells
-        if any(cells[1:]) and any(is_number(c) or ERROR_CELL.fullmatch(c) for c in cells[:2]):
-            if index and len(rows[index - 1].cells) == len(cells) and any(cells[2:]):
-                cause = "it is unclear which columns have the nodes; name them source and target"
-                raise row.table.error(rows[index - 1].line, cause)
-            return rows[index:]
-        if is_number(cells[0]) and parse_number(cells[0])[0] != num_nodes:
-            cause = f"{cells[0][:40]} is neither an edge nor the number of nodes, {num_nodes}"
-            raise row.table.error(row.line, cause)
-    return [row for row in rows if not is_number(row.cells[0])]  # the nodes have names
 
 
 def _weights(table: Table, rows: list[Row]) -> list[float]:
@@ -194,6 +213,4 @@ def _weights(table: Table, rows: list[Row]) -> list[float]:
             raise table.error(
                 (ragged or rows)[0].line, f"{cause}; write one edge per line, and {_ADVICE}"
             )
-    attributes = [re.search(r"'?weight'?: *([^ ,}]+)", " ".join(row.cells[2:])) for row in rows]
-    cells = [match[1] if match else cell for match, cell in zip(attributes, cells, strict=True)]
     return [parse_number(cell)[0] if is_number(cell) else 1.0 for cell in cells]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 from pathlib import Path
 from typing import Any
@@ -61,8 +62,13 @@ def edges(topology: Topology) -> set[tuple[int, int]]:
         "0 0\n0 1\n1 2\n2 2\n2 3\n",
         "00 01\n1 2\n2 003\n",
         "# n\u0153uds\n0 1\n1 2\n2 3\n",
-        "# source target\n#1,3\n  #1 3\n## 2 parts\n#TODO! more\n0,1#a\n1 2\n2\t3\n",
-        "#WHY? 3 edges\n#TODO!,1\n#OLD! #1\n0 1\n1 2\n2 3\n",
+        "# source target\n#1,3\n  #1 3\n## 2 parts\n#TODO! more\n0 1 #a\n1 2\n2\t3\n",
+        "# Nodes: 4 Edges: 3\n# FromNodeId\tToNodeId\n0\t1\n1\t2\n2\t3\n",
+        "# Each line has a source and a target.\n0 1\n1 2\n2 3\n",
+        "# weight to from\n1,0,1\n1,1,2\n1,2,3\n",
+        "4\na b\nb c\nc d\n",
+        "a b {'km': 1, 'weight': 1}\nb c {'km': 2, 'kind': 'x'}\nc d {}\n",
+        "#WHY? 3 edges\n#Todo,1\n0 1\n1 2\n2 3\n",
         "h i\ni j\nj k\n",
         "u,v\nv,w\nw,x\n",
         "k,i,j\n7,0,1\n8,1,2\n9,2,3\n",
@@ -80,7 +86,6 @@ def edges(topology: Topology) -> set[tuple[int, int]]:
         "0 1 {}\n1 2 {'a': 1, 'b': 'x y'}\n2 3 {}\n",
         "n10 n9\nn10 n11\nn9 n8\n",
         "source,target\nBern,Graz\nGraz,Lyon\nLyon,New York\n",
-        "0 1\n1 2\n2 3\n".encode("utf-16"),
     ],
 )
 def test_all_formats_of_edges_are_read(written: Any, content: str | bytes) -> None:
@@ -90,6 +95,7 @@ def test_all_formats_of_edges_are_read(written: Any, content: str | bytes) -> No
         topology.matrix(1), topologies.chain(4).matrix(1), rtol=0, atol=1e-15
     )
     assert topology.max_degree == 2
+    assert from_edge_file("edges.txt") == topology
 
 
 @pytest.mark.parametrize("delimiter", [" ", ",", "\t"])
@@ -123,6 +129,8 @@ def test_graph_formats_keep_the_numbers_and_warn_of_weights(
     write(chain, path)
     assert edges(from_edge_file(path, 12)) == {(i, i + 1) for i in range(11)}
     assert "edges.txt: weights are ignored" in caplog.text
+    Path("packed.gz").write_bytes(gzip.compress(Path(path).read_bytes()))
+    assert edges(from_edge_file("packed.gz")) == {(i, i + 1) for i in range(11)}
 
 
 @pytest.mark.parametrize("write", [nx.write_graphml, nx.write_gml, write_matrix_market])
@@ -191,7 +199,7 @@ def test_a_path_object_names_the_same_file(written: Any) -> None:
         ("a,b\n#N/A,c\n", "line 2, column source: got '#N/A'"),
         ("0 1 2\n1 2\n", "line 2: the numbers after the first two may be weights or nodes"),
         ("0,4,5\n1,5,6\n", "line 1: the numbers after the first two may be weights or nodes"),
-        ("id,x,y\n7,4,5\n", "line 1: it is unclear which columns have the nodes"),
+        ("id,x,y\n7,4,5\n", "line 1: it is unclear what the columns id,x,y mean"),
         ("a b c\nb c\n", "line 1: 'c' may be a third node"),
         ("10 2\n1 2\n2 3\n", "line 1: this may be an edge, or the numbers of nodes and edges"),
         ("0 1\n", r"edges\.txt has 2 nodes, but num_nodes is 10"),
@@ -201,11 +209,11 @@ def test_a_path_object_names_the_same_file(written: Any) -> None:
         (f"{MATRIX}10 10 {10**12}\n2 1\n", "10 x 10 nodes and 1,000,000,000,000 entries"),
         (f"{MATRIX}{10**12} {10**12} 1\n2 1\n", "its header has 1,000,000,000,000 x"),
         (f"{MATRIX}10 10 2\n2 1\n", "cannot be read as Matrix Market"),
-        (",\n", "has no edges"),
+        (",\n", "line 1: ',' is not an edge"),
         ("", r"edges\.txt has no edges; write one per line, as two nodes such as '0 1'"),
         ("# nothing\n\n", r"edges\.txt has no edges"),
-        (b"0 1\n\xff\xfe\n", "line 2: .* is not an edge"),
-        (b"0 1\n\0\0\0\n", r"edges\.txt is not text: it has a zero byte"),
+        (b"0 1\n\xff\xfe\n", "line 2 has another encoding"),
+        (b"0 1\n\0\0\0\n", r"edges\.txt is not text in UTF-8"),
     ],
 )
 def test_invalid_edges_are_refused_with_their_line(written: Any, content: Any, says: str) -> None:
@@ -213,6 +221,20 @@ def test_invalid_edges_are_refused_with_their_line(written: Any, content: Any, s
         from_edge_file(written(content), 10)
     assert isinstance(caught.value, PlanError)
     assert len(str(caught.value)) < 200
+
+
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [
+        ("Berlin Oslo\nOslo berlin\n", "the ids 'Berlin' and 'berlin'"),
+        ("0 1\n1 3\n", r"line 2, column target: got '3', expected the nodes 0\.\.2"),
+        ("4 3\n0 1\n1 2\n2 3\n", "line 1: this may be an edge, or the numbers of nodes and edges"),
+        ("5\n0 1\n", "line 1: 5 is neither an edge nor the number of nodes, 2"),
+    ],
+)
+def test_a_file_that_gives_the_number_of_nodes_is_checked_too(written, content, says) -> None:
+    with pytest.raises(PlanError, match=says):
+        from_edge_file(written(content))
 
 
 def test_an_edge_file_may_have_islands(written: Any) -> None:
@@ -249,7 +271,7 @@ def test_a_path_is_a_path(written: Any, path: Any) -> None:
         from_edge_file(path, 2)
 
 
-@pytest.mark.parametrize("n", [0, -2, True, 2.0, "2", None])
+@pytest.mark.parametrize("n", [0, -2, True, 2.0, "2"])
 def test_the_number_of_nodes_is_whole(written: Any, n: Any) -> None:
     with pytest.raises(PlanError, match=f"num_nodes must be an integer of at least 1, got {n!r}"):
         from_edge_file(written("0 1\n"), n)

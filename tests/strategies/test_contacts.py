@@ -11,12 +11,14 @@ import pytest
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
+from msgspec import structs
 
 from flwr_gossip import Gossip, Network, Round, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import OnlineTrace
+from flwr_gossip.server_free.topologies import contacts
 from support.apps import over_grpc, peers, play
 from support.logs import warnings_in
 from support.reference import dense
@@ -266,11 +268,59 @@ def test_a_node_gets_only_the_windows_that_it_needs():
     assert bytes_with(1000) < 1.1 * bytes_with(10)
 
 
+@pytest.mark.parametrize(
+    "where", ["process", "network", pytest.param("grpc", marks=pytest.mark.slow)]
+)
+def test_the_traffic_has_only_transfers_along_contacts(where):
+    topology = topologies.from_contacts([(0, 0, 1), (900, 2, 3)], 10, 6)
+    with peers(6 * (where == "grpc")) as hosts:
+        grid = {"grpc": over_grpc(hosts), "network": {"network": Network()}}.get(where, {})
+        strategy = Gossip(topology, evaluate_every=2)
+        initial = ArrayRecord([np.zeros(1000)])
+        result = play(
+            strategy, Devices().app, 6, 6, initial, grid=grid, evaluate_fn=lambda *_: MetricRecord()
+        )
+    assert 16_000 <= result.traffic.bytes_between_clients < 17_000  # one model each way
+
+
+@pytest.mark.parametrize(
+    ("first_s", "start", "met_in"),
+    [(200, "", 0), (200, ",start=0", 3), (200, ",start=200", 1), (50, "", 1), (2e9, "", 1)],
+)
+def test_a_late_file_beside_an_availability_trace_needs_its_start(first_s, start, met_in, tmp_path):
+    (tmp_path / "trace").write_text(f"t,i,j\n{first_s},0,1\n{first_s + 900},0,1\n")
+    strategy, devices = Gossip(f"contacts:{tmp_path / 'trace'},window=100{start}"), Devices(2)
+    network = Network(availability=OnlineTrace({0: [(0, inf)], 1: [(0, inf)]}))
+    if not met_in:
+        with pytest.raises(PlanError, match=r"Give start=0 if both .* or start=200 if"):
+            devices.run(strategy, 4, network=network)
+        assert not devices.starts
+        return
+    devices.run(strategy, 4, network=network)
+    assert [devices.starts[round, 0][1] > 0 for round in (met_in, met_in + 1)] == [False, True]
+
+
 def test_a_run_on_contacts_resumes_to_the_same_model(tmp_path):
     topology = topologies.from_contacts(draw(0)[0], WINDOW_S, NODES)
     Devices().run(Gossip(topology, checkpoint=tmp_path), 3)
     resumed = Devices().run(Gossip(topology, resume=tmp_path), 6)
     assert resumed.digest == Devices().run(Gossip(topology), 6).digest
+
+
+@pytest.mark.parametrize("is_traced", [False, True])
+def test_a_stored_run_on_a_late_file_keeps_its_start_at_time_0(is_traced, tmp_path):
+    (path := tmp_path / "trace").write_text("t,i,j\n200,0,1\n400,1,2\n900,0,2\n")
+    spec = f"contacts:{path},window=100"
+    from_zero = contacts.contacts_of(topologies.from_contacts(path, 100, start=0))
+    stored = contacts.from_links(structs.replace(from_zero, spec=spec))
+    online = OnlineTrace(dict.fromkeys(range(3), ((0, inf),)))
+    grid = {"network": Network(availability=online)} if is_traced else {}
+    Devices(3).run(Gossip(stored, checkpoint=tmp_path / "run"), 3, **grid)
+    resumed = Devices(3).run(Gossip(spec, resume=tmp_path / "run"), 6, **grid)
+    assert resumed.digest == Devices(3).run(Gossip(stored), 6, **grid).digest
+    path.write_text("t,i,j\n200,0,1\n500,1,2\n900,0,2\n")
+    with pytest.raises(CheckpointError, match="rows of the topology"):
+        Devices(3).run(Gossip(spec, resume=tmp_path / "run"), 7, **grid)
 
 
 @pytest.mark.slow

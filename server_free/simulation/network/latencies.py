@@ -7,33 +7,23 @@ docs/reference/files.md.
 
 If the names of rows and columns differ, the rows are the nodes. The diagonal may have ``inf`` or
 ``NaN``. If only spaces separate the cells, none may be empty, and names such as "Hospital 1" need
-quotes, or two spaces between all cells.
+quotes.
 """
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from logging import WARNING
 from math import comb, inf, nan
 from os import PathLike
-from typing import NamedTuple
 from unicodedata import normalize
 
 import numpy as np
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support.logs import log, sanitize
-from flwr_gossip.server_free.support.tables import (
-    AMBIGUOUS,
-    COMMENT,
-    ERROR_CELL,
-    SEPARATORS,
-    is_number,
-    parse_number,
-    split_cells,
-)
+from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 
 from .distributions import Floats
 
@@ -70,12 +60,10 @@ _LAST = r"(?=\.? ?([)\],;:\"]|$))"
 _TIMES = {
     "s": rf"{_BEFORE}(sec(ond)?s\b|(?-i:sec|s)\s|(sec|s){_LAST})",
     "ms": rf"(?<!\d )\b((?-i:ms)|msecs?|milliseconds)\b|{_BEFORE}ms({_LAST}| between| rtt)",
-    "us": rf"(?<!\d )(\bµs(ec)?|\\xb5s|\busecs?|\bmicroseconds)\b|{_BEFORE}(?-i:us){_LAST}",
+    "us": rf"(?<!\d )(\bµs(ec)?|\busecs?|\bmicroseconds)\b|{_BEFORE}(?-i:us){_LAST}",
     "ns": rf"(?<!\d )\b(nsecs?|nanoseconds)\b|{_BEFORE}(?-i:ns){_LAST}",
 }
 _MARKDOWN_RULE = re.compile(r"(?=.*\|)(?=.*(---|:-|-:))[-:| ]+")
-_ONE_VALUE = re.compile(r"[^\s,;|]*(,[\d.]+)?(\s?[mun]?s)?")
-_NUMBERED_ROWS = re.compile(r"^ *([^\W\d]+) 1 .*\n *\1 2 ", re.M)
 _PAIR_COLUMNS = re.compile(
     r"(from|src|source|sender)\b.*,(to|dst|dest|destination|target|receiver)\b"
 )
@@ -84,21 +72,6 @@ _NEEDED = (
     "(pivot_table of pandas makes one from pairs)"
 )
 _IMPLAUSIBLE_S = 5.0
-
-
-class _Line(NamedTuple):
-    number: int
-    cells: list[str]
-
-
-@dataclass(frozen=True, slots=True)
-class _Layout:
-    """The cells with the values, by sender and receiver, and the text above them."""
-
-    rows: list[_Line]
-    heading: str
-    separator: str
-    has_header: bool
 
 
 def read_latencies(path: str | PathLike[str], unit: str | None = None) -> Floats:
@@ -131,9 +104,16 @@ def read_latencies(path: str | PathLike[str], unit: str | None = None) -> Floats
         raise PlanError(
             f"the unit of the latencies must be one of {', '.join(UNITS)}, got {unit!r}."
         )
-    layout = _layout(path, read_saved_text(path, MAX_BYTES))
-    unit = _unit(path, layout.heading, unit)
-    seconds = _values(path, layout, unit.rpartition("-")[2]) * _STATED_UNITS[unit]
+    lines = _without_markdown(re.split(r"\r\n?|\n", read_text(path, MAX_BYTES)))
+    table = Table(path, re.sub(r"(?<=\d) (?=m?s\b)", "", "\n".join(lines)))  # "21 ms" is one cell
+    header, rows = _header_and_rows(table)
+    if _are_pairs(header, rows):
+        raise PlanError(f"{path} has a pair of nodes in each line; {_NEEDED}.")
+    heading = lines[: (header or rows[0]).line - 1]
+    if header and len(header.cells) == len(rows[0].cells) and _has_names(header, rows):
+        heading.append(header.cells[0])
+    unit = _unit(path, "\n".join(heading), unit)
+    seconds = _values(table, _square(header, rows), unit.rpartition("-")[2]) * _STATED_UNITS[unit]
     if len(seconds) == 3 and (seconds[2, 2] > np.nan_to_num(seconds[:, :2])).all():
         text = "%s is read as a matrix, but its largest numbers suggest three pairs; %s."
         log(WARNING, text, path, _NEEDED)
@@ -186,31 +166,20 @@ def _unit(path: str | PathLike[str], heading: str, unit: str | None) -> str:
     return unit
 
 
-def _values(path: str | PathLike[str], layout: _Layout, time: str) -> Floats:
+def _values(table: Table, rows: list[Row], time: str) -> Floats:
     """Return the numbers, NaN for missing ones. A cell may end with the unit ``time``."""
-    texts = [[cell.removesuffix(time).strip() for cell in row.cells] for row in layout.rows]
-    clear = (text for row in texts for text in row if not AMBIGUOUS.fullmatch(text))
-    marks = {parse_number(text)[1] for text in clear} - {""}
-    if not marks and layout.separator != ";":  # semicolons usually come with decimal commas
-        marks = {"."}
-    values = np.full((len(texts), len(texts)), nan)
-    for sender, row in enumerate(layout.rows):
-        for receiver, text in enumerate(texts[sender]):
-            if text.casefold() in _MISSING:
+    values = np.full((len(rows), len(rows)), nan)
+    for sender, row in enumerate(rows):
+        for receiver, cell in enumerate(row.cells):
+            text = cell.removesuffix(time).strip()
+            value = inf if text == "\u221e" else parse_number(text)[0]
+            if text.casefold() in _MISSING or (sender == receiver and abs(value) == inf):
                 continue
-            value, unclear = parse_number(text)[0], AMBIGUOUS.fullmatch(text)
-            if sender == receiver and (abs(value) == inf or text == "\u221e"):
-                continue
-            allowed = ""
-            if not -inf < value < inf:
-                allowed = f"a finite number of {time}, or 0 if it is missing"
-            elif unclear and marks != {unclear[1]}:
-                thousands = text.replace(unclear[1], "")
-                allowed = f"an unambiguous number: {thousands} or, with decimals, {text}0"
-            if allowed:
+            finite = f"a finite number of {time}, or 0 if it is missing"
+            if allowed := table.ambiguity(text) if abs(value) < inf else finite:
                 raise PlanError(
-                    f"{path}, line {row.number}, latency to node {receiver}: "
-                    f"got {row.cells[receiver][:40]!r}, expected {allowed}."
+                    f"{table.path}, line {row.line}, latency to node {receiver}: "
+                    f"got {cell[:40]!r}, expected {allowed}."
                 )
             values[sender, receiver] = value if value > 0 else nan
     return values
@@ -219,81 +188,43 @@ def _values(path: str | PathLike[str], layout: _Layout, time: str) -> Floats:
 # --- finding the matrix among titles and names --------------------------------------------------
 
 
-def _layout(path: str | PathLike[str], text: str) -> _Layout:
-    lines = list(enumerate(re.split(r"\r\n?|\n", text), start=1))
-    content = [(n, line) for n, line in lines if line.strip() and not COMMENT.match(line)]
-    content = _without_markdown(content)
-    # Commas and spaces come last, since they also occur in cells: "21,5" and "Hospital 1".
-    even = [sep for sep in (";", "|", "\t", ",", "  ") if _splits_evenly(content[-2:], sep)]
-    likeliest = max(SEPARATORS, key=lambda sep: _num_numbers(content[-5:], sep))
-    layouts, errors = [], []
-    for separator in dict.fromkeys([*even[:1], likeliest]):  # a file may mix spaces and tabs
-        try:
-            if separator == " " and (name := _NUMBERED_ROWS.search(text)):
-                raise PlanError(
-                    f'{path} has spaces between its cells, so write "{name[1]} 1" in quotes.'
-                )
-            layouts.append(_split_layout(path, lines, content, separator))
-        except PlanError as error:
-            errors.append(error)
-    if not layouts:
-        raise errors[0]
-    # A header with another separator looks like a title, but it gives the order of the columns.
-    return max(layouts, key=lambda layout: layout.has_header)
-
-
-def _splits_evenly(lines: list[tuple[int, str]], separator: str) -> bool:
-    """Return whether two rows get equal widths, with no other separator left in their values."""
-    rows = [split_cells(line, separator)[1:] for _, line in lines]
-    is_clean = all(_ONE_VALUE.fullmatch(cell) for row in rows for cell in row)
-    return is_clean and all(rows) and len(set(map(len, rows))) == 1
-
-
-def _split_layout(
-    path: str | PathLike[str],
-    lines: list[tuple[int, str]],
-    content: list[tuple[int, str]],
-    separator: str,
-) -> _Layout:
-    if separator == " ":  # "21 ms" is one cell
-        content = [(n, re.sub(r"(?<=\d)\s+(?=m?s(\s|$))", "", line)) for n, line in content]
-    split = [_Line(number, split_cells(line, separator)) for number, line in content]
-    split = [line for line in split if any(line.cells)]
-    first = next((line for line in split if _has_values(line)), None)
-    if first is None:
-        raise PlanError(f"{path} has no line of numbers; {_NEEDED}.")
-
-    # Above the first numbers may be titles, the names of the columns, and rows without any value.
-    start, width = split.index(first), len(first.cells)
-    while start and len(split[start - 1].cells) == width and _is_blank(split[start - 1]):
-        start -= 1
-    named = [i for i in range(start) if _may_be_header(split[i], width)]
-    start = named[-1] if named else split.index(first)
-    header, rows = _header_and_rows(path, _trimmed(split[start:]), has_header=bool(named))
-    if _are_pairs(header, rows):
-        raise PlanError(f"{path} has a pair of nodes in each line; {_NEEDED}.")
-
-    has_corner = header is not None and len(header.cells) == len(rows[0].cells)
-    has_corner = has_corner and _has_names(header, rows)
-    heading = [line for _, line in lines[: split[start].number - 1]]
-    heading += header.cells[:1] if header and has_corner else []
-    return _Layout(_square(path, header, rows), "\n".join(heading), separator, bool(header))
-
-
-def _without_markdown(lines: list[tuple[int, str]]) -> list[tuple[int, str]]:
-    """Return the rows of a Markdown table without their borders; any other file as it is."""
-    rules = {number for number, line in lines if _MARKDOWN_RULE.fullmatch(line)}
-    if not rules:
+def _without_markdown(lines: list[str]) -> list[str]:
+    """Return a Markdown table without its markup, and the text around it as comments."""
+    if not any(map(_MARKDOWN_RULE.fullmatch, lines)):
         return lines
     return [
-        (number, re.sub(r"^\||\|$|[*`]", "", line.strip()))
-        for number, line in lines
-        if "|" in line and number not in rules
+        re.sub(r"^\||\|$|[*`]", "", line.strip())
+        if "|" in line and not _MARKDOWN_RULE.fullmatch(line)
+        else f"# {line}"
+        for line in lines
     ]
 
 
-def _num_numbers(lines: list[tuple[int, str]], separator: str) -> int:
-    return sum(_is_time(cell) for _, line in lines for cell in split_cells(line, separator))
+def _header_and_rows(table: Table) -> tuple[Row | None, list[Row]]:
+    """Return the names of the columns, if there are any, and the rows. Names may be numbers."""
+    rows = list(table)
+    first = next((index for index, row in enumerate(rows) if _has_values(row)), None)
+    if first is None:
+        raise PlanError(f"{table.path} has no line of numbers; {_NEEDED}.")
+    # Above the first numbers may be titles, the names of the columns, and rows without any value.
+    start, width = first, len(rows[first].cells)
+    while start and len(rows[start - 1].cells) == width and _is_blank(rows[start - 1]):
+        start -= 1
+    named = [index for index in range(start) if _may_be_header(rows[index], width)]
+    top, *below = rows = _trimmed(rows[named[-1] if named else first :])
+    if named or (_counts_up(top.cells) and len(below) == len(top.cells)):
+        return top, below
+    corner, *names = top.cells
+    is_like_column = sorted(names) == sorted(row.cells[0] for row in below)
+    is_value = is_number(corner) or ERROR_CELL.fullmatch(corner) or corner == "\u221e"
+    if corner.casefold() == "nan" and not _counts_up(names):  # the start of a diagonal of NaN?
+        is_value = all(row.cells[i : i + 1] == [corner] for i, row in enumerate(rows))
+    if is_value or not (below and is_like_column and all(map(str.isdigit, names))):
+        return None, rows
+    if corner.casefold() in _MISSING and not _counts_up(names):
+        advice = "Write 'node' into its first cell, or 0 if it is a row of latencies"
+        raise table.error(top.line, f"this may be the numbers of the nodes, or latencies. {advice}")
+    return top, below
 
 
 def _is_time(cell: str) -> bool:
@@ -302,49 +233,26 @@ def _is_time(cell: str) -> bool:
     return is_number(cell.removesuffix("s").removesuffix("m").strip())
 
 
-def _has_values(line: _Line) -> bool:
+def _has_values(row: Row) -> bool:
     """Return whether at least half of a line is numbers, unlike a title with a date."""
-    cells = [cell for cell in line.cells if cell.casefold() not in _MISSING]
+    cells = [cell for cell in row.cells if cell.casefold() not in _MISSING]
     numbers = sum(map(_is_time, cells))
-    return len(line.cells) > 1 and numbers > 0 and 2 * numbers >= len(cells)
+    return len(row.cells) > 1 and numbers > 0 and 2 * numbers >= len(cells)
 
 
-def _is_blank(line: _Line) -> bool:
-    return all(cell.casefold() in _MISSING for cell in line.cells[1:])
+def _is_blank(row: Row) -> bool:
+    return all(cell.casefold() in _MISSING for cell in row.cells[1:])
 
 
-def _may_be_header(line: _Line, width: int) -> bool:
+def _may_be_header(row: Row, width: int) -> bool:
     # R writes no cell above the names of the rows.
-    return len(line.cells) in (width - 1, width) and 2 * sum(map(bool, line.cells)) > width - 1
+    return len(row.cells) in (width - 1, width) and 2 * sum(map(bool, row.cells)) > width - 1
 
 
-def _trimmed(lines: list[_Line]) -> list[_Line]:
-    """Return the lines without the empty columns that a spreadsheet leaves around a table."""
-    filled = {i for line in lines for i, cell in enumerate(line.cells) if cell}
-    table = slice(min(filled), max(filled) + 1)
-    return [_Line(line.number, line.cells[table]) for line in lines]
-
-
-def _header_and_rows(
-    path: str | PathLike[str], lines: list[_Line], has_header: bool
-) -> tuple[_Line | None, list[_Line]]:
-    """Return the names of the columns, if there are any, and the rows. Names may be numbers."""
-    top, below = lines[0], lines[1:]
-    if has_header or (_counts_up(top.cells) and len(below) == len(top.cells)):
-        return top, below
-    corner, names = top.cells[0], top.cells[1:]
-    is_like_column = sorted(names) == sorted(line.cells[0] for line in below)
-    is_value = is_number(corner) or ERROR_CELL.fullmatch(corner) or corner == "\u221e"
-    if corner.casefold() == "nan" and not _counts_up(names):  # the start of a diagonal of NaN?
-        is_value = all(line.cells[i : i + 1] == [corner] for i, line in enumerate(lines))
-    if is_value or not (is_like_column and all(name.isdigit() for name in names)):
-        return None, lines
-    if corner.casefold() in _MISSING and not _counts_up(names):
-        raise PlanError(
-            f"{path}, line {top.number}: this may be the numbers of the nodes, or latencies. Write "
-            "'node' into its first cell, or 0 if it is a row of latencies."
-        )
-    return top, below
+def _trimmed(rows: list[Row]) -> list[Row]:
+    """Return the rows without the empty columns that a spreadsheet leaves around a table."""
+    filled = {i for row in rows for i, cell in enumerate(row.cells) if cell}
+    return [Row(row.table, row.line, row.cells[min(filled) : max(filled) + 1]) for row in rows]
 
 
 def _counts_up(cells: list[str]) -> bool:
@@ -355,7 +263,7 @@ def _keys(names: list[str]) -> list[str]:
     return [normalize("NFKC", name.casefold()) for name in names]  # also for no-break spaces
 
 
-def _are_pairs(header: _Line | None, rows: list[_Line]) -> bool:
+def _are_pairs(header: Row | None, rows: list[Row]) -> bool:
     """Return whether the rows are a list of node pairs, which may happen to be square."""
     if header and _PAIR_COLUMNS.match(",".join(header.cells[:2]).casefold().replace("_", " ")):
         return not _has_names(header, rows)
@@ -368,7 +276,7 @@ def _are_pairs(header: _Line | None, rows: list[_Line]) -> bool:
     return len(links) == comb(len(nodes), 2)
 
 
-def _has_names(header: _Line | None, rows: list[_Line]) -> bool:
+def _has_names(header: Row | None, rows: list[Row]) -> bool:
     """Return whether the first column has the names of the rows."""
     names = [row.cells[0] for row in rows]
     are_words = not any(map(_is_time, names)) and not _MISSING.issuperset(_keys(names))
@@ -376,33 +284,29 @@ def _has_names(header: _Line | None, rows: list[_Line]) -> bool:
     return are_words or (may_be_names and len(rows[0].cells) == len(rows) + 1)
 
 
-def _square(path: str | PathLike[str], header: _Line | None, rows: list[_Line]) -> list[_Line]:
+def _square(header: Row | None, rows: list[Row]) -> list[Row]:
     """Return the rows without their names, and with the columns in the order of the rows."""
-    has_names = _has_names(header, rows)
+    table, has_names = rows[0].table, _has_names(header, rows)
+    names = _keys([row.cells[0] for row in rows])
+    if has_names and table.separator == " " and len(set(names)) < len(names):
+        raise table.error(rows[0].line, 'names with a space need quotes here, as in "Site 1"')
     width, expected = len(rows), f"the matrix has {len(rows)} rows"
     if header and has_names:
         width = len(rows[0].cells) - 1
-        expected = f"line {rows[0].number} has {width}"
+        expected = f"line {rows[0].line} has {width}"
     for row in rows:
-        if len(row.cells) != width + has_names:
-            raise PlanError(
-                f"{path}, line {row.number}: {len(row.cells) - has_names} values, but {expected}; "
-                f"{_NEEDED}."
-            )
-    if header and has_names:
-        return _by_name(path, header, rows, width)
-    return [_Line(row.number, row.cells[has_names:]) for row in rows]
+        if (count := len(row.cells) - has_names) != width:
+            raise table.error(row.line, f"{count} values, but {expected}; {_NEEDED}")
+    rows = [Row(table, row.line, row.cells[has_names:]) for row in rows]
+    return _by_name(header, rows, names) if header and has_names else rows
 
 
-def _by_name(
-    path: str | PathLike[str], header: _Line, rows: list[_Line], width: int
-) -> list[_Line]:
+def _by_name(header: Row, rows: list[Row], names: list[str]) -> list[Row]:
     """Return the cell for each pair of the rows' names; an empty one if a name has no column."""
-    names = _keys([row.cells[0] for row in rows])
-    titles = _keys(header.cells)
+    table, titles, width = header.table, _keys(header.cells), len(rows[0].cells)
     columns = titles[-width:]
     if columns == names:
-        return [_Line(row.number, row.cells[1:]) for row in rows]
+        return rows
     unmatched = set(columns) ^ set(names)
     differences = (
         sanitize(", ".join(map(repr, sorted(unmatched))), 200) or "a name that is used twice"
@@ -411,15 +315,12 @@ def _by_name(
     # A node's name in the corner means that the rows lack a cell, and nothing says which.
     is_shifted = len(titles) > width and titles[0] in unmatched
     if has_repeats or is_shifted or "" in names or len(set(columns) - unmatched) < 2:
-        raise PlanError(
-            f"{path}, line {header.number}: the names of the columns and of the rows differ in "
-            f"{differences}; {_NEEDED}."
-        )
+        cause = f"the names of the columns and of the rows differ in {differences}"
+        raise table.error(header.line, f"{cause}; {_NEEDED}")
     if unmatched:
         text = "%s has only a row or only a column for %s. Its %d rows are taken as the nodes."
-        log(WARNING, text, path, differences, len(rows))
-    by_column = [dict(zip(columns, row.cells[1:], strict=True)) for row in rows]
-    return [
-        _Line(row.number, [cells.get(name, "") for name in names])
-        for row, cells in zip(rows, by_column, strict=True)
-    ]
+        log(WARNING, text, table.path, differences, len(rows))
+    for row in rows:
+        by_column = dict(zip(columns, row.cells, strict=True))
+        row.cells = [by_column.get(name, "") for name in names]
+    return rows

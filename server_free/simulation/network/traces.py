@@ -24,7 +24,7 @@ from os import PathLike
 from typing import Any
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support.tables import Row, Table
 from flwr_gossip.server_free.support.validation import MAX_NODES
 
@@ -95,7 +95,7 @@ def read_availability(path: str | PathLike[str]) -> OnlineTrace:
 
 
 def _table(path: str | PathLike[str], columns: tuple[str, ...]) -> Table:
-    return Table(path, read_saved_text(path, MAX_BYTES), columns)
+    return Table(path, read_text(path, MAX_BYTES), columns)
 
 
 def _node(row: Row) -> int:

@@ -29,7 +29,7 @@ def read(tmp_path):
         "  0  20 41.5\r\n 22 7 60 \r\n\r\n40 62 0",  # the diagonal is ignored
         "0 20 41,5\n22 0 60\n40 62 0\n",
         "0,0 20,0 41,5\n22,0 0,0 60,0\n40,0 62,0 0,0\n",
-        "Oslo 0\t20\t41.5\nLima 22\t0\t60\nRome 40\t62\t0\n",
+        "Oslo 0 20\t41.5\nLima 22 0\t60\nRome 40 62\t0\n",
         "Site 1\t\t20\t41.5\nSite 2\t22\t\t60\nSite 3\t40\t62\t\n",
         '"Site 1" 0 20 41.5\n"Site 2" 22 0 60\n"Site 3" 40 62 0\n',
         "b c a\na  20  41.5  0\nb  0  60  22\nc  62  0  40\n",
@@ -190,7 +190,7 @@ def test_the_diagonal_need_not_be_finite(read, text, cell, caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("separator", [",", ", ", " ; ", "\t", " | ", "   "])
+@pytest.mark.parametrize("separator", [",", ", ", " ; ", "\t", " | "])
 @pytest.mark.parametrize("name", ["Hospital {}", "{} West US 2"])
 def test_names_may_have_numbers(read, separator, name):
     names = [name.format(number) for number in (1, 2, 3)]
@@ -201,11 +201,11 @@ def test_names_may_have_numbers(read, separator, name):
 
 
 def test_the_number_in_a_name_does_not_fill_a_gap(read):
-    with pytest.raises(PlanError, match='write "Site 1" in quotes'):
+    with pytest.raises(PlanError, match='need quotes here, as in "Site 1"'):
         read("Site 1 20 41\nSite 2 22 60\nSite 3 40 62\n")
 
 
-@pytest.mark.parametrize(("count", "separator", "diagonal"), [(2, "\t", ""), (6, "  ", "0")])
+@pytest.mark.parametrize(("count", "separator", "diagonal"), [(2, "\t", ""), (6, ";", "0")])
 def test_only_the_header_may_have_numbered_names(read, count, separator, diagonal):
     rows = [[f"Hospital {i + 1}" for i in range(count)], *np.where(np.eye(count), diagonal, "21,5")]
     found = read("\n".join(map(separator.join, rows)))

@@ -125,7 +125,7 @@ def test_an_error_in_a_trace_names_its_place(path: Path, lines: str, named: str)
         (b"", r"line 1: the columns are \(none\); expected a header with node,from_s,to_s"),
         (b"node,from,to\n0,0,1\n", "line 1: the columns are node,from,to; expected a header"),
         (b"My trace\nnode;from_s\n", "line 2: the columns are node;from_s; expected"),
-        (b"PK\x03\x04\x14\0", "is not text: .* save its content as CSV"),
+        (b"PK\x03\x04\x14\0", "is not text in UTF-8: .* a workbook"),
     ],
 )
 def test_another_file_is_refused(path: Path, content: bytes, named: str) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
 
 import pytest
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.simulation import read_availability
 from flwr_gossip.server_free.support.tables import Table
 
@@ -61,9 +62,9 @@ def test_a_number_is_read_if_the_table_shows_its_decimal_mark(text: str, value: 
             "line 2, column to_s: got '1.250', .*1250 or, with decimals, 1.2500",
         ),
         ("node;to_s\n0;1,250\n", "line 2, column to_s: got '1,250', expected an unambiguous"),
-        ("node;to_s\n0.0;1.250\n", "line 2, column to_s: got '1.250'"),
+        ('node,to_s\n0,"1,250"\n', "line 2, column to_s: got '1,250'"),
         ("node\tto_s\n0\t1.250\n1\t0,5\n", "line 2, column to_s: got '1.250'"),
-        ("node,to_s\n1.000,0.5\n", "line 2, column node: got '1.000'"),
+        ("node;to_s\n1.000;0,5\n", "line 2, column node: got '1.000'"),
         ("node,to_s\n0,1,5\n", "line 2: got 3 values, expected 2, .* Write decimal points"),
         ("node,to_s,\n0,1,5\n", "line 2: got 3 values, expected 2"),
         ("node,to_s,site\n0,1,5,\n", "line 2: got 4 values, expected 3"),
@@ -80,26 +81,48 @@ def test_ambiguous_tables_are_refused(text: str, says: str) -> None:
         read(text)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
-@pytest.mark.parametrize("cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "#NÚM!", "####"])
-def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, encoding: str) -> None:
-    (path := tmp_path / "t.csv").write_text(f"node,from_s,to_s\n0,0,5\n{cell},7,9\n", encoding)
-    with pytest.raises(PlanError, match=r"line 3, column node: got '#"):
+@pytest.mark.parametrize("separator", ",;\t ")
+@pytest.mark.parametrize(
+    "cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "#NÚM!", "#N.D.", "#ЗНАЧ!", "#ÉRTÉK!"]
+)
+def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, separator: str) -> None:
+    text = f"node,from_s,to_s\n0,0,5\n{cell},7,9\n".replace(",", separator)
+    (path := tmp_path / "t.csv").write_text(text, "utf-8")
+    with pytest.raises(PlanError, match=r"line 3, column node: got '#.* \(a spreadsheet's error"):
         read_availability(path)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_encodings_of_spreadsheets(tmp_path: Path, encoding: str) -> None:
-    (path := tmp_path / "t.csv").write_text("node;site;to_s\n3;Zürich;0,5\n", encoding)
-    assert read(read_saved_text(path, 100)) == [(3, 0.5)]
+def test_a_column_that_was_too_narrow_is_no_comment() -> None:
+    assert read("node,to_s\n####,7\n")[0][0] is None
 
 
-def test_even_a_tolerant_table_does_not_guess_between_two_columns() -> None:
-    with pytest.raises(PlanError, match="two columns"):
-        Table("t.csv", "Node,NODE,to_s\n0,1,2", ("node", "to_s"), tolerant=True)
+SPREADSHEET = "node;site;to_s\r\n3;Zürich;0,5\r\n"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+@pytest.mark.parametrize(("name", "pack"), [("t.csv", bytes), ("T.CSV.GZ", gzip.compress)])
+def test_text_is_utf_8_and_may_be_gzipped(tmp_path: Path, encoding: str, name, pack) -> None:
+    (tmp_path / name).write_bytes(pack(SPREADSHEET.encode(encoding)))
+    assert read(read_text(tmp_path / name)) == [(3, 0.5)]
+
+
+@pytest.mark.parametrize(
+    ("content", "cause"),
+    [
+        (SPREADSHEET.encode("cp1252"), "line 2 has another encoding"),
+        (SPREADSHEET.encode("utf-16"), "may be UTF-16"),
+        (SPREADSHEET.encode("utf-16-le"), "may be UTF-16"),
+        (gzip.compress(b"0,1\n", mtime=0), "must end in .gz"),
+    ],
+    ids=["cp1252", "utf-16", "utf-16 without a mark", "gzip"],
+)
+def test_other_bytes_get_advice_on_saving(tmp_path: Path, content: bytes, cause: str) -> None:
+    (tmp_path / "t.csv").write_bytes(content)
+    with pytest.raises(PlanError, match=r"t\.csv is not text in UTF-8.*Save it as UTF-8") as caught:
+        read_text(tmp_path / "t.csv")
+    assert cause in str(caught.value)
 
 
 @pytest.mark.parametrize("text", ["node,to_s\n#5,7\n0,1", "site,node,to_s\n# 3,5,7,9\na,0,1"])
 def test_a_comment_with_numbers_is_no_row(text: str) -> None:
-    rows = Table("t.csv", text, ("node", "to_s"), tolerant=True).rows()
-    assert [row.number("to_s") for row in rows] == [1]
+    assert read(text) == [(0, 1)]

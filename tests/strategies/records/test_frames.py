@@ -4,6 +4,7 @@ import pickle
 import subprocess
 import sys
 from functools import partial
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -381,7 +382,14 @@ def test_any_label_is_shown(tmp_path):
     figure = plot_histories(runs, y="$ per 10% $", title=labels[4], path=tmp_path / "a.svg")
     texts = figure.axes[0].get_legend().get_texts()
     assert [text.get_text() for text in texts] == list(map(str, labels))
-    assert [text.get_parse_math() for text in texts[-2:]] == [False, True]
+    assert not any(text.get_parse_math() for text in texts)
+
+
+def test_control_characters_leave_a_picture_valid(tmp_path):
+    runs = {"red\x1b[31m": [{"round": 1, "a\0b": 0.5}]}
+    figure = plot_histories(runs, y="a\0b", title="bell\a", path=tmp_path / "a.svg")
+    assert figure.axes[0].get_legend().get_texts()[0].get_text() == "red [31m"
+    ElementTree.parse(tmp_path / "a.svg")
 
 
 def test_a_curve_with_an_empty_label_is_drawn_but_left_out_of_the_legend():

@@ -9,6 +9,7 @@ import sys
 from math import log
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -179,26 +180,8 @@ def test_gamma_is_fitted_to_a_file_of_losses(tmp_path: Path) -> None:
 
 def test_losses_are_read_as_a_spreadsheet_saves_them(tmp_path: Path) -> None:
     text = "Losses\nLoss;Topology;Num Nodes\n0,5;Complete;2,0\n0,25;small-world:4,0.1;\n"
-    (tmp_path / "a").write_text(text, "utf-16")
+    (tmp_path / "a").write_text(text, "utf-8-sig")
     assert read_losses(tmp_path / "a", 8) == ({2: 0.5}, {"small-world:4,0.1": 0.25})
-
-
-@pytest.mark.parametrize(
-    ("text", "warns"),
-    [
-        ("topology,num_nodes,loss\nring,8,0.5,7\n", False),
-        ("topology,loss,num_nodes\nring,0.5\n", False),
-        ("run,topology,num_nodes,loss\n#1,ring,,0.25\n#2,ring,8,0.75\n", True),
-        ("topology,num_nodes,loss,Loss\nring,8,0.5,9\n", True),
-        ("topology,num_nodes,loss,loss\nring,8,9,0.5\n", True),
-    ],
-)
-def test_losses_that_releases_read_stay_readable(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, text: str, warns: bool
-) -> None:
-    (tmp_path / "a").write_text(text)
-    assert read_losses(tmp_path / "a", 8) == ({}, {"ring": 0.5})
-    assert len(caplog.records) == warns
 
 
 def test_the_example_of_a_file_can_be_read(tmp_path: Path) -> None:
@@ -240,6 +223,8 @@ def test_the_example_of_a_file_can_be_read(tmp_path: Path) -> None:
         ("topology,num_nodes,loss\nring\n", "line 2: got 1 values, expected 3"),
         ("topology,num_nodes,loss\nring,8,1,4\n", "line 2: got 4 values, expected 3"),
         ("topology,num_nodes,loss\n#N/A,8,1\n", "line 2, column topology: got '#N/A'"),
+        ("topology,num_nodes,loss,Loss\nring,8,0.5,9\n", "two columns 'loss' and 'Loss'"),
+        ("topology,loss,num_nodes\nring,0.5\n", "line 2: got 2 values, expected 3"),
         (b"PK\0", "is not text"),
     ],
 )
@@ -255,6 +240,15 @@ def test_a_file_of_losses_that_is_not_there(tmp_path: Path) -> None:
 
 
 # ----- one topology
+
+
+@pytest.mark.slow
+def test_a_graph_file_gives_its_nodes_and_its_name_stays_text(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path(name := "a_$_b_$\x1b.txt").write_text("0 1\n1 2\n2 0\n")
+    assert run_json(f"edges:{name}", "--plot", "a.svg")["num_nodes"] == 3
+    assert "edges:a_$_b_$ .txt, 3 nodes" in Path("a.svg").read_text()
+    ElementTree.parse("a.svg")
 
 
 @pytest.mark.parametrize(

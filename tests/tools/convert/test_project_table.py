@@ -39,14 +39,18 @@ def carried(folder, files, near=()):
     return tomllib.loads(text), " ".join(notes + warnings)
 
 
-@pytest.mark.parametrize(
-    ("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n")]
-)
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n")])
 def test_a_list_is_read_as_windows_saves_it(tmp_path, encoding, end):
     (tmp_path / "requirements.txt").write_bytes(LIST.replace("\n", end).encode(encoding))
     content, notes = carried(tmp_path, {})
     assert content["project"]["dependencies"] == LISTED
     assert "Not carried" not in notes
+
+
+@pytest.mark.parametrize("name", ["requirements.txt", "setup.cfg", "setup.py"])
+def test_a_file_in_utf_16_gets_advice_on_saving(tmp_path, name):
+    (tmp_path / name).write_text(LIST, "utf-16")
+    assert "Save it as UTF-8" in " ".join(carried(tmp_path, {})[1].split())
 
 
 @pytest.mark.parametrize(

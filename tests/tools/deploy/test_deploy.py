@@ -87,10 +87,9 @@ def quoted_reply(text):
     [
         str.encode,
         lambda text: text.replace("\n", "\r\n").encode("utf-8-sig"),
-        lambda text: text.replace("\n", "\r\n").encode("utf-16"),
         lambda text: quoted_reply(text).encode(),
-        lambda text: text.replace("\n", " ").replace("--", "\N{EM DASH}").encode("cp1252"),
-        lambda text: text.replace(" ", "\xa0").replace("\n", "\xa0\n").encode("cp1252"),
+        lambda text: text.replace("\n", " ").replace("--", "\N{EM DASH}").encode(),
+        lambda text: text.replace(" ", "\xa0").replace("\n", "\xa0\n").encode(),
         lambda text: re.sub(r"([\w+/]{37})", "\\1\n", text).encode(),
     ],
 )
@@ -118,7 +117,7 @@ def with_fields(invitation, **changes):
         (lambda one: one.text()[:400] + one.text()[400:440].swapcase() + one.text()[440:], "damag"),
         (lambda one: one.text() * 2, "2 invitations"),
         (lambda one: one.ca, "no whole invitation"),
-        (lambda one: "\0", "is no invitation"),
+        (lambda one: "\0", "is not text in UTF-8"),
         (lambda one: with_fields(one, name="../x"), "is damaged"),
         (lambda one: with_fields(one, address="a;b:1"), "is damaged"),
         (lambda one: with_fields(one, key=one.ca), "is damaged"),

@@ -22,7 +22,7 @@ from flwr_gossip.server_free.theory.advice import DEFAULT_GAMMA, recommend
 from flwr_gossip.server_free.theory.plots import check_drawable, draw_curves, draw_topology
 from flwr_gossip.server_free.topologies import Topology, from_spec
 from flwr_gossip.server_free.topologies.contacts import has_contacts
-from flwr_gossip.server_free.topologies.specs import maker_of, trace_of
+from flwr_gossip.server_free.topologies.specs import maker_of
 
 from .contacts_output import contact_facts, print_contacts
 from .flags import TopologyOptions, parse_size
@@ -76,8 +76,8 @@ def _show(options: TopologyOptions, spec: str, console: Console) -> Callable[[],
     """Describe a topology, and return the function that plots it."""
     make, nodes = maker_of(spec), options.nodes
     if has_contacts(spec):
-        return _show_contacts(options, trace_of(spec, nodes))
-    if nodes is None:
+        return _show_contacts(options, make(nodes))
+    if nodes is None and not spec.startswith("edges:"):
         sides = re.fullmatch(r"(?:torus|grid):(\d{1,9})x(\d{1,9})", spec, flags=re.ASCII)
         if sides is not None:
             nodes = int(sides[1]) * int(sides[2])
@@ -85,7 +85,7 @@ def _show(options: TopologyOptions, spec: str, console: Console) -> Callable[[],
             nodes = 32
         else:
             raise PlanError(f"say how many nodes {spec!r} has: --nodes N.")
-    topology = make(check_size("the number of nodes", nodes))
+    topology = make(None if nodes is None else check_size("the number of nodes", nodes))
     if options.plot is not None:
         check_drawable(topology)
     gamma = DEFAULT_GAMMA if options.gamma is None else options.gamma

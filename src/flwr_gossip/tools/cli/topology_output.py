@@ -24,7 +24,7 @@ from rich.text import Text
 
 from flwr_gossip.server_free.algorithms import ALGORITHMS
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support import tables
 from flwr_gossip.server_free.support.logs import format_count, size_text, time_text
 from flwr_gossip.server_free.theory.advice import Recommendation
@@ -51,7 +51,7 @@ def read_losses(path: Path, num_nodes: int) -> tuple[dict[int, float], dict[str,
     Returns the losses of complete graphs by their size, and those of other topologies by their
     name. Raises ``PlanError`` naming the file and the entry.
     """
-    text = read_saved_text(path, MAX_BYTES)
+    text = read_text(path, MAX_BYTES)
     rows = _json_rows(path, text) if text.lstrip().startswith("{") else _csv_rows(path, text)
     runs: dict[tuple[str, int], list[float]] = {}
     for where, name, nodes, loss in rows:
@@ -94,7 +94,7 @@ def _json_rows(path: Path, text: str) -> _Rows:
 
 
 def _csv_rows(path: Path, text: str) -> _Rows:
-    table = tables.Table(path, text, _HEADER, tolerant=True)
+    table = tables.Table(path, text, _HEADER)
     if not table.header:
         raise PlanError(
             f"{path} must be JSON such as {EXAMPLE} or CSV with the header {','.join(_HEADER)}"

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from flwr_gossip.server_free.errors import PlanError, RunError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.migrations.formats import INVITATION
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
 from flwr_gossip.server_free.runs.ignore_files import hide_files
@@ -142,12 +142,10 @@ def read_invitation(path: Path) -> Invitation:
     """Return the invitation in a file; raise ``RunError``, which never shows the content."""
     advice = "Ask the coordinator for the file NAME.invite."
     try:
-        text = read_saved_text(path, _MAX_BYTES)
+        text = read_text(path, _MAX_BYTES)
     except PlanError as error:
-        reason = error if not path.is_file() else f"{path} is no invitation, or cannot be read."
-        raise RunError(f"{reason} {advice}") from None
-    # Bytes that are not UTF-8, such as a no-break space from Windows, were read as escapes.
-    marked = _MARKED.findall(re.sub(r"\\x..", " ", text))
+        raise RunError(f"{error} {advice}") from None
+    marked = _MARKED.findall(text)
     if len(marked) != 1:
         contents = f"{len(marked)} invitations, not one" if marked else "no whole invitation"
         raise RunError(f"{path} has {contents}. {advice}")

@@ -21,6 +21,7 @@ from flwr_gossip.server_free.support.logs import time_text
 from flwr_gossip.server_free.support.pictures import (
     GREY,
     color_of,
+    keep_as_text,
     new_figure,
     plot_curve,
     style_chart,
@@ -147,9 +148,7 @@ def draw(
     for x, row, text, color in keys:
         position = x / width, 1 - _LINE * (row + 0.5) / height
         # Not a numeric weight, which matplotlib up to 3.10.5 cannot write to SVG.
-        figure.text(
-            *position, text, color=color, va="center", weight="bold", size=11, parse_math=False
-        )
+        keep_as_text(figure.text(*position, text, color=color, va="center", weight="bold", size=11))
     ends = []
     for run_data, color, visible in curves:
         means, *band = zip(*(e.metrics[metric] for e in visible), strict=True)
@@ -185,7 +184,7 @@ def draw(
     name = axes_of(runs)[axis]
     label = f"{metric} against {name}"
     label = label if len(label) <= 10 * width else name
-    axes.set_xlabel(label, loc="left", color=GREY, size=11, parse_math=False)
+    keep_as_text(axes.set_xlabel(label, loc="left", color=GREY, size=11))
     return figure
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from packaging.requirements import InvalidRequirement, Requirement
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 
 _MAX_BYTES = 1 << 20
 _OPTION = re.compile(r"(--[\w-]+|-\w)[\s=]*(.*)")
@@ -68,7 +68,7 @@ def read_requirements(paths: Iterable[Path], folder: Path) -> Declared:
             continue
         seen.add(path.resolve())
         try:
-            text = read_saved_text(path, _MAX_BYTES)
+            text = read_text(path, _MAX_BYTES)
         except PlanError as error:
             declared.lost.append(str(error).rstrip("."))
             continue

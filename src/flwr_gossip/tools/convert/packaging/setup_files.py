@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.files import read_text
 
 from .dependency import table_in
 from .requirements import Declared, portable, read_requirements
@@ -44,8 +44,10 @@ _CARRIED = ("name", "version", "python_requires", "install_requires", "extras_re
 def read_setup_py(folder: Path) -> Declared:
     """Return the arguments of ``setup()``, as far as the source shows them."""
     try:
-        tree = ast.parse(read_saved_text(folder / "setup.py", _MAX_BYTES))
-    except (PlanError, SyntaxError, ValueError):
+        tree = ast.parse(read_text(folder / "setup.py", _MAX_BYTES))
+    except PlanError as error:
+        return Declared("setup.py", lost=[str(error).rstrip(".")])
+    except (SyntaxError, ValueError):
         return Declared("setup.py", lost=["all of it (the file cannot be parsed)"])
     calls = [
         node
@@ -155,8 +157,10 @@ def read_setup_cfg(folder: Path) -> Declared:
     """Return what setup.cfg states."""
     parser = configparser.ConfigParser(interpolation=None, inline_comment_prefixes=["#"])
     try:
-        parser.read_file(read_saved_text(folder / "setup.cfg", _MAX_BYTES).splitlines())
-    except (PlanError, configparser.Error):
+        parser.read_file(read_text(folder / "setup.cfg", _MAX_BYTES).splitlines())
+    except PlanError as error:
+        return Declared("setup.cfg", lost=[str(error).rstrip(".")])
+    except configparser.Error:
         return Declared("setup.cfg", lost=["all of it (the file cannot be parsed)"])
     values: dict[str, Any] = {}
     for section in ("metadata", "options"):
@@ -255,7 +259,7 @@ def _version_of(attribute: str, folder: Path) -> str:
 def _version_in(path: Path) -> str:
     """Return the version that a module assigns, or that is a file's whole text; else ""."""
     with suppress(PlanError):
-        text = read_saved_text(path, _MAX_BYTES).strip() if isfile(path) else ""
+        text = read_text(path, _MAX_BYTES).strip() if isfile(path) else ""
         if match := _VERSION.search(text):
             return match[1]
         if re.fullmatch(r"v?\d[\w.+!-]*", text):
