@@ -188,10 +188,9 @@ class Table:
     def _find_header(self, columns: Sequence[str], synonyms: Mapping[str, str]) -> None:
         for (number, line), separator in product(self._header_candidates(), _SEPARATORS):
             is_comment = bool(_COMMENT.match(line))
-            # A comment may have another separator than the rows, and go on with a remark.
-            cells = _split(re.sub("^ *#+", "", line), separator)[
-                : self._width if is_comment else None
-            ]
+            cells = _split(re.sub("^ *#+", "", line), separator)
+            if is_comment:  # it may have another separator than the rows, and go on with a remark
+                del cells[self._width :]
             if not all(_positions(cells, column, synonyms) for column in columns):
                 continue
             found = {

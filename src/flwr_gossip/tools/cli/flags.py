@@ -222,7 +222,7 @@ class TopologyOptions:
     spec: Annotated[str | None, typer.Argument(metavar="[SPEC]")] = None
     nodes: Annotated[
         int | None,
-        typer.Option(metavar="N", help="Number of nodes (optional for torus:RxC and grid:RxC)."),
+        typer.Option(metavar="N", help="Number of nodes (optional for a file, torus or grid)."),
     ] = None
     max_degree: Annotated[
         int | None,
