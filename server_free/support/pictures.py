@@ -7,6 +7,7 @@ state: it could open windows, keep figures in memory or interfere with the calle
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 from io import BytesIO
 from pathlib import Path
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 GREY = "#888888"
 FORMATS = (".pdf", ".png", ".svg")
+_CONTROLS = re.compile(r"[\0-\t\v-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
 
 # The palette of Okabe & Ito, which colour-blind readers can distinguish too.
 _COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7f3c8d", "#444444")
@@ -64,8 +66,7 @@ def new_figure(width: float, height: float) -> Figure:
 def keep_as_text(*texts: Text) -> None:
     """Show users' words as they are: ``$`` begins no formula, and control characters are blank."""
     for text in texts:
-        printable = (c if c.isprintable() or c == "\n" else " " for c in text.get_text())
-        text.set(text="".join(printable), parse_math=False)
+        text.set(text=_CONTROLS.sub(" ", text.get_text()), parse_math=False)
 
 
 def color_of(index: int) -> str:

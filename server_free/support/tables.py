@@ -10,7 +10,7 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -26,13 +26,15 @@ _SEPARATORS = (",", ";", "\t", "|", " ")
 _MAX_TITLE_LINES = 1_000
 _MAX_LINE_LENGTH = 100_000  # of a header, and of the last lines, which show the separator
 
-# A spreadsheet's errors are in capitals in every language. It shows ### if a column is too narrow.
-ERROR_CELL = re.compile(r'#[¡¿]?(?:[^\W\da-z]|\.|/0?){2,}[!?]?|##+(?="?[,;\t|]"?\d)')
+# A spreadsheet's errors are in capitals in every language, and nearly all end with ! or ?. It shows
+# ### if a column is too narrow. Any other word in capitals is an error only if a value follows.
+_CAPITALS = r"#[¡¿]?(?:[^\W\da-z]|\.|/0?){2,}"
+ERROR_CELL = re.compile(rf'{_CAPITALS}[!?]|#\w/\w|#NV|(?:{_CAPITALS}|##+)(?="?[,;\t|]"?[\d#])')
 _FURTHER_CELLS = r"\s*[,;\t|]|\s+[\d#]\S*(\s+[\d#]|\s*$)"
-_COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?({_FURTHER_CELLS}))#')
-_REMARK = re.compile(r"\s#\s.*|^%.*")  # a further kind of comment in a table without a header
+_COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?({_FURTHER_CELLS}))(#|%[% ])')
+_REMARK = re.compile(r'(?<![,;|])\s#[^"]*$|^%.*')  # comments in a table without a plain header
 _SHIFTED = re.compile(r"[-+.]?\d|inf|seed=")  # the start of a cell that a stray comma split off
-_TWO_NUMBERS = re.compile(r"(^| )[\d.,]+ +[\d.,]+( |$)")
+_TWO_NUMBERS = re.compile(r"([^\W\d]\S* +)?[\d.,]+ +[\d.,]+( .*)?")
 _LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
 _AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?")
@@ -50,16 +52,16 @@ class Row:
         """Return a cell without the spaces and quotes around it."""
         return self.cells[self.table.indices[column]]
 
-    def number(self, column: str) -> float:
+    def number(self, column: str, *, whole: bool = False) -> float:
         """Return a cell's number, or NaN; raise ``PlanError`` if it is ambiguous, like 1,250."""
         text = self.text(column)
-        if advice := self.table.ambiguity(text):
+        if advice := self.table.ambiguity(text, whole):
             raise self.error(column, advice)
         return parse_number(text)[0]
 
     def whole(self, column: str) -> int | None:
         """Return the non-negative integer in a cell, such as 3 or 3.0; None if it has none."""
-        value = self.number(column)
+        value = self.number(column, whole=True)
         return int(value) if value >= 0 and value.is_integer() else None
 
     def error(self, column: str, allowed: str) -> PlanError:
@@ -83,9 +85,9 @@ class Table:
         Its content.
     columns : sequence of str
         The columns to read. Without a header, they are the first cells of each row.
-    synonyms : mapping of str to str, optional
-        Column -> a regex for its other names, as :func:`column_key` writes them. A header need not
-        have those that are not among ``columns``.
+    find : callable, optional
+        For a table whose header is optional, or has other names. It gets the :func:`column_key` of
+        each cell in a line, and returns column -> position; nothing if the line is no header.
 
     Attributes
     ----------
@@ -100,16 +102,18 @@ class Table:
         path: str | PathLike[str],
         text: str,
         columns: Sequence[str] = (),
-        synonyms: Mapping[str, str] | None = None,
+        find: Callable[[list[str]], dict[str, int]] | None = None,
     ) -> None:
         self.path = path
         self._text = text
         self.header: list[str] = []
         self.indices = {column: index for index, column in enumerate(columns)}
         self._header_line = 0
+        self._is_strict = True
+        self._has_remarks = bool(columns)  # else "Site #1" may be a name
         self.separator, self._width = _shape(text[-_MAX_LINE_LENGTH:])
         if columns:
-            self._find_header(columns, synonyms or {})
+            self._find_header(find or self._by_own_names, is_optional=bool(find))
 
     def __iter__(self) -> Iterator[Row]:
         """Yield the rows below the header, or all rows if there is none."""
@@ -118,7 +122,7 @@ class Table:
             if number <= self._header_line or ("#" in line and _COMMENT.match(line)):
                 self._check_skipped(number, line)
                 continue
-            cells = self._cells(number, line if self.header else _REMARK.sub("", line), lines)
+            cells = self._cells(number, _REMARK.sub("", line) if self._has_remarks else line, lines)
             if any(cells) and cells != self.header:  # joined files repeat their header
                 self._check_width(number, cells)
                 yield Row(self, number, cells)
@@ -128,7 +132,7 @@ class Table:
         if not self.header:
             # The line that has most of the names was probably meant as the header.
             number, line = max(
-                self._header_candidates(),
+                self._top,
                 key=lambda numbered: sum(
                     column_key(column) in column_key(numbered[1]) for column in self.indices
                 ),
@@ -143,23 +147,27 @@ class Table:
     def title_and_rows(
         self, is_row: Callable[[list[str]], bool], advice: str
     ) -> tuple[list[Row], Iterator[Row]]:
-        """Split a table whose header is optional at the first line whose cells are a row.
+        """Split a table whose header is optional at the first line whose words may be a row.
 
         Raises ``PlanError`` with the ``advice`` if the line above may be a header with other names.
         """
         rows = iter(self)
         top = [] if self.header else list(islice(rows, _MAX_TITLE_LINES))
-        start = next((index for index, row in enumerate(top) if is_row(row.cells)), 0)
+        words = (re.split(r"[\s,;|]+", " ".join(row.cells).strip()) for row in top)
+        start = next((index for index, cells in enumerate(words) if is_row(cells)), 0)
         above = top[start - 1].cells if start else []
         if any(above[2:]) and len(above) == len(top[start].cells):
             cause = f"it is unclear what the columns {sanitize(','.join(above))} mean"
             raise self.error(top[start - 1].line, f"{cause}; {advice}")
         return top[:start], chain(top[start:], rows)
 
-    def ambiguity(self, text: str) -> str:
+    def ambiguity(self, text: str, whole: bool = False) -> str:
         """Return what to write instead of a number whose mark may separate thousands; else ""."""
         match = _AMBIGUOUS.fullmatch(text)
-        if not match or self._decimal_marks == {match[1]}:
+        if not match:
+            return ""
+        usual = set() if whole or self.separator == ";" else {"."}
+        if (self.marks or usual) == {match[1]}:
             return ""
         return f"an unambiguous number: {text.replace(match[1], '')} or, with decimals, {text}0"
 
@@ -168,43 +176,45 @@ class Table:
         return PlanError(f"{self.path}, line {line}: {cause}.")
 
     @cached_property
-    def _decimal_marks(self) -> set[str]:
-        """The marks in the unambiguous numbers; else a point, except between semicolons."""
-        read = set(self.indices.values())
-        cells = (cell for row in self for i, cell in enumerate(row.cells) if i in read or not read)
-        marks = {parse_number(cell)[1] for cell in cells if not _AMBIGUOUS.fullmatch(cell)} - {""}
-        return marks if marks or self.separator == ";" else {"."}
+    def marks(self) -> set[str]:
+        """The decimal marks that the columns show."""
+        read = self.indices.values()
+        return decimal_marks(cell for row in self for i, cell in enumerate(row.cells) if i in read)
 
     def _lines(self) -> Iterator[tuple[int, str]]:
         # One at a time: a list of all lines would need several times the size of the file.
         return enumerate((line[1] for line in _LINE.finditer(self._text) if line[0]), start=1)
 
-    def _header_candidates(self) -> list[tuple[int, str]]:
-        """Return the lines that may be the header. Comments, as numpy writes it, come last."""
+    @cached_property
+    def _top(self) -> list[tuple[int, str]]:
+        """The lines that may be the header. The leading comments, as numpy writes it, come last."""
         lines = islice(self._lines(), _MAX_TITLE_LINES)
         top = [(number, line[:_MAX_LINE_LENGTH]) for number, line in lines if line.strip()]
-        return sorted(top, key=lambda numbered: bool(_COMMENT.match(numbered[1])))
+        plain = [numbered for numbered in top if not _COMMENT.match(numbered[1])]
+        return plain + top[: top.index(plain[0]) if plain else None]
 
-    def _find_header(self, columns: Sequence[str], synonyms: Mapping[str, str]) -> None:
-        for (number, line), separator in product(self._header_candidates(), _SEPARATORS):
-            is_comment = bool(_COMMENT.match(line))
-            cells = _split(re.sub("^ *#+", "", line), separator)
-            if is_comment:  # it may have another separator than the rows, and go on with a remark
-                del cells[self._width :]
-            if not all(_positions(cells, column, synonyms) for column in columns):
+    def _by_own_names(self, keys: list[str]) -> dict[str, int]:
+        names = {column: column_key(column) for column in self.indices}
+        has_all = all(name in keys for name in names.values())
+        return {column: keys.index(name) for column, name in names.items() if has_all}
+
+    def _find_header(self, find: Callable[[list[str]], dict[str, int]], is_optional: bool) -> None:
+        for (number, line), separator in product(self._top, _SEPARATORS):
+            cells = _split(re.sub(r"^ *[#%]+( *\w+:)?", "", line), separator)
+            keys = list(map(column_key, cells))
+            if not (indices := find(keys)):
                 continue
-            found = {
-                column: _positions(cells, column, synonyms) for column in (*columns, *synonyms)
-            }
-            indices = {column: positions[0] for column, positions in found.items() if positions}
-            are_scattered = max(indices.values()) >= len(indices) and len(cells) != self._width
-            if synonyms and are_scattered and separator == " ":
+            is_comment, are_first = _COMMENT.match(line), max(indices.values()) < len(indices)
+            is_table = len(cells) == self._width and not re.search(r"[,;|\t]", " ".join(cells))
+            if is_optional and (is_comment or separator == " ") and not (are_first or is_table):
                 continue  # a sentence, such as "Links from A to B"
-            for first, second, *_ in (p for p in found.values() if len(p) > 1):
-                cause = f"there are two columns {cells[first]!r} and {cells[second]!r}"
-                raise self.error(number, f"{cause} for the same thing; rename one")
+            for index in (index for index in indices.values() if keys.count(keys[index]) > 1):
+                raise self.error(number, f"there are two columns {cells[index]!r}; rename one")
             self.header, self.indices, self._header_line = cells, indices, number
-            self.separator = self.separator if is_comment else separator
+            # A comment may differ from the rows in its separator, and in its further columns.
+            self._is_strict = not (is_comment and is_optional and are_first)
+            if not is_comment:
+                self.separator, self._has_remarks = separator, False
             return
 
     def _cells(self, number: int, line: str, below: Iterator[tuple[int, str]]) -> list[str]:
@@ -235,11 +245,10 @@ class Table:
         if not self.header:
             return
         needed = max(self.indices.values()) + 1
-        width = len(self.header)
+        width = len(self.header) if self._is_strict else needed
         unnamed = self.separator == "," and not any(self.header[needed : needed + 1])
-        shifted = (len(cells) > width or unnamed) and _SHIFTED.match(
-            "".join(cells[needed : needed + 1])
-        )
+        is_long = self._is_strict and (len(cells) > width or unnamed)
+        shifted = is_long and _SHIFTED.match("".join(cells[needed : needed + 1]))
         if shifted or len(cells) < (width if self.separator == " " else needed):
             cause = f"got {len(cells)} values, expected {sum(map(bool, self.header))}, one for each"
             cause += f" of {sanitize(','.join(self.header), 200)}"
@@ -271,22 +280,23 @@ def column_key(name: str) -> str:
     return re.sub(r"[\W_]", "", name.casefold())
 
 
-def _positions(cells: list[str], column: str, synonyms: Mapping[str, str]) -> list[int]:
-    """Return the cells that have a column's own name, or else those with another of its names."""
-    keys = list(map(column_key, cells))
-    own = [i for i, key in enumerate(keys) if key == column_key(column)]
-    return own or [i for i, key in enumerate(keys) if re.fullmatch(synonyms.get(column, "-"), key)]
+def decimal_marks(texts: Iterable[str]) -> set[str]:
+    """Return the decimal marks of those numbers in which a mark cannot separate thousands."""
+    return {parse_number(text)[1] for text in texts if not _AMBIGUOUS.fullmatch(text)} - {""}
 
 
 def _shape(end: str) -> tuple[str, int]:
     """Return the separator and the usual number of cells in a text's last rows, below any title."""
-    lines = [_REMARK.sub("", line).replace(",\t", ",") for line in end.splitlines()]
-    lines = [line for line in lines if line.strip(" \t,;|") and not _COMMENT.match(line)][-20:]
-    lines = [line for line in lines if re.search(r"\d", line)] or lines or [""]
+    lines = [line.replace(",\t", ",") for line in end.splitlines() if line.strip(" \t,;|")]
+    lines = [line for line in lines if not _COMMENT.match(line)][-20:] or [""]
+
+    def cells(separator: str) -> Iterator[str]:
+        return chain.from_iterable(_split(line, separator) for line in lines)
+
     frequent = [mark for mark in ";|\t," if 2 * sum(mark in line for line in lines) >= len(lines)]
-    separator = frequent[0] if frequent else " "
+    separator = max(frequent, key=lambda mark: sum(map(is_number, cells(mark))), default=" ")
     # A comma may also be a decimal mark, and a tab one of several kinds of space.
-    if separator in "\t," and any(map(_TWO_NUMBERS.search, _split(lines[-1], separator))):
+    if separator in "\t," and any(map(_TWO_NUMBERS.fullmatch, cells(separator))):
         separator = " "
     return separator, Counter(len(_split(line, separator)) for line in lines).most_common(1)[0][0]
 

@@ -12,7 +12,8 @@ import re
 import unicodedata
 from array import array
 from collections.abc import Iterable, Iterator
-from logging import WARNING
+from itertools import product, zip_longest
+from logging import INFO, WARNING
 from math import inf, isfinite
 from numbers import Real
 from typing import Any, NamedTuple
@@ -21,7 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.support.logs import format_count, log
+from flwr_gossip.server_free.support.logs import format_count, format_list, log
 from flwr_gossip.server_free.support.tables import (
     ERROR_CELL,
     Row,
@@ -31,25 +32,29 @@ from flwr_gossip.server_free.support.tables import (
     parse_number,
 )
 
-from .graph_files import check_spelling, in_order
+from .graph_files import check_spelling, find_pair, in_order
 
 DeviceId = int | float | str
 _Contact = tuple[float, float, DeviceId, DeviceId]
 """The start, the end and the two devices."""
 
 _COLUMNS = ("time", "id1", "id2")
-_OTHER_UNIT = "(ms|min|minutes|h|hours)"
-_SYNONYMS = {
-    "time": "(t|timestamp|seconds|froms|(t|time|contact)?(start|begin|time)(time)?)1?(s|sec)?",
-    "id1": "[iua]|source|from|src|(id|node|device|user|host)[1ai]",
-    "id2": "[jvb]|target|to|dst|(id|node|device|user|host)[2bj]",
-    "end": "(t2|time2|tos|(t|time|contact)?(end|stop|finish|until)(time|timestamp)?)"
-    f"(s|sec|seconds|{_OTHER_UNIT})?",
-    "duration": f"(contact)?dur(ation)?(s|sec|seconds|{_OTHER_UNIT})?",
+_PAIRS = [
+    (noun + first, noun + second)
+    for noun in ("id", "node", "device", "user", "host")
+    for first, second in ("12", "ab", "ij")
+]
+_PAIRS += [("i", "j"), ("u", "v"), ("a", "b"), ("source", "target"), ("src", "dst"), ("from", "to")]
+_UNIT = "(s|sec|seconds|(?P<other>ms|min|minutes|h|hours))?"
+_TIMES = {
+    "time": "(t|timestamp|seconds|(contact)?time|(?P<start>t1|time1|(t|time|contact)?(start|begin)"
+    "(time|timestamp|ts|at)?))(s|sec|seconds)?",
+    "end": f"(t2|time2|(t|time|contact)?(end|stop|finish|until)(time|timestamp|ts|at)?){_UNIT}",
+    "duration": f"(contact)?dur(ation)?{_UNIT}",
 }
-_UP, _DOWN = ("up", "connect"), ("down", "disconnect", "disconnected")
+_EVENTS = {"up", "down"}
 _NUMBER_AND_MORE = re.compile(r"[\d.]+[\s#]")
-_NO_ID = re.compile("|NA|(?i:nan|n/a|null|none|-?inf)")
+_NO_ID = re.compile(r"|NA|(?i:nan|n/a|null|none|-?inf)|[\d.]+\s*#.*")
 _MAX_TIME_S = 1e11  # Unix times in milliseconds are larger
 _ADVICE = "add a header such as time,id1,id2 or start,end,id1,id2, in the order of your columns"
 
@@ -70,9 +75,9 @@ def read_rows(rows: Any) -> Trace:
     """Parse rows of (time, id, id), or a data frame, which may also have the columns of a file."""
     if hasattr(rows, "itertuples"):  # iterating over a data frame gives the names of its columns
         if any(isinstance(name, str) for name in rows.columns):
+            rows = _with_time_first(rows)
             if len(rows.columns) > len(_COLUMNS):
                 return read_table("the data frame as CSV", rows.to_csv(index=False))
-            rows = _with_time_first(rows)
         rows = rows.itertuples(index=False)
     if not isinstance(rows, Iterable):
         raise PlanError(f"contacts must be a path or rows of (time, id, id), got {rows!r:.80}.")
@@ -80,10 +85,27 @@ def read_rows(rows: Any) -> Trace:
 
 
 def _with_time_first(frame: Any) -> Any:
-    times = [name for name in frame if re.fullmatch(_SYNONYMS["time"], column_key(str(name)))]
-    if not times:
-        raise PlanError(f"contacts must have a column 'time', got {list(frame.columns)!r:.80}.")
-    return frame[[*times, *(name for name in frame.columns if name not in times)]]
+    """Return a data frame with the time first. Unless only two others follow, they need names."""
+    keys = [column_key(str(name)) for name in frame.columns]
+    times = _find_times(keys)
+    if not (_find_columns(keys) or (len(keys) == len(_COLUMNS) and list(times) == ["time"])):
+        names = f"{list(frame.columns)!r:.80}"
+        raise PlanError(f"contacts must have a column 'time', and 'id1' and 'id2', got {names}.")
+    return frame.iloc[:, sorted(range(len(keys)), key=lambda index: index != times["time"])]
+
+
+def _find_times(keys: list[str]) -> dict[str, int]:
+    """Return the positions of the columns with times; the shortest name counts, as t before ts."""
+    found: dict[str, int] = {}
+    for key, (column, pattern) in product(sorted(keys, key=len), _TIMES.items()):
+        if re.fullmatch(pattern, key):
+            found.setdefault(column, keys.index(key))
+    return found
+
+
+def _find_columns(keys: list[str]) -> dict[str, int]:
+    ids = find_pair(_COLUMNS[1:], _PAIRS, keys)
+    return ids | times if ids and "time" in (times := _find_times(keys)) else {}
 
 
 def _check_row(index: int, row: Any) -> _Contact:
@@ -106,17 +128,47 @@ def _is_finite(value: Any) -> bool:
 
 def read_table(source: str, text: str) -> Trace:
     """Return the trace in the text of a file."""
-    table = Table(source, text, _COLUMNS, _SYNONYMS)
-    for name in (table.header[table.indices[c]] for c in table.indices.keys() - _COLUMNS):
-        if re.search(f"{_OTHER_UNIT}$", column_key(name)):
-            raise PlanError(f"{source} must have times in seconds, but has the column {name!r}.")
-    _, rows = table.title_and_rows(lambda cells: is_number(cells[0]) and any(cells[2:]), _ADVICE)
+    table = Table(source, text, _COLUMNS, _find_columns)
+    _, rows = table.title_and_rows(_may_be_row, _ADVICE)
+    if table.header:
+        _check_header(table)
     trace = _build_trace(source, _contacts_in(table, rows))
     if not table.header and (trace.ends == trace.starts).all() and _third_is_not_id(trace):
         cause = f"the third column looks more like a time or a weight than an id; {_ADVICE}"
         raise table.error(next(iter(table)).line, cause)
-    _check_further_columns(table)
     return trace
+
+
+def _may_be_row(words: list[str]) -> bool:
+    """Return whether a line is no title. With names that are not understood, it is a bad row."""
+    return is_number(words[0]) or bool(find_pair(_COLUMNS, _PAIRS, list(map(column_key, words))))
+
+
+def _check_header(table: Table) -> None:
+    """Refuse times in other units. Name all ignored columns, since one may end the contacts."""
+    for column in table.indices.keys() & _TIMES.keys():
+        name = table.header[table.indices[column]]
+        match = re.fullmatch(_TIMES[column], column_key(name))
+        if match and match.groupdict().get("other"):
+            raise PlanError(
+                f"{table.path} must have times in seconds, but has the column {name!r}."
+            )
+        if match and match.groupdict().get("start") and len(table.indices) == len(_COLUMNS):
+            advice = "Name a column end or duration; if the rows are moments, rename it to time"
+            raise PlanError(f"{table.path} has the column {name!r}, but no end. {advice}.")
+    first_row = next((row.cells for row in table), [])
+    ignored = {
+        repr(name[:40]) if name else f"column {index + 1}": cell
+        for index, (name, cell) in enumerate(zip_longest(table.header, first_row, fillvalue=""))
+        if (name or (cell and index)) and index not in table.indices.values()
+        if cell.lower() not in _EVENTS
+    }
+    if ignored and len(table.indices) == len(_COLUMNS):
+        level = WARNING if any(cell[:1].isdigit() for cell in ignored.values()) else INFO
+        text = (
+            "%s: ignoring %s. To end contacts, name a column end or duration, or write up and down."
+        )
+        log(level, text, table.path, format_list(list(ignored)))
 
 
 def _contacts_in(table: Table, rows: Iterable[Row]) -> Iterator[_Contact]:
@@ -126,7 +178,7 @@ def _contacts_in(table: Table, rows: Iterable[Row]) -> Iterator[_Contact]:
     has_moments = False
     for row in rows:
         if not table.header:
-            _check_bare(row)
+            _read_bare(row)
         time, read = row.number("time"), table.indices.values()
         if not 0 <= time < inf:
             raise row.error("time", "0 or more seconds")
@@ -135,8 +187,8 @@ def _contacts_in(table: Table, rows: Iterable[Row]) -> Iterator[_Contact]:
                 id_cache[row.text(column)] = _device_id(row, column)
         first, second = id_cache[row.text("id1")], id_cache[row.text("id2")]
         words = {cell.lower() for index, cell in enumerate(row.cells) if index not in read}
-        if len(read) == len(_COLUMNS) and not words.isdisjoint(_UP + _DOWN):
-            events.append((time, words.isdisjoint(_DOWN), first, second))
+        if len(read) == len(_COLUMNS) and words & _EVENTS:
+            events.append((time, "down" not in words, first, second))
         else:
             has_moments = True
             yield time, _end(row, time), first, second
@@ -145,11 +197,11 @@ def _contacts_in(table: Table, rows: Iterable[Row]) -> Iterator[_Contact]:
     yield from _between_events(str(table.path), events)
 
 
-def _check_bare(row: Row) -> None:
+def _read_bare(row: Row) -> None:
     """Refuse a row without a header unless it can only mean ``t i j``; drop the word CONN."""
     cells = row.cells
     if len(cells) > 4 and cells[1].upper() == "CONN":
-        if cells[4].lower() not in _UP + _DOWN:
+        if cells[4].lower() not in _EVENTS:
             raise row.table.error(row.line, f"a link must go up or down, got {cells[4][:40]!r}")
         del cells[5:], cells[1]
     has_label_in_id = any(map(_NUMBER_AND_MORE.match, cells[1:3]))  # such as "2 MED"
@@ -192,28 +244,6 @@ def _between_events(
     yield from up_since.values()
 
 
-def _check_further_columns(table: Table) -> None:
-    """Make sure that no column with the ends or durations of contacts is ignored in silence."""
-    advice = "If it says how long the contacts last, name it end or duration"
-    for index, name in enumerate(table.header if len(table.indices) == len(_COLUMNS) else ()):
-        if not name or index in table.indices.values():
-            continue
-        times, values = array("d"), array("d")
-        for row in table:
-            if cell := "".join(row.cells[index : index + 1]):
-                if not (value := parse_number(cell)[0]) >= 0:
-                    break  # a label, or a signal strength
-                times.append(row.number("time"))
-                values.append(value)
-        else:
-            lengths = np.subtract(values, times)
-            if lengths.any() and lengths.min() >= 0 and min(values) <= max(times):
-                cause = f"the column {name[:40]!r} looks like the ends of the contacts"
-                raise PlanError(f"{table.path}: {cause}. Name it end, or remove it.")
-            if values:
-                log(WARNING, "%s: the column %r is ignored. %s.", table.path, name[:40], advice)
-
-
 def _device_id(row: Row, column: str) -> DeviceId:
     """Return an id, in which "7" and "7.0" are the same number."""
     text = row.text(column)
@@ -223,7 +253,7 @@ def _device_id(row: Row, column: str) -> DeviceId:
         return int(text)
     # "1e10" is a hexadecimal name. As numbers, "1_12" would equal "11_2", and "1.1" equal "1.10".
     is_numeric = is_number(text) and not text.isalnum() and "_" not in text
-    if is_numeric and (number := row.number(column)).is_integer():
+    if is_numeric and (number := row.number(column, whole=True)).is_integer():
         return number
     return unicodedata.normalize("NFC", text)
 

@@ -13,7 +13,10 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Collection, Iterable
+import unicodedata
+from collections.abc import Collection, Iterable, Sequence
+from functools import partial
+from math import nan
 from typing import TYPE_CHECKING, Any
 
 from flwr_gossip.server_free.errors import PlanError
@@ -29,9 +32,9 @@ MAX_BYTES = 1 << 28
 
 _GML = re.compile(r"(?m)^[ \t]*graph\s*\[")
 _ENDS = ("source", "target")
-_SYNONYMS = {"source": "from|src|node1", "target": "to|dst|node2"}
-_WITH_LETTERS = {"source": "from|src|node1|u|i", "target": "to|dst|node2|v|j"}
-_ATTRIBUTES = re.compile(r"""\{(?:.*['"]weight['"]+: *([^ ,}]+))?.*\}""")
+_PAIRS = [_ENDS, ("from", "to"), ("src", "dst"), ("node1", "node2")]
+_LETTERS = [("u", "v"), ("i", "j")]
+_ATTRIBUTES = re.compile(r"\{('.*)?\}")  # as networkx writes them
 _ADVICE = "add a header such as source,target,weight"
 
 
@@ -71,14 +74,23 @@ def read_graph(path: str, num_nodes: int | None) -> nx.Graph[Any]:
     return graph
 
 
+def find_pair(
+    columns: Sequence[str], pairs: Iterable[Sequence[str]], keys: list[str]
+) -> dict[str, int]:
+    """Return the positions of two ``columns`` in a header, by the first pair of names it has."""
+    pair = next((pair for pair in pairs if pair[0] in keys and pair[1] in keys), ())
+    return dict(zip(columns, map(keys.index, pair), strict=False))
+
+
 def check_spelling(source: str, names: Iterable[str]) -> None:
-    """Raise ``PlanError`` if two names differ only in letter case."""
+    """Raise ``PlanError`` if two names differ only in letter case, width or a final period."""
     spellings: dict[str, str] = {}
     for name in names:
-        if (other := spellings.setdefault(name.casefold(), name)) != name:
+        key = unicodedata.normalize("NFKC", name.casefold()).removesuffix(".")
+        if (other := spellings.setdefault(key, name)) != name:
             raise PlanError(
-                f"{source} has the ids {other[:40]!r} and {name[:40]!r}, which differ only in "
-                "letter case. Spell them alike, or rename one."
+                f"{source} has the ids {other[:40]!r} and {name[:40]!r}, which may be the same. "
+                "Spell them alike, or rename one."
             )
 
 
@@ -145,11 +157,11 @@ def _parse_matrix_market(path: str, text: str, num_nodes: int | None) -> nx.Grap
 def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[Any]:
     import networkx
 
-    # Of the attributes that networkx writes, only the weight matters. No node has a point.
-    text = _ATTRIBUTES.sub(lambda match: str(parse_number(match[1] or "1")[0]), text)
+    has_weights = re.search(r"'weight': (?!1(\.0)?[,}])", text)
     # Among nodes that are named by letters, "i j" is an edge and no header.
     letter_pairs = set(re.findall(r"(?im)^[ \"']*[a-z][ \t\"',;|]+[a-z]\b", text))
-    table = Table(path, text, _ENDS, _SYNONYMS if len(letter_pairs) > 1 else _WITH_LETTERS)
+    pairs = _PAIRS if len(letter_pairs) > 1 else _PAIRS + _LETTERS
+    table = Table(path, _ATTRIBUTES.sub("", text), _ENDS, partial(find_pair, _ENDS, pairs))
     title, below = table.title_and_rows(_has_numbered_nodes, _ADVICE)
     rows = list(below)
     if rows and is_number(rows[0].cells[0]) and not any(rows[0].cells[1:]):
@@ -166,6 +178,14 @@ def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[An
         if is_number(row.cells[0]) and parse_number(row.cells[0])[0] != count:
             cause = f"{row.cells[0][:40]} is neither an edge nor the number of nodes, {count}"
             raise table.error(row.line, cause)
+    if (
+        has_names
+        and not (num_nodes or table.header)
+        and rows[1:]
+        and {*nodes[:2]}.isdisjoint(nodes[2:])
+    ):
+        cause = "this may be an edge or a title; give the number of nodes, or"
+        raise table.error(rows[0].line, f"{cause} {_ADVICE}")
     if not has_names:
         first = int(0 not in nodes and count in nodes)
         for index, node in enumerate(nodes):
@@ -177,7 +197,8 @@ def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[An
             cause = "this may be an edge, or the numbers of nodes and edges"
             raise table.error(rows[0].line, f"{cause}; remove it, or {_ADVICE}")
     graph: nx.Graph[Any] = networkx.empty_graph(0 if rows else 1)
-    graph.add_weighted_edges_from(zip(nodes[::2], nodes[1::2], _weights(table, rows), strict=True))
+    weights = [nan] * len(rows) if has_weights else _weights(table, rows)  # only for a warning
+    graph.add_weighted_edges_from(zip(nodes[::2], nodes[1::2], weights, strict=True))
     return graph
 
 

@@ -307,20 +307,21 @@ def test_a_run_on_contacts_resumes_to_the_same_model(tmp_path):
     assert resumed.digest == Devices().run(Gossip(topology), 6).digest
 
 
-@pytest.mark.parametrize("is_traced", [False, True])
-def test_a_stored_run_on_a_late_file_keeps_its_start_at_time_0(is_traced, tmp_path):
+@pytest.mark.parametrize("start", ["", ",start=0"])
+def test_a_stored_run_on_a_late_file_keeps_its_start_at_time_0(start, tmp_path, caplog):
     (path := tmp_path / "trace").write_text("t,i,j\n200,0,1\n400,1,2\n900,0,2\n")
     spec = f"contacts:{path},window=100"
     from_zero = contacts.contacts_of(topologies.from_contacts(path, 100, start=0))
     stored = contacts.from_links(structs.replace(from_zero, spec=spec))
-    online = OnlineTrace(dict.fromkeys(range(3), ((0, inf),)))
-    grid = {"network": Network(availability=online)} if is_traced else {}
-    Devices(3).run(Gossip(stored, checkpoint=tmp_path / "run"), 3, **grid)
-    resumed = Devices(3).run(Gossip(spec, resume=tmp_path / "run"), 6, **grid)
-    assert resumed.digest == Devices(3).run(Gossip(stored), 6, **grid).digest
+    Devices(3).run(Gossip(stored, checkpoint=tmp_path / "run"), 3)
+    resumed = Devices(3).run(Gossip(spec + start, resume=tmp_path / "run"), 6)
+    assert resumed.digest == Devices(3).run(Gossip(stored), 6).digest
+    assert "wrong neighbours" not in caplog.text
+    with pytest.raises(CheckpointError, match="start=200"):
+        Devices(3).run(Gossip(f"{spec},start=200", resume=tmp_path / "run"), 7)
     path.write_text("t,i,j\n200,0,1\n500,1,2\n900,0,2\n")
     with pytest.raises(CheckpointError, match="rows of the topology"):
-        Devices(3).run(Gossip(spec, resume=tmp_path / "run"), 7, **grid)
+        Devices(3).run(Gossip(spec, resume=tmp_path / "run"), 7)
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ quotes.
 from __future__ import annotations
 
 import re
+from itertools import chain
 from logging import WARNING
 from math import comb, inf, nan
 from os import PathLike
@@ -23,7 +24,14 @@ import numpy as np
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support.logs import log, sanitize
-from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, parse_number
+from flwr_gossip.server_free.support.tables import (
+    ERROR_CELL,
+    Row,
+    Table,
+    decimal_marks,
+    is_number,
+    parse_number,
+)
 
 from .distributions import Floats
 
@@ -168,10 +176,11 @@ def _unit(path: str | PathLike[str], heading: str, unit: str | None) -> str:
 
 def _values(table: Table, rows: list[Row], time: str) -> Floats:
     """Return the numbers, NaN for missing ones. A cell may end with the unit ``time``."""
+    texts = [[cell.removesuffix(time).strip() for cell in row.cells] for row in rows]
+    table.marks = decimal_marks(chain.from_iterable(texts))
     values = np.full((len(rows), len(rows)), nan)
     for sender, row in enumerate(rows):
-        for receiver, cell in enumerate(row.cells):
-            text = cell.removesuffix(time).strip()
+        for receiver, text in enumerate(texts[sender]):
             value = inf if text == "\u221e" else parse_number(text)[0]
             if text.casefold() in _MISSING or (sender == receiver and abs(value) == inf):
                 continue
@@ -179,7 +188,7 @@ def _values(table: Table, rows: list[Row], time: str) -> Floats:
             if allowed := table.ambiguity(text) if abs(value) < inf else finite:
                 raise PlanError(
                     f"{table.path}, line {row.line}, latency to node {receiver}: "
-                    f"got {cell[:40]!r}, expected {allowed}."
+                    f"got {row.cells[receiver][:40]!r}, expected {allowed}."
                 )
             values[sender, receiver] = value if value > 0 else nan
     return values

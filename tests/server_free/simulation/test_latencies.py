@@ -148,6 +148,7 @@ def test_a_triangle_is_mirrored(read):
         ("0,1,2\n3,0,#REF!\n5,6,0\n", "rtt-ms", "line 2, latency to node 2: got '#REF!'"),
         ("#REF!,1,2\n1,0,4\n2,4,0\n", "rtt-ms", "line 1, latency to node 0: got '#REF!'"),
         ("0 inf\n1 0\n", "rtt-ms", "expected a finite number"),
+        ("0 ms\t21,5 ms\n1.250 ms\t0 ms\n", "rtt-ms", "an unambiguous number: 1250"),
         ("0;1.250\n7;0\n", "rtt-ms", "an unambiguous number: 1250"),
         (",20,40\n20,,60\n40,60,\n", "rtt-ms", "may be the numbers of the nodes, or latencies"),
         (",Oslo,Bern,Rome\n" + NAMED, "rtt-ms", "differ in 'bern', 'lima'"),
@@ -191,7 +192,7 @@ def test_the_diagonal_need_not_be_finite(read, text, cell, caplog):
 
 
 @pytest.mark.parametrize("separator", [",", ", ", " ; ", "\t", " | "])
-@pytest.mark.parametrize("name", ["Hospital {}", "{} West US 2"])
+@pytest.mark.parametrize("name", ["Hospital {}", "Site # {}", "{} West US 2"])
 def test_names_may_have_numbers(read, separator, name):
     names = [name.format(number) for number in (1, 2, 3)]
     rows = [[one, *map(str, row)] for one, row in zip(names, RTT_MS, strict=True)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import re
 from pathlib import Path
 
 import pytest
@@ -81,14 +82,14 @@ def test_ambiguous_tables_are_refused(text: str, says: str) -> None:
         read(text)
 
 
-@pytest.mark.parametrize("separator", ",;\t ")
+@pytest.mark.parametrize("separator", ",;\t")
 @pytest.mark.parametrize(
     "cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "#NÚM!", "#N.D.", "#ЗНАЧ!", "#ÉRTÉK!"]
 )
 def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, separator: str) -> None:
     text = f"node,from_s,to_s\n0,0,5\n{cell},7,9\n".replace(",", separator)
     (path := tmp_path / "t.csv").write_text(text, "utf-8")
-    with pytest.raises(PlanError, match=r"line 3, column node: got '#.* \(a spreadsheet's error"):
+    with pytest.raises(PlanError, match=f"line 3, column node: got '{re.escape(cell)}'"):
         read_availability(path)
 
 

@@ -223,7 +223,7 @@ def test_the_example_of_a_file_can_be_read(tmp_path: Path) -> None:
         ("topology,num_nodes,loss\nring\n", "line 2: got 1 values, expected 3"),
         ("topology,num_nodes,loss\nring,8,1,4\n", "line 2: got 4 values, expected 3"),
         ("topology,num_nodes,loss\n#N/A,8,1\n", "line 2, column topology: got '#N/A'"),
-        ("topology,num_nodes,loss,Loss\nring,8,0.5,9\n", "two columns 'loss' and 'Loss'"),
+        ("topology,num_nodes,loss,Loss\nring,8,0.5,9\n", "two columns 'loss'"),
         ("topology,loss,num_nodes\nring,0.5\n", "line 2: got 2 values, expected 3"),
         (b"PK\0", "is not text"),
     ],

@@ -26,7 +26,7 @@ from flwr_gossip.server_free.plans import Plan, with_turns
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.server_free.sites.invited import revoked_identities
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.topologies.contacts import is_same_trace
+from flwr_gossip.server_free.topologies.contacts import continues_trace
 from flwr_gossip.strategies.nodes.connections import Connections
 from flwr_gossip.strategies.nodes.joining import Member, reassemble
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -121,8 +121,9 @@ class SavedRun:
             )
             log(WARNING, text, plan.topology.spec)
         given, kept = by_name(plan, sites).topology, self.state.plan.topology
-        # Before 0.15.0, a contact file began at time 0, which a resumed run keeps.
-        if given.payload == kept.payload or is_same_trace(kept, given):
+        if continues_trace(given, kept):
+            del current["topology"], current["rows of the topology"]
+        elif given.payload == kept.payload:
             del current["rows of the topology"]
         # Some strategies need an update codec, or none. Stored models name their own format.
         before, now = Codec(stored["codec"]), Codec(settings.codec)
