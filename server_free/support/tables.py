@@ -32,7 +32,8 @@ _CAPITALS = r"#[¡¿]?(?:[^\W\da-z]|\.|/0?){2,}"
 ERROR_CELL = re.compile(rf'{_CAPITALS}[!?]|#\w/\w|#NV|(?:{_CAPITALS}|##+)(?="?[,;\t|]"?[\d#])')
 _FURTHER_CELLS = r"\s*[,;\t|]|\s+[\d#]\S*(\s+[\d#]|\s*$)"
 _COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?({_FURTHER_CELLS}))(#|%[% ])')
-_REMARK = re.compile(r'(?<![,;|])\s#[^"]*$|^%.*')  # comments in a table without a plain header
+# Further kinds of comments, in a table without a plain header.
+_REMARK = re.compile(rf'(?<=[^\s,;|])\s+(?!{ERROR_CELL.pattern})#[^"]*$|^%.*')
 _SHIFTED = re.compile(r"[-+.]?\d|inf|seed=")  # the start of a cell that a stray comma split off
 _TWO_NUMBERS = re.compile(r"([^\W\d]\S* +)?[\d.,]+ +[\d.,]+( .*)?")
 _LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
@@ -294,7 +295,7 @@ def _shape(end: str) -> tuple[str, int]:
         return chain.from_iterable(_split(line, separator) for line in lines)
 
     frequent = [mark for mark in ";|\t," if 2 * sum(mark in line for line in lines) >= len(lines)]
-    separator = max(frequent, key=lambda mark: sum(map(is_number, cells(mark))), default=" ")
+    separator = max(frequent, key=lambda mark: any(map(is_number, cells(mark))), default=" ")
     # A comma may also be a decimal mark, and a tab one of several kinds of space.
     if separator in "\t," and any(map(_TWO_NUMBERS.fullmatch, cells(separator))):
         separator = " "

@@ -298,7 +298,9 @@ def _square(header: Row | None, rows: list[Row]) -> list[Row]:
     table, has_names = rows[0].table, _has_names(header, rows)
     names = _keys([row.cells[0] for row in rows])
     if has_names and table.separator == " " and len(set(names)) < len(names):
-        raise table.error(rows[0].line, 'names with a space need quotes here, as in "Site 1"')
+        raise table.error(
+            rows[0].line, f'names with a space need quotes here, as in "Site 1"; {_NEEDED}'
+        )
     width, expected = len(rows), f"the matrix has {len(rows)} rows"
     if header and has_names:
         width = len(rows[0].cells) - 1
