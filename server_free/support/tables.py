@@ -145,23 +145,6 @@ class Table:
             raise PlanError(f"{self.path} has no lines below its header.")
         return iter(self)
 
-    def title_and_rows(
-        self, is_row: Callable[[list[str]], bool], advice: str
-    ) -> tuple[list[Row], Iterator[Row]]:
-        """Split a table whose header is optional at the first line whose words may be a row.
-
-        Raises ``PlanError`` with the ``advice`` if the line above may be a header with other names.
-        """
-        rows = iter(self)
-        top = [] if self.header else list(islice(rows, _MAX_TITLE_LINES))
-        words = (re.split(r"[\s,;|]+", " ".join(row.cells).strip()) for row in top)
-        start = next((index for index, cells in enumerate(words) if is_row(cells)), 0)
-        above = top[start - 1].cells if start else []
-        if any(above[2:]) and len(above) == len(top[start].cells):
-            cause = f"it is unclear what the columns {sanitize(','.join(above))} mean"
-            raise self.error(top[start - 1].line, f"{cause}; {advice}")
-        return top[:start], chain(top[start:], rows)
-
     def ambiguity(self, text: str, whole: bool = False) -> str:
         """Return what to write instead of a number whose mark may separate thousands; else ""."""
         match = _AMBIGUOUS.fullmatch(text)

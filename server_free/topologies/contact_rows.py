@@ -12,7 +12,7 @@ import re
 import unicodedata
 from array import array
 from collections.abc import Iterable, Iterator
-from itertools import product, zip_longest
+from itertools import dropwhile, product, zip_longest
 from logging import INFO, WARNING
 from math import inf, isfinite
 from numbers import Real
@@ -129,7 +129,8 @@ def _is_finite(value: Any) -> bool:
 def read_table(source: str, text: str) -> Trace:
     """Return the trace in the text of a file."""
     table = Table(source, text, _COLUMNS, _find_columns)
-    _, rows = table.title_and_rows(_may_be_row, _ADVICE)
+    # A title has only one cell. More may be a header with other names, or other units.
+    rows = dropwhile(lambda row: not (any(row.cells[1:]) or row.cells[0][:1].isdigit()), table)
     if table.header:
         _check_header(table)
     trace = _build_trace(source, _contacts_in(table, rows))
@@ -137,11 +138,6 @@ def read_table(source: str, text: str) -> Trace:
         cause = f"the third column looks more like a time or a weight than an id; {_ADVICE}"
         raise table.error(next(iter(table)).line, cause)
     return trace
-
-
-def _may_be_row(words: list[str]) -> bool:
-    """Return whether a line is no title. With names that are not understood, it is a bad row."""
-    return is_number(words[0]) or bool(find_pair(_COLUMNS, _PAIRS, list(map(column_key, words))))
 
 
 def _check_header(table: Table) -> None:

@@ -162,10 +162,9 @@ def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[An
     letter_pairs = set(re.findall(r"(?im)^[ \"']*[a-z][ \t\"',;|]+[a-z]\b", text))
     pairs = _PAIRS if len(letter_pairs) > 1 else _PAIRS + _LETTERS
     table = Table(path, _ATTRIBUTES.sub("", text), _ENDS, partial(find_pair, _ENDS, pairs))
-    title, below = table.title_and_rows(_has_numbered_nodes, _ADVICE)
-    rows = list(below)
-    if rows and is_number(rows[0].cells[0]) and not any(rows[0].cells[1:]):
-        title.append(rows.pop(0))
+    rows = list(table)
+    title = [] if table.header else _title(rows)
+    del rows[: len(title)]
     if num_nodes != 1 and not rows:
         raise PlanError(f"{path} has no edges; write one per line, as two nodes such as '0 1'.")
     for row in rows:
@@ -202,10 +201,16 @@ def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[An
     return graph
 
 
-def _has_numbered_nodes(cells: list[str]) -> bool:
-    return any(cells[1:]) and any(
-        is_number(cell) or ERROR_CELL.fullmatch(cell) for cell in cells[:2]
-    )
+def _title(rows: list[Row]) -> list[Row]:
+    """Return the rows above the first edge, which may have text and the number of nodes."""
+    for index, row in enumerate(rows):
+        has_node = any(is_number(cell) or ERROR_CELL.fullmatch(cell) for cell in row.cells[:2])
+        if (has_node and any(row.cells[1:])) or re.match(r"\d+[\s,;|]+\d", row.cells[0]):
+            if index and len(rows[index - 1].cells) == len(row.cells) and any(row.cells[2:]):
+                cause = "it is unclear which columns have the nodes; name them source and target"
+                raise row.table.error(rows[index - 1].line, cause)
+            return rows[:index]
+    return [row for row in rows[:1] if is_number(row.cells[0])]  # the nodes have names
 
 
 def _node_name(row: Row, end: str) -> str:
