@@ -242,12 +242,12 @@ def only_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="module")
 def offline_convert() -> Iterator[None]:
     """Keep ``convert`` from asking a package index, and from zipping this package for each call."""
-    from flwr_gossip.tools.convert.packaging import clone, dependency, resolution
+    from flwr_gossip.tools.convert.packaging import dependency, origin, resolution
 
     unknown = resolution.Resolution(None, "this test has no package index.")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(resolution, "resolve", lambda text, with_us=True: unknown)
-        patch.setattr(clone, "remote_url", lambda: "")  # it depends on the checkout
+        patch.setattr(origin, "remote_url", lambda: "")  # it depends on the checkout
         patch.setattr(dependency, "_archive", cache(dependency._archive))
         yield
 

@@ -146,6 +146,14 @@ FOLDER = {"url": "file:///home/me/my%20code", "dir_info": {}}
             {"url": "https://a/b.git", "vcs_info": {"vcs": "git", "commit_id": "3f"}},
             'git = "https://a/b.git", rev = "3f"',
         ),
+        (
+            {"url": "https://a/b.whl", "archive_info": {"hashes": {"sha256": "12"}}},
+            'url = "https://a/b.whl"',
+        ),
+        (
+            {"url": "file:///a/b.whl", "archive_info": {"hashes": {"sha256": "12"}}},
+            'path = "/a/b.whl"',
+        ),
         (None, None),
     ],
 )
@@ -199,7 +207,9 @@ def came_from(origin: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", raising=False)
     text = None if origin is None else json.dumps(origin)
     installed = SimpleNamespace(read_text=lambda name: text if name == "direct_url.json" else None)
-    monkeypatch.setattr(simulate_command, "distribution", lambda name: installed)
+    monkeypatch.setattr(
+        "flwr_gossip.tools.convert.packaging.origin.distribution", lambda name: installed
+    )
 
 
 def test_the_flags_describe_the_network(tmp_path: Path) -> None:

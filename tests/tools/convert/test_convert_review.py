@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from flwr_gossip.tools.convert.conversion import Conversion
-from flwr_gossip.tools.convert.packaging import clone
-from flwr_gossip.tools.convert.packaging.clone import remote_url
+from flwr_gossip.tools.convert.packaging import origin
+from flwr_gossip.tools.convert.packaging.origin import remote_url
 
 
 @pytest.mark.parametrize(
@@ -28,7 +28,10 @@ def test_the_remote_of_the_clone_has_no_credentials(tmp_path, monkeypatch, remot
     if remote:
         subprocess.run(["git", "-C", tmp_path, "remote", "add", "origin", remote], check=True)
     installed = SimpleNamespace(read_text=lambda _: json.dumps({"url": tmp_path.as_uri()}))
-    monkeypatch.setattr(clone, "distribution", lambda _: installed)
+    monkeypatch.setattr(origin, "distribution", lambda _: installed)
+    assert remote_url() == url
+    commit = {"url": tmp_path.as_uri(), "vcs_info": {"vcs": "git", "commit_id": "3f"}}
+    installed.read_text = lambda _: json.dumps(commit)
     assert remote_url() == url
 
 

@@ -41,6 +41,9 @@ def changed(text: str, origin: Any = LOCAL) -> tuple[dict[str, Any], bool]:
     installed = SimpleNamespace(version="1.2", read_text=lambda _: origin and json.dumps(origin))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(dependency, "distribution", lambda _: installed)
+        patch.setattr(
+            "flwr_gossip.tools.convert.packaging.origin.distribution", lambda _: installed
+        )
         patch.setattr(dependency, "_setup_script", lambda: "copy")
         files = with_dependency(text)
         assert with_dependency(files["pyproject.toml"]) == files

@@ -6,18 +6,14 @@ warns if ``flwr run`` would not know where to install flwr-gossip from.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import re
 import tomllib
-from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import partial
-from importlib.metadata import distribution
 from pathlib import Path
-from typing import Annotated, Any
-from urllib.parse import urlparse
+from typing import Annotated
 
 import typer
 
@@ -137,43 +133,32 @@ def simulate_app(
 
 
 def missing_source(file: Path) -> str:
-    """Return advice on how to make ``flwr run`` find this package; "" if none is needed."""
-    project = tomllib.loads(file.read_text("utf-8-sig"))
-    if not (source := package_source(project)):
-        return ""
-    table = "[tool.uv.sources]"
-    has_table = "sources" in project.get("tool", {}).get("uv", {})
-    where, header = (f"{table} in {file}", "") if has_table else (str(file), f"{table}\n")
-    return (
-        f"`flwr run` needs to know where flwr-gossip is. Add this to {where}:\n\n{header}{source}"
-    )
-
-
-def package_source(project: Mapping[str, Any]) -> str:
-    """Return the line that the app's ``[tool.uv.sources]`` lacks; "" if none is needed.
+    """Return advice on how to make ``flwr run`` find this package; "" if none is needed.
 
     Flower's SuperLink installs the app's dependencies from a package index. If this package was
     installed from elsewhere, the index may not have it, and ``flwr run`` ends with exit code 608.
     """
-    origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
+    from flwr_gossip.tools.convert.packaging.origin import installed_url, source_table
+
+    url = installed_url().partition("#")[0]  # uv refuses a source whose URL has a fragment
+    project = tomllib.loads(file.read_text("utf-8-sig"))
+    uv = project.get("tool", {}).get("uv", {})
     dependencies = project.get("project", {}).get("dependencies", [])
     requirements = [
         text for text in dependencies if re.match(r"(?i)flwr[-_.]gossip(?![-\w.])", text)
     ]
     if (
-        not origin
+        not url
         or not requirements
         or "@" in requirements[0]
-        or "flwr-gossip" in project.get("tool", {}).get("uv", {}).get("sources", {})
+        or "flwr-gossip" in uv.get("sources", {})
         or os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") == "1"
     ):
         return ""
-    if "vcs_info" in origin:
-        source = f'git = "{origin["url"]}", rev = "{origin["vcs_info"]["commit_id"]}"'
-    elif origin["url"].startswith("file:"):
-        from urllib.request import url2pathname
-
-        source = f'path = "{Path(url2pathname(urlparse(origin["url"]).path)).as_posix()}"'
-    else:
-        source = f'url = "{origin["url"]}"'
-    return f"flwr-gossip = {{ {source} }}"
+    source = ", ".join(f'{key} = "{value}"' for key, value in source_table(url).items())
+    table = "[tool.uv.sources]"
+    where, header = (f"{table} in {file}", "") if "sources" in uv else (str(file), f"{table}\n")
+    return (
+        f"`flwr run` needs to know where flwr-gossip is. Add this to {where}:\n\n"
+        f"{header}flwr-gossip = {{ {source} }}"
+    )

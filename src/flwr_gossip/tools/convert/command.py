@@ -26,7 +26,7 @@ from flwr_gossip.tools.cli.strategy_flag import choice_line
 
 from .choice import what_sites_see
 from .conversion import Answer, Conversion
-from .packaging import clone, resolution
+from .packaging import origin, resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore
 from .packaging.dependency import COPY, conflicts
 from .packaging.project_table import some_of
@@ -100,7 +100,7 @@ def convert_app(
         print(line)
     if copy in conversion.changes:
         print(_HAS_COPY.format(size_text(len(conversion.text(copy)))))
-        if url := clone.remote_url():
+        if url := origin.remote_url():
             print(printable(_NO_COPY.format(for_shell(f"flwr-gossip @ git+{url}"))))
     code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import base64
 import io
-import json
 import re
 import tomllib
 import zipfile
@@ -36,6 +35,7 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from .origin import installed_url, source_table
 from .poetry import specifier
 
 NAME = "flwr-gossip"
@@ -281,8 +281,7 @@ def _add_for_poetry(dependencies: Any) -> bool:
             table[key] = python if "<" in python else f"{python},<4"  # as Flower's own range
     if not isinstance(dependencies.get(NAME), dict):
         url = _public_url()
-        git = re.fullmatch(r"git\+(?P<git>.*)@(?P<rev>\w+)(#\w+=(?P<subdirectory>.*))?", url)
-        source = git.groupdict() if git else {"url": url} if url else {"path": VENDORED}
+        source = source_table(url) if url else {"path": VENDORED}
         dependencies[NAME] = inline_table(**source)
     return bool(dependencies[NAME].get("path") == VENDORED)
 
@@ -324,16 +323,8 @@ def table_at(table: Any, *keys: str) -> Any:
 
 def _public_url() -> str:
     """Return the URL that this package was installed from; "" if other machines cannot use it."""
-    origin = json.loads(distribution(NAME).read_text("direct_url.json") or "{}")
-    url: str = origin.get("url", "file:")
-    if url.startswith("file:"):
-        return ""
-    parts = [f"subdirectory={origin['subdirectory']}"] if "subdirectory" in origin else []
-    if vcs := origin.get("vcs_info"):
-        url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
-    elif digest := table_in(origin, "archive_info", "hashes").get("sha256"):
-        parts.insert(0, f"sha256={digest}")
-    return f"{url}#{'&'.join(parts)}" if parts else url
+    url = installed_url()
+    return "" if url.startswith(("file:", "git+file:")) else url
 
 
 def our_requirements() -> tuple[list[str], dict[str, list[str]]]:

@@ -1,7 +1,4 @@
-"""Finds the Git URL from which other machines could install this package.
-
-``flwr-gossip convert`` suggests it as an alternative to vendoring the package in the app.
-"""
+"""Finds where this package was installed from, so that an app can name that source."""
 
 from __future__ import annotations
 
@@ -10,14 +7,36 @@ import re
 import subprocess
 from contextlib import suppress
 from importlib.metadata import distribution
+from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import url2pathname
 
 
+def installed_url() -> str:
+    """Return the URL that installs this package again with pip; "" if it came from an index."""
+    origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
+    url: str = origin.get("url", "")
+    parts = [f"subdirectory={origin['subdirectory']}"] if "subdirectory" in origin else []
+    if vcs := origin.get("vcs_info"):
+        url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+    elif digest := origin.get("archive_info", {}).get("hashes", {}).get("sha256"):
+        parts.insert(0, f"sha256={digest}")
+    return f"{url}#{'&'.join(parts)}" if parts else url
+
+
+def source_table(url: str) -> dict[str, str]:
+    """Return a URL for pip as the table that uv and Poetry take for the source of a package."""
+    if git := re.fullmatch(r"git\+(?P<git>.*)@(?P<rev>\w+)(#\w+=(?P<subdirectory>.*))?", url):
+        return {key: value for key, value in git.groupdict().items() if value}
+    if url.startswith("file:"):
+        return {"path": Path(url2pathname(urlsplit(url).path)).as_posix()}
+    return {"url": url}
+
+
 def remote_url() -> str:
     """Return the first remote of the clone that this package was installed from, or ""."""
-    origin = json.loads(distribution("flwr-gossip").read_text("direct_url.json") or "{}")
-    clone = url2pathname(urlsplit(origin.get("url", "")).path)
+    url = installed_url()
+    clone = url2pathname(urlsplit(source_table(url).get("git", url)).path)
     # With --git-dir, Git does not go on to a repository that merely contains the folder.
     command = [
         "git",
