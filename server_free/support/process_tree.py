@@ -1,4 +1,7 @@
-"""Lists a process and its descendants, from Linux's /proc."""
+"""Lists a process and its descendants, from Linux's /proc.
+
+psutil would read every process of the machine at each call, and fail if it may not read one.
+"""
 
 from __future__ import annotations
 
