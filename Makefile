@@ -16,7 +16,8 @@ STAMP := .venv/.installed
 DEMO_STAMP := .venv/.installed-demo
 TEST_STAMP := .venv/.installed-test
 PIP := $(BIN)/python -m pip
-INSTALL := $(PIP) install --disable-pip-version-check -c constraints.txt
+# pip would compile every module of every package. Python compiles and keeps the few that it imports.
+INSTALL := $(PIP) install --disable-pip-version-check --no-compile -c constraints.txt
 INSTALL_LOG := .venv/pip.log
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
@@ -153,54 +154,27 @@ install: $(STAMP)
 # cannot follow.
 EDITABLE := --config-settings editable_mode=compat
 
-# uv does not read pip's settings, so it would bypass a company's index or proxy. Local folders of
-# wheels beside PyPI do not count, since constraints.txt fixes the versions.
-OWN_INDEX := '\.(index-url|no-index|proxy)=|\.(extra-index-url|find-links)=.*https?:'
-
-# Installs the packages $(1) with uv, which is several times as fast as pip, and creates the target
-# if that succeeds.
-define install_with_uv
-@rm -f $@ $(INSTALL_LOG)
-@if $(PIP) config list | grep -Eq $(OWN_INDEX); then \
-    echo "pip has an index or a proxy of its own, so pip installs the packages, which is slower"; \
-elif { test -x $(BIN)/uv || $(INSTALL) --retries 0 uv; } >> $(INSTALL_LOG) 2>&1 && \
-    $(BIN)/uv pip install --python $(BIN)/python -c constraints.txt -b constraints.txt \
-    $(EDITABLE) $(1) >> $(INSTALL_LOG) 2>&1; then touch $@; \
-else echo "uv failed (see $(INSTALL_LOG)), so pip installs the packages, which is slower"; fi
+# Installs the packages $(1), and creates the target. uv would be faster, but it ignores pip's
+# settings, such as a company's index or a build of PyTorch without CUDA.
+define install
+@{ $(INSTALL) setuptools && $(INSTALL) --no-build-isolation $(EDITABLE) $(1); } > $(INSTALL_LOG) 2>&1 || \
+    { tail -n 20 $(INSTALL_LOG); echo "The installation failed; see $(INSTALL_LOG)"; exit 1; } >&2
+@touch $@
 endef
 
-# Does the same with pip, unless the target exists. pip's hundreds of lines go to the log; the user
-# sees a dot for each package, and the log's end on failure.
-define install_with_pip
-@test -e $@ || { $(INSTALL) setuptools && \
-    $(INSTALL) --no-build-isolation $(EDITABLE) $(1) && touch $@; \
-    } 2>&1 | tee -a $(INSTALL_LOG) | { while read -r line; do case "$$line" in \
-    Collecting*) printf . ;; \
-    "Installing collected"*,*) printf ' unpacking' ;; \
-    *Retrying*) echo "$$line" ;; \
-    esac; done; echo; }
-@test -e $@ || { tail -n 20 $(INSTALL_LOG); echo "The installation failed; see $(INSTALL_LOG)"; exit 1; } >&2
-endef
-
-# PyTorch comes from pip, whose settings may name a build without CUDA, which saves gigabytes.
 $(STAMP): pyproject.toml constraints.txt | $(BIN)/python
 	@echo "Installing all packages for development into .venv, with PyTorch (minutes the first time)"
-	@$(INSTALL) -q --no-compile --no-deps torch
-	$(call install_with_uv,-e '.[dev]')
-	$(call install_with_pip,-e '.[dev]')
+	$(call install,-e '.[dev]')
 	@touch $(DEMO_STAMP) $(TEST_STAMP)
 
 $(TEST_STAMP): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "Installing flwr-gossip, Flower and pytest into .venv"
-	$(call install_with_uv,-e '.[test]')
-	$(call install_with_pip,--no-compile -e '.[test]')
+	@echo "Installing flwr-gossip, Flower and pytest into .venv (about a minute)"
+	$(call install,-e '.[test]')
 	@touch $(DEMO_STAMP)
 
-# pip would compile every module of every package. Python compiles and keeps the few that it imports.
 $(DEMO_STAMP): pyproject.toml constraints.txt | $(BIN)/python
-	@echo "Installing flwr-gossip, Flower and scikit-learn into .venv"
-	$(call install_with_uv,-e '.[metrics]' scikit-learn)
-	$(call install_with_pip,--no-compile -e '.[metrics]' scikit-learn)
+	@echo "Installing flwr-gossip, Flower and scikit-learn into .venv (about a minute)"
+	$(call install,-e '.[metrics]' scikit-learn)
 
 $(BIN)/python:
 	@$(PYTHON) -c $(NEW_ENOUGH) 2>/dev/null || { \

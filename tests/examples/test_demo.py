@@ -129,43 +129,20 @@ def test_each_node_has_a_few_digits_and_no_test_image() -> None:
     assert trained == sorted(one.tobytes() for one in demo_app.digits()[0][demo_app.TEST_IMAGES :])
 
 
-def make(folder: Path, target: str, uv: int = 0, pip: int = 0, config: str = "") -> tuple[int, str]:
-    """Return make's exit code, and the calls of Python and uv.
-
-    ``uv`` and ``pip`` are their exit codes when they install ".", and ``config`` is pip's.
-    """
+def make(folder: Path, target: str, pip: int = 0) -> tuple[int, str]:
+    """Return make's exit code and the calls of Python; ``pip`` is its exit code for "-e ."."""
     for name in ("Makefile", "pyproject.toml", "constraints.txt"):
         shutil.copy2(ROOT / name, folder)
     programs, calls = folder / ".venv" / "bin", folder / "calls"
     programs.mkdir(parents=True, exist_ok=True)
-    for name, status in (("python", pip), ("uv", uv)):
-        cases = f'*"-e ."*) exit {status};; *"config list") echo "{config}";;'
-        script = f'#!/bin/sh\necho "{name} $*" >> calls\ncase "$*" in {cases} esac\n'
-        (programs / name).write_text(script)
-        (programs / name).chmod(0o755)
+    python = programs / "python"
+    python.write_text(
+        f'#!/bin/sh\necho "python $*" >> calls\ncase "$*" in *"-e ."*) exit {pip};; esac\n'
+    )
+    python.chmod(0o755)
     calls.write_text("")
     done = subprocess.run(["make", target], cwd=folder, env={"PATH": os.environ["PATH"]})
     return done.returncode, calls.read_text()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("setup", "installers"),
-    [
-        ({}, ["uv"]),
-        ({"uv": 1}, ["uv", "python"]),
-        ({"config": "global.index-url='https://example.org/simple'"}, ["python"]),
-        ({"config": ":env:.extra-index-url='file:///wheels https://example.org'"}, ["python"]),
-        ({"config": "install.no-index='true'"}, ["python"]),
-        ({"config": "global.proxy='example.org:3128'"}, ["python"]),
-        ({"config": "global.extra-index-url='file:///wheels'"}, ["uv"]),
-    ],
-)
-def test_pip_installs_if_uv_fails_or_would_use_another_index(setup, installers, tmp_path):
-    for target in ("demo", "test", "install"):
-        status, calls = make(tmp_path, target, **setup)
-        assert status == 0
-        assert [call.split()[0] for call in calls.splitlines() if "-e ." in call] == installers
 
 
 @pytest.mark.slow
@@ -182,6 +159,6 @@ def test_the_demo_installs_little_and_the_tests_add_the_rest(tmp_path: Path) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["demo", "install"])
 def test_a_failed_installation_stops_make_and_is_repeated(target: str, tmp_path: Path) -> None:
-    status, calls = make(tmp_path, target, uv=1, pip=1)
+    status, calls = make(tmp_path, target, pip=1)
     assert status != 0 and "demo.py" not in calls
     assert "-e ." in make(tmp_path, target)[1]
