@@ -1,4 +1,4 @@
-"""Guesses from a metric's name whether lower is better, for the log, ``watch`` and the report."""
+"""Guesses from a metric's name whether lower is better, and whether it is a share."""
 
 from __future__ import annotations
 
@@ -6,6 +6,10 @@ import re
 
 _LOSS = re.compile("perplexity|ms[el]|map?e|nll|entropy|(?<![a-z])(wer|cer|ppl)(?![a-z])", re.I)
 _GAIN = re.compile("acc|f1|auc|precision|recall|score|r2|iou|dice|bleu", re.I)
+_SHARE = re.compile(
+    r"accuracy|precision|recall|sensitivity|specificity|jaccard|concordance|c.?index"
+    r"|(?<![a-z])(accs?|f1|au(ro|pr)?c|m?iou|dice|top.?\d+)(?![a-z])"
+)
 
 
 def metric_kind(metric: str) -> int:
@@ -18,3 +22,9 @@ def metric_kind(metric: str) -> int:
 def is_loss(metric: str) -> bool:
     """Return whether lower values of the metric are better."""
     return metric_kind(metric) == 1
+
+
+def is_share(metric: str) -> bool:
+    """Return whether the metric is a share, such as an accuracy, and so reads well in percent."""
+    words = re.sub("(?<=[a-z])(?=[A-Z])", " ", metric).replace("Io U", "IoU")  # as in "testAcc"
+    return not is_loss(metric) and bool(_SHARE.search(words.lower()))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from flwr_gossip.server_free.runs.metric_names import is_loss
+from flwr_gossip.server_free.runs.metric_names import is_share
 from flwr_gossip.server_free.support.logs import time_text
 from flwr_gossip.server_free.support.pictures import (
     GREY,
@@ -164,7 +164,7 @@ def draw(
                 position = getattr(point, axis) / unit, point.metrics[metric].mean
                 axes.plot(*position, "o", color=color, markersize=7, clip_on=False)
     axes.set_xlim(0, end / unit)
-    if not is_loss(metric) and all(0 <= y <= 1 for y in ends):
+    if is_share(metric) and all(0 <= y <= 1 for y in ends):
         axes.set_ylim(0, 1)
         axes.yaxis.set_major_formatter(lambda value, _: f"{100 * value:.0f} %")
     marks = [

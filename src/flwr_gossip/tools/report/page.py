@@ -41,7 +41,7 @@ from .faults import link_text
 from .graph import graph_of
 from .judge import range_text
 from .race import Race, race_of
-from .run_data import RunData, common_metrics, is_finite, plain, sign
+from .run_data import RunData, by_folder, common_metrics, is_finite, plain, sign
 from .sites import baseline, overall, sites
 from .story import MAX_LISTED, Episode, Story, story_of
 
@@ -166,12 +166,12 @@ def _template() -> Template:
 
 
 def _typical(runs: Sequence[RunData], race: Race | None) -> list[RunData]:
-    """Return the runs, but of each competitor only the median draw."""
+    """Return the runs in a fixed order, but of each competitor only the median draw."""
     competitors = race.competitors if race else []
     others = {
         id(draw.run_data) for c in competitors for draw in c.draws.values() if draw is not c.typical
     }
-    return [run_data for run_data in runs if id(run_data) not in others]
+    return [run_data for run_data in by_folder(runs) if id(run_data) not in others]
 
 
 def _charted(

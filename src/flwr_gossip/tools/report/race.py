@@ -39,7 +39,7 @@ from .competitors import (
     num_devices,
 )
 from .judge import Judgement
-from .run_data import SERVED, RunData, common_metrics, sign
+from .run_data import SERVED, RunData, by_folder, common_metrics, sign
 from .simulated_network import is_random, late_start
 from .targets import default_target, parse_target, target_text, wrong_direction
 from .verdicts import as_text
@@ -81,6 +81,7 @@ def race_of(all_runs: Sequence[RunData], target_spec: str | None = None) -> Race
     Runs of the same name are draws of one competitor. ``target_spec`` is the target as "VALUE" or
     "METRIC=VALUE". Raises ``RunError`` if it is invalid.
     """
+    all_runs = by_folder(all_runs)
     eligible = [run for run in all_runs if run.is_simulated and run.is_timed and not run.is_alone]
     if not eligible:
         if target_spec is not None:

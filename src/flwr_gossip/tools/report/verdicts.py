@@ -27,7 +27,7 @@ from typing import Any
 import numpy as np
 
 from flwr_gossip.server_free.runs.display import outlier_text
-from flwr_gossip.server_free.runs.metric_names import is_loss
+from flwr_gossip.server_free.runs.metric_names import is_loss, is_share
 from flwr_gossip.server_free.support.logs import (
     DEADLINE_ADVICE,
     format_count,
@@ -166,8 +166,9 @@ def _slow_nodes(run_data: RunData) -> list[int]:
 
 def as_text(metric: str, value: Any) -> str:
     """Return the value of a metric, as a percentage if it is a share."""
-    is_share = is_finite(value) and 0 <= value <= 1 and not is_loss(metric)
-    return f"{100 * value:.1f} %" if is_share else number(value)
+    if is_share(metric) and is_finite(value) and 0 <= value <= 1:
+        return f"{100 * value:.1f} %"
+    return number(value)
 
 
 def number(value: Any) -> str:
