@@ -43,7 +43,7 @@ def default_metric(evaluations: Sequence[Mapping[str, float]]) -> str:
     the first of them that exists is returned anyway.
     """
     names = {name for metrics in evaluations for name in metrics}
-    varying = {name for name in names if _varies([m.get(name, math.nan) for m in evaluations])}
+    varying = {name for name in names if varies(name, evaluations)}
     for usable in (varying, names):
         if options := [name for name in LOSSES if name in usable] + best_accuracies(usable):
             return options[0]
@@ -89,8 +89,9 @@ def _other_words(accuracy: str) -> list[str]:
     return _WORD.findall(_ACCURACY.sub(" ", accuracy))
 
 
-def _varies(values: Sequence[float]) -> bool:
-    """Return whether the finite values differ. A single finite value does not count as constant."""
+def varies(name: str, evaluations: Sequence[Mapping[str, float]]) -> bool:
+    """Return whether a metric's finite values differ. A single one does not count as constant."""
+    values = (metrics.get(name, math.nan) for metrics in evaluations)
     finite = list(filter(math.isfinite, values))
     # The means of a constant over different nodes can differ in their last bits.
     return len(finite) == 1 or any(not math.isclose(value, finite[0]) for value in finite)

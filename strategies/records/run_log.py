@@ -243,11 +243,13 @@ class RunLog:
                     self._log_remaining_time()
         self._flush_simulated_rows()
 
-    def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
-        """Add the evaluation of a candidate of a search."""
+    def add_candidate(
+        self, round: int, num_active: int, nodes: Mapping[str, Any], server: Mapping[str, Any]
+    ) -> None:
+        """Add the metrics of a candidate of a search, from the nodes and from ``evaluate_fn``."""
         simulated = self._state.result.simulated_seconds
         seconds = self.seconds() if simulated is None else self._earlier_passes_s + simulated
-        cells = {"active": str(num_active)} | evaluation_cells(metrics, {})
+        cells = {"active": str(num_active)} | evaluation_cells(nodes, server)
         self._table.add(round, cells | time_cell(seconds, simulated is not None))
         self._last, self._written_at = round, time.monotonic()
 

@@ -291,6 +291,7 @@ def make_report(
     """
     from flwr_gossip.tools.report import read_all, write_pngs, write_report
     from flwr_gossip.tools.report.race import race_of
+    from flwr_gossip.tools.report.verdicts import notes
 
     runs = [run.expanduser() for run in runs or [_newest_run()]]
     is_single_run = len(runs) == 1 and runs[0].is_dir()
@@ -305,6 +306,8 @@ def make_report(
     if race := race_of(run_data, target):
         for line in (race.answer, *race.warnings, *race.remarks):
             _echo(line)
+    for line in notes(run_data):
+        _echo(line)
     _echo(f"report: {page.resolve()}")
     if png is not None:
         written = write_pngs(run_data, png.expanduser(), target)

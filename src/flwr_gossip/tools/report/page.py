@@ -41,7 +41,7 @@ from .faults import link_text
 from .graph import graph_of
 from .judge import range_text
 from .race import Race, race_of
-from .run_data import RunData, by_folder, common_metrics, is_finite, plain, sign
+from .run_data import TRAINING, RunData, by_folder, common_metrics, is_finite, plain, sign
 from .sites import baseline, overall, sites
 from .story import MAX_LISTED, Episode, Story, story_of
 
@@ -108,6 +108,8 @@ def page(runs: Sequence[RunData], target: str | None = None, *, answer: Sequence
         figure = draw(charted, metric, axis, width, race, marked)
         return Markup(as_svg(figure, f"{metric} {axis} {width}"))
 
+    # A single point is no curve, so the page opens with a chart that has more.
+    curves = (name for name in metrics if any(len(run.curve(name)) > 1 for run in charted))
     return _template().render(
         about=_about,
         activity_of=activity_of,
@@ -121,6 +123,7 @@ def page(runs: Sequence[RunData], target: str | None = None, *, answer: Sequence
         device_runs=device_runs,
         devices=simulated_network,
         epsilon_text=epsilon_text,
+        first_chart=next(curves, metrics[0] if metrics else ""),
         graph_of=graph_of,
         has_bands=has_bands,
         late_nodes=_late_nodes,
@@ -161,7 +164,8 @@ def _template() -> Template:
         autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
     )
     environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
-    environment.filters |= {"share": share_text, "unbroken": _unbroken}
+    environment.filters |= {"share": share_text, "unbroken": _unbroken, "plain": plain}
+    environment.tests["training"] = lambda metric: metric.endswith(TRAINING)
     return environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
 
 
@@ -185,6 +189,8 @@ def _charted(
         order = [c.typical.run_data for c in (*race.finalists, *race.competitors)]
     order += verdicts.ranked(runs, metrics[0] if metrics else "")
     charted = [*{id(run_data): run_data for run_data in order}.values()][:MAX_RUNS]
+    names = (name for run_data in charted for e in run_data.evaluations for name in e.metrics)
+    metrics += sorted({name for name in names if name.endswith(TRAINING)})[:1]
     return metrics, verdicts.axes_of(charted), charted
 
 

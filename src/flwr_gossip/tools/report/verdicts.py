@@ -39,7 +39,7 @@ from flwr_gossip.server_free.support.logs import (
 from flwr_gossip.server_free.support.names import naming
 
 from .faults import failure_texts, failures
-from .run_data import Evaluation, RunData, is_finite, plain, sign
+from .run_data import Evaluation, RunData, by_folder, is_finite, plain, sign
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 from .story import story_of
 
@@ -315,6 +315,13 @@ def _agreement(run_data: RunData, metric: str) -> str:
         return f", but {format_count(below, 'node')} {'is' if below == 1 else 'are'} {BELOW}"
     # Untrained models agree too, and so may those of nodes that were cut off.
     return "" if str(run_data.verdict) else f", and {run_data.compared} agree"
+
+
+def notes(runs: Sequence[RunData]) -> list[str]:
+    """Return the lines that say what the searches chose."""
+    searches = [run_data for run_data in by_folder(runs) if run_data.search_note]
+    texts = [f"{r.name}: {r.search_note}" if len(runs) > 1 else r.search_note for r in searches]
+    return list(dict.fromkeys(texts))
 
 
 def _site_remark(runs: Sequence[RunData], run_data: RunData, metric: str) -> str:
