@@ -13,20 +13,26 @@ A run survives failures, so it can finish with a model that lacks some nodes' tr
 - A node that was never asked is named as well, unless sampling explains that: Teleportation has
   never drawn it, or a uniform sample of the same sizes could well have missed so many nodes.
 
+The outages of a simulated network are part of the experiment. If nothing else has failed, their
+usual consequences are no reason for distrust, and move to :attr:`Verdict.outage_note`.
+
 If no model is exchanged, the run warns after its first segment, and no site saves a model.
 The vectorized simulation has no ``older_round``, no ``without_final_model`` and no shares.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from flwr_gossip.server_free.messages import SITS_OUT
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.support.logs import format_count, format_list, node_list, numbered
 from flwr_gossip.server_free.support.names import capitalized, naming, node_name
@@ -35,6 +41,9 @@ FEW_ROUNDS = 3
 """The verdict ignores up to this many rounds that lack a model, unless they are most of a run."""
 SHARE_TOLERANCE = 0.1
 """The tolerated relative deviation of a node's share of the training from its intended share."""
+SIMULATED_OUTAGE = re.compile("^simulated: |(the node is offline|was lost)$")
+"""Matches the reasons that a simulated network gives for a missing model or reply."""
+OUTAGES = "The simulated network had outages, as configured."
 _MAX_NAMED = 6
 _MAX_SHARES = 2
 
@@ -90,6 +99,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     absent_sites : tuple of str
         The sites without which the run began, by name or partition-id, or else their number.
         ``result.plan.joined`` has the first rounds of those that came later.
+    expects_outages : bool
+        True if the simulated network was configured to have outages, and nothing else has failed.
     """
 
     no_exchange: bool = False
@@ -111,12 +122,22 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     absent_sites: tuple[str, ...] = ()
     never_trained: tuple[int, ...] = ()
     lost_sums: tuple[int, ...] = ()
+    expects_outages: bool = False
     _names: tuple[tuple[int, str], ...] = msgspec.field(default=(), name="names")
 
     @property
     def has_gaps(self) -> bool:
         """True if more than a few rounds lacked a model."""
         return self.incomplete_rounds > min(FEW_ROUNDS, self.num_rounds / 2)
+
+    @property
+    def outage_note(self) -> str:
+        """A line on what the configured outages have cost the final model, or "" if nothing."""
+        if not self.expects_outages or self.no_exchange or self.is_untrained:
+            return ""
+        with naming(dict(self._names)):
+            texts = self._loss_texts(with_gaps=self.incomplete_rounds > 0)
+        return " ".join([OUTAGES, *texts]) if texts else ""
 
     def __str__(self) -> str:
         """Return a sentence for each reason to distrust the final model."""
@@ -128,29 +149,36 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return "No model was exchanged, so there is no global model."
         if self.is_untrained:
             return "The final model is the untrained one."
-        texts = [self._gaps_text()] if self.has_gaps else []
-        if self.few_trainers:
-            texts.insert(0, self._trainers_text())
+        texts = [self._trainers_text()] if self.few_trainers else []
+        if not self.expects_outages:
+            texts += self._loss_texts(with_gaps=self.has_gaps)
         if self.absent_sites:
             texts.append(f"The run began without {format_list(self.absent_sites)}.")
-        if self.skipped_rounds:
-            texts.append(self._skipped_text())
         if self.rounds_apart > FEW_ROUNDS:
             rounds = f"{self.rounds_apart:,} rounds"
             texts.append(f"The network was split, and its sides trained apart for {rounds}.")
+        if self.older_round:
+            texts.append(f"The final model is that of round {self.older_round}, not of the last.")
+        return " ".join(texts)
+
+    def _loss_texts(self, with_gaps: bool) -> list[str]:
+        """Return the findings that any outage may cause."""
+        texts = [self._gaps_text()] if with_gaps else []
+        if self.skipped_rounds:
+            texts.append(self._skipped_text())
         if self.left_out:
             nodes = node_list(self.left_out)
             texts.append(f"The training of {nodes} never reached the final model.")
         if self.never_trained:
             texts.append(f"{capitalized(node_list(self.never_trained))} never trained.")
-        if text := self._shares_text():
+        # Under churn most shares are off, which says no more than the rounds that lacked models.
+        is_implied = self.expects_outages and with_gaps
+        if not is_implied and (text := self._shares_text()):
             texts.append(text)
-        if self.older_round:
-            texts.append(f"The final model is that of round {self.older_round}, not of the last.")
         if self.without_final_model:
             nodes = capitalized(node_list(self.without_final_model))
             texts.append(f"{nodes} did not get the final model.")
-        return " ".join(texts)
+        return texts
 
     def _trainers_text(self) -> str:
         if len(self.few_trainers) == 1:
@@ -191,6 +219,16 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if texts[1:]:
             texts[-1] = f"and {texts[-1]}"
         return f"{capitalized(', '.join(texts))}." if texts else ""
+
+
+def expects_outages(network: Mapping[str, Any] | None, reasons: Iterable[str]) -> bool:
+    """Return :attr:`Verdict.expects_outages`.
+
+    ``network`` is as in a run folder. ``reasons`` are those of all failures and missing models.
+    """
+    if not network or not (network.get("availability") or network.get("loss_probability")):
+        return False
+    return all(SIMULATED_OUTAGE.search(text) or text.endswith(SITS_OUT) for text in set(reasons))
 
 
 def few_trainers(trained: Collection[int], plan: Plan) -> tuple[int, ...]:

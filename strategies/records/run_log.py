@@ -301,6 +301,8 @@ class RunLog:
         plan = None if isinstance(result, SearchResult) else result.plan
         if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan._has_own_schedule:
             _log_turns(plan)
+        if note := result.verdict.outage_note:
+            log(INFO, "%s", note)
         verdict = str(result.verdict)
         _log_failures(result.failures)
         for line in replace(result, failures={}).problems():  # it would list them node by node

@@ -52,7 +52,8 @@ FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "p
 """Fields whose content is up to the app, the options or the installed packages."""
 
 IGNORABLE = {
-    "run folder": {"usage", "app", "verdict.lost_sums"},  # they are only shown
+    # They are only shown.
+    "run folder": {"usage", "app", "search", "verdict.lost_sums", "verdict.expects_outages"},
     "checkpoint": {"model.change_from"},  # without it, a mean travels whole
 }
 """Format -> new fields without which the last release still reads a format rightly."""

@@ -18,7 +18,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from logging import WARNING
+from logging import INFO, WARNING
 
 import torch
 from torch import nn
@@ -33,7 +33,8 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.options import OptionScope, refuse
 from flwr_gossip.server_free.plans import Plan, auto_period
 from flwr_gossip.server_free.runs.devices import DeviceStates
-from flwr_gossip.server_free.runs.verdict import Verdict, few_trainers
+from flwr_gossip.server_free.runs.verdict import Verdict, expects_outages, few_trainers
+from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.distributions import Floats
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.simulation.network.timeline import Timeline
@@ -339,11 +340,13 @@ def simulate(
             dict(trainer.usage),
             slot_metrics,
             trainer.mixer.shares(len(history)) if history else None,
-            _verdict(trainer, history),
+            _verdict(trainer, history, network),
         )
         run.finish(result)
     if any(record.get("missing") or record["active"] < plan.num_slots for record in history):
         warn_of_bias(plan.algorithm)
+    if note := result.verdict.outage_note:
+        log(INFO, "%s", note)
     if text := str(result.verdict):
         log(WARNING, "%s", text)
     return result
@@ -359,7 +362,7 @@ def _check_network(network: Network) -> None:
             )
 
 
-def _verdict(trainer: Trainer, history: Sequence[Record]) -> Verdict:
+def _verdict(trainer: Trainer, history: Sequence[Record], network: Network | None) -> Verdict:
     plan, usage = trainer.plan, trainer.usage
     # Of idle nodes it is not known whether they would have had a turn.
     expected = range(plan.num_nodes) if usage and not plan.has_idle_nodes else ()
@@ -372,6 +375,7 @@ def _verdict(trainer: Trainer, history: Sequence[Record]) -> Verdict:
         left_out=tuple(node for node in expected if node not in usage or not usage[node].rounds),
         num_compared=plan.num_slots,
         rounds_apart=trainer.rounds_apart,
+        expects_outages=network is not None and expects_outages(described(network), ()),
     )
     return trainer.missing.added_to(verdict, len(history))
 

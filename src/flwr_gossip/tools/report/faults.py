@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 from flwr_gossip.server_free.messages import NO_ANSWER, SITS_OUT, MissingModel
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.reader import Run
+from flwr_gossip.server_free.runs.verdict import SIMULATED_OUTAGE
 from flwr_gossip.server_free.support.logs import node_list, rounds_text
 from flwr_gossip.server_free.support.names import capitalized, with_names
 
@@ -35,7 +36,6 @@ _SOURCE = re.compile(
     r"^(node \d+'s peer (at (the relay \(node \d+\)|\S+) )?|is (known to be )?missing: "
     r"|says about [^:]+: |round \d+: |RuntimeError: )+"
 )
-_SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")
 
 
 class Failure(NamedTuple):
@@ -58,7 +58,7 @@ def failures(run_data: RunData) -> list[Failure]:
     run, is_simulated = run_data.run, run_data.is_simulated
 
     def is_real(reason: str) -> bool:
-        is_assumed = is_simulated and _SIMULATED.search(reason)
+        is_assumed = is_simulated and SIMULATED_OUTAGE.search(reason)
         return not (is_assumed or reason.endswith(SITS_OUT))
 
     missing = [model for model in run_data.missing_models if is_real(model.reason)]

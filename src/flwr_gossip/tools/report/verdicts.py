@@ -28,6 +28,7 @@ import numpy as np
 
 from flwr_gossip.server_free.runs.display import outlier_text
 from flwr_gossip.server_free.runs.metric_names import is_loss, is_share
+from flwr_gossip.server_free.runs.verdict import OUTAGES
 from flwr_gossip.server_free.support.logs import (
     DEADLINE_ADVICE,
     format_count,
@@ -314,13 +315,20 @@ def _agreement(run_data: RunData, metric: str) -> str:
     if below := [*outlier_nodes(run_data, metric).values()].count(BELOW):
         return f", but {format_count(below, 'node')} {'is' if below == 1 else 'are'} {BELOW}"
     # Untrained models agree too, and so may those of nodes that were cut off.
-    return "" if str(run_data.verdict) else f", and {run_data.compared} agree"
+    is_doubtful = str(run_data.verdict) or run_data.verdict.has_gaps
+    return "" if is_doubtful else f", and {run_data.compared} agree"
 
 
 def notes(runs: Sequence[RunData]) -> list[str]:
-    """Return the lines that say what the searches chose."""
+    """Return a line on what each search chose, and one on the configured outages of all runs."""
     searches = [run_data for run_data in by_folder(runs) if run_data.search_note]
     texts = [f"{r.name}: {r.search_note}" if len(runs) > 1 else r.search_note for r in searches]
+    affected = [run_data for run_data in by_folder(runs) if run_data.verdict.outage_note]
+    if affected and len(runs) == 1:
+        texts.append(affected[0].verdict.outage_note)
+    elif affected:
+        names = format_list([*dict.fromkeys(run_data.name for run_data in affected)], 3)
+        texts.append(f"{OUTAGES} They affected {names}; the report of a single run says how.")
     return list(dict.fromkeys(texts))
 
 
