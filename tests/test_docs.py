@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import re
 import shutil
+import sys
 import time
+import tomllib
 from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 import yaml
+from packaging.requirements import Requirement
 from packaging.version import Version
 
 from flwr_gossip.server_free import topologies
@@ -49,6 +52,64 @@ def test_every_block_is_of_a_kind_that_is_run_or_shown() -> None:
     blocks = [block for page in PAGES for block in blocks_of(page) if not block.why_not]
     others = [block for block in blocks if block.language not in RUN | SHOWN]
     assert [(name_of(block.path), block.line, block.language) for block in others] == []
+
+
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+MODULES = {"scikit-learn": "sklearn", "flwr[simulation]": "ray", "flwr[dp]": "dp_accounting"}
+"""Requirement -> the module that it brings, if that has another name."""
+INDIRECT_USES = {
+    r"to_pandas\(": "pandas",
+    r"--torch|torch_state_dict|safetensors\.torch": "torch",
+    r"--ray|ShardedGrid\(|num-supernodes=": "ray",
+    r"LocalDpMod\(": "dp_accounting",
+    r"tensorboard=True": "tensorboardX",
+    r"--metrics ": "prometheus_client",
+}
+"""Code that needs a module without importing it -> that module."""
+
+
+def modules_from(requirement: Requirement) -> set[str]:
+    """Return the modules that a requirement installs, as far as this project declares them."""
+    names = [requirement.name, *(f"{requirement.name}[{extra}]" for extra in requirement.extras)]
+    modules = {MODULES.get(name, name.replace("-", "_")) for name in names}
+    if requirement.name != PROJECT["name"]:
+        return modules
+    extras = (PROJECT["optional-dependencies"][extra] for extra in requirement.extras)
+    inner = (Requirement(text) for group in (PROJECT["dependencies"], *extras) for text in group)
+    return modules.union(*map(modules_from, inner))
+
+
+def uninstalled(page: Path) -> set[str]:
+    """Return the modules that a page's code uses before the page says how to install them."""
+    lines, lacking = page.read_text().splitlines(), set()
+    blocks = blocks_of(page)
+    known = modules_from(Requirement(PROJECT["name"])) | sys.stdlib_module_names | {"my_app"}
+    known |= {Path(block.title).parts[0].removesuffix(".py") for block in blocks if block.title}
+    if page not in DOCS:
+        known |= {path.stem for path in page.parent.iterdir()}
+    for block in (block for block in blocks if block.language in RUN | {"diff"}):
+        text = "\n".join([*lines[: block.line], block.code])
+        words = " ".join(re.findall(r"pip install ([^`\n]*)", text))
+        words = re.sub(r'(?<=")[./]+(flwr-gossip)?(?=\[)', PROJECT["name"], words)
+        for word in re.findall(r"(?<![^\s\"])[a-z][\w-]*(?:\[[\w,]+\])?", words):
+            known |= modules_from(Requirement(word))
+        imports = re.findall(r"(?m)^[+ ]*(?:import (\w+)|from (\w+)[\w.]* import)", block.code)
+        used = {
+            module for pattern, module in INDIRECT_USES.items() if re.search(pattern, block.code)
+        }
+        lacking |= used.union(map("".join, imports)) - known
+    return lacking
+
+
+def test_a_page_says_what_to_install_before_its_code_needs_it() -> None:
+    assert {name_of(page): lacking for page in PAGES if (lacking := uninstalled(page))} == {}
+
+
+def test_an_installation_after_the_code_is_too_late(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    code = "import numpy\nimport torch\nfrom sklearn import svm\nresult.to_pandas()"
+    page.write_text(f'`pip install ".[torch]"`\n```python\n{code}\n```\n`pip install pandas`\n')
+    assert uninstalled(page) == {"sklearn", "pandas"}
 
 
 @pytest.mark.slow

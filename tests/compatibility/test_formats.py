@@ -53,7 +53,7 @@ FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "p
 
 IGNORABLE = {
     # They are only shown.
-    "run folder": {"usage", "app", "search", "verdict.lost_sums", "verdict.expects_outages"},
+    "run folder": {"usage", "app", "verdict.lost_sums", "verdict.expects_outages", "search"},
     "checkpoint": {"model.change_from"},  # without it, a mean travels whole
 }
 """Format -> new fields without which the last release still reads a format rightly."""

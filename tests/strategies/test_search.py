@@ -487,11 +487,54 @@ def searched(names=("loss", "accuracy"), rounds=ROUNDS, start=None, **options) -
     return play(strategy, app, FEW, rounds, initial("float64"), **start or {})
 
 
+def opposite(round: int, arrays: ArrayRecord) -> MetricRecord:
+    """Return a loss that prefers the candidate which the nodes reject."""
+    return MetricRecord({"loss": -mean_loss(round, arrays)["loss"]})
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"final_average": False}, {"metric": "loss", "maximize": False}]
+)
+def test_evaluate_fn_ranks_the_models_that_the_search_would_return(options: dict) -> None:
+    result = searched(start={"evaluate_fn": opposite}, **options)
+    known = {k: -FEW * loss for k, (loss, _) in expected(FEW).items()}
+    assert {trial.num_active: trial.value for trial in result.trials} == pytest.approx(known)
+    assert result.num_active == min(known, key=known.__getitem__)
+    assert result.evaluate_metrics_serverapp[ROUNDS] == opposite(ROUNDS, result.arrays)
+    assert result.evaluate_metrics_clientapp[ROUNDS]["loss"] > 0
+
+
+@pytest.mark.parametrize(
+    ("evaluate_fn", "options"),
+    [
+        (opposite, {"metric": "accuracy", "maximize": True}),
+        (lambda round, arrays: None, {}),
+        (lambda round, arrays: MetricRecord({"loss": 0.0}), {}),
+    ],
+)
+def test_the_nodes_decide_if_evaluate_fn_cannot(evaluate_fn, options: dict) -> None:
+    assert_is_best(searched(start={"evaluate_fn": evaluate_fn}, **options))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("final_average", [True, False])
+def test_evaluate_fn_ranks_the_means_of_real_peers(final_average: bool, caplog) -> None:
+    def first(round: int, arrays: ArrayRecord) -> MetricRecord:
+        return MetricRecord({"loss": float(to_vector(arrays)[0])})
+
+    options = {"evaluate_every": 1, "final_average": final_average}
+    with peers(3) as hosts:
+        result = deployed(TeleportationSearch(**options), hosts, Calls(), 2, evaluate_fn=first)
+    assert min(trial.value for trial in result.trials) == to_vector(result.arrays)[0]
+    assert all(sorted(trial.evaluate_metrics) == [1, 2] for trial in result.trials)
+    assert not warnings_in(caplog)
+
+
 AT_SERVER = {"fraction_evaluate": 0, "start": {"evaluate_fn": mean_loss}}
 ADVICE = [  # the mistake, the advice, and the search that follows it
     ({"maximize": True}, "metric='accuracy'", {"maximize": True, "metric": "accuracy"}),
     ({"names": ()}, "give the ClientApp an @app.evaluate() function", {}),
-    ({"names": ()}, "evaluate_fn and set fraction_evaluate=0", {"names": (), **AT_SERVER}),
+    ({"names": ()}, "give an evaluate_fn.", {"names": (), "start": {"evaluate_fn": mean_loss}}),
     ({"fraction_evaluate": 0}, "fraction_evaluate above 0", {"fraction_evaluate": 1.0}),
     ({"fraction_evaluate": 0}, "give an evaluate_fn", AT_SERVER),
     ({"names": ("", "")}, "return one, such as 'loss'", {"names": ("loss", "")}),

@@ -275,7 +275,8 @@ def test_the_verdict_counts_the_rounds_with_lost_models(tmp_path: Path) -> None:
     result = run(Gossip("ring"), 30, network=network, folder=tmp_path / "run")
     count = sum(bool(record["missing"]) for record in result.history)
     assert 3 < count < 30
-    assert str(result.verdict).startswith(f"{count} of 30 rounds lacked the models of node")
+    assert f"as configured. {count} of 30 rounds lacked the models" in result.verdict.outage_note
+    assert not str(result.verdict)
     assert read_all([tmp_path / "run"])[0].verdict == result.verdict
 
 

@@ -11,18 +11,24 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Gossip, Network, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.runs.verdict import OUTAGES
 from flwr_gossip.server_free.simulation import OnlineTrace
-from support.apps import play
+from flwr_gossip.tools.report import page, read_all
+from flwr_gossip.tools.report.race import race_of
+from support.apps import play, quadratic_app
 from support.logs import warnings_in
+from support.report_pages import parsed
 
 
-def run(strategy, num_nodes, rounds, online=None, size=None, **network):
+def run(strategy, num_nodes, rounds, online=None, size=None, failing=(), **network):
     """Return the result, and (round, node) -> the model, whose entry i counts node i's updates."""
     app, starts = ClientApp(mods=[gossip_mod]), {}
 
     @app.train()
     def train(message, context):
         node = context.node_config["partition-id"]
+        if node in failing:
+            raise ValueError("no data")
         (model,) = message.content["arrays"].to_numpy_ndarrays()
         starts[message.content["config"]["server-round"], node] = model[:num_nodes]
         arrays = ArrayRecord([model + (np.arange(len(model)) == node)])
@@ -73,6 +79,40 @@ def test_the_verdict_blames_only_devices_that_were_offline(name, seed):
     links = {"compute_s": rng.uniform(0.8, 1.2, 7), "latency_s": 0.025, "upload_bytes_per_s": 1e6}
     result, _ = run(STRATEGIES[name](), 7, 8, online, size=[7, 60_000][seed % 2], **links)
     assert set(result.verdict.missing_nodes) <= {1, 4}
+
+
+AWAY = {1: [(0, 2.5), (30, inf)], 4: [(0, 4.5)]}
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_configured_outages_get_one_line_and_no_warning(name, caplog):
+    strategy = STRATEGIES[name]()
+    caplog.clear()
+    caplog.set_level("INFO", "flwr")
+    result, _ = run(strategy, 7, 8, AWAY)
+    assert warnings_in(caplog) == result.problems() == []
+    notes = [line for line in caplog.messages if OUTAGES in line]
+    assert notes == [result.verdict.outage_note]
+
+
+def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
+    result, _ = run(Gossip(fraction_evaluate=0.0, folder=tmp_path), 7, 8, AWAY, failing=[2])
+    assert "The training of node 2 never reached the final model." in warnings_in(caplog)[-1]
+    (reading,) = read_all([tmp_path])
+    assert str(reading.verdict) == str(result.verdict)
+
+
+@pytest.mark.slow
+def test_a_report_has_one_line_about_the_outages_of_all_runs(tmp_path):
+    for spec in ("ring", "complete"):
+        strategy = Gossip(spec, folder=tmp_path / spec)
+        grid = {"network": Network(loss_probability=0.3, server_bytes_per_s=1e9)}
+        assert play(strategy, quadratic_app(), 4, 8, grid=grid).verdict.has_gaps
+    readings = read_all(list(tmp_path.iterdir()))
+    assert not [text for text in race_of(readings).warnings if "model" in text]
+    words = parsed(page(readings)).words()
+    assert words.count(OUTAGES) == 1
+    assert "lacked the models" not in words
 
 
 def test_a_given_sequence_keeps_its_rounds_and_its_links_when_a_device_returns():
