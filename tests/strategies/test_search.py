@@ -26,6 +26,7 @@ from support.apps import (
     deployed,
     initial,
     local_update,
+    over_grpc,
     peers,
     play,
     to_record,
@@ -524,7 +525,10 @@ def test_evaluate_fn_ranks_the_means_of_real_peers(final_average: bool, caplog) 
 
     options = {"evaluate_every": 1, "final_average": final_average}
     with peers(3) as hosts:
-        result = deployed(TeleportationSearch(**options), hosts, Calls(), 2, evaluate_fn=first)
+        start = {"grid": over_grpc(hosts), "evaluate_fn": first}
+        result = play(
+            TeleportationSearch(**options), searched_app(), 3, 2, initial("float64"), **start
+        )
     assert min(trial.value for trial in result.trials) == to_vector(result.arrays)[0]
     assert all(sorted(trial.evaluate_metrics) == [1, 2] for trial in result.trials)
     assert not warnings_in(caplog)
