@@ -86,7 +86,7 @@ def uninstalled(page: Path) -> set[str]:
     known = modules_from(Requirement(PROJECT["name"])) | sys.stdlib_module_names | {"my_app"}
     known |= {Path(block.title).parts[0].removesuffix(".py") for block in blocks if block.title}
     if page not in DOCS:
-        known |= {path.stem for path in page.parent.iterdir()}
+        known |= {path.parent.name for path in page.parent.rglob("*.py")}
     for block in (block for block in blocks if block.language in RUN | {"diff"}):
         text = "\n".join([*lines[: block.line], block.code])
         words = " ".join(re.findall(r"pip install ([^`\n]*)", text))

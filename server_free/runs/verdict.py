@@ -41,7 +41,7 @@ FEW_ROUNDS = 3
 """The verdict ignores up to this many rounds that lack a model, unless they are most of a run."""
 SHARE_TOLERANCE = 0.1
 """The tolerated relative deviation of a node's share of the training from its intended share."""
-SIMULATED_OUTAGE = re.compile("^simulated: |(the node is offline|was lost)$")
+SIMULATED_OUTAGE = re.compile("^simulated: |(the node is offline|(message|reply) was lost)$")
 """Matches the reasons that a simulated network gives for a missing model or reply."""
 OUTAGES = "The simulated network had outages, as configured."
 _MAX_NAMED = 6

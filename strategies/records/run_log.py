@@ -43,6 +43,7 @@ from flwr_gossip.server_free.runs.log_table import (
     training_cells,
 )
 from flwr_gossip.server_free.runs.pace import Pace
+from flwr_gossip.server_free.runs.verdict import OUTAGES
 from flwr_gossip.server_free.support.causes import by_cause, summary
 from flwr_gossip.server_free.support.logs import (
     format_count,
@@ -301,10 +302,11 @@ class RunLog:
         plan = None if isinstance(result, SearchResult) else result.plan
         if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan._has_own_schedule:
             _log_turns(plan)
-        if note := result.verdict.outage_note:
-            log(INFO, "%s", note)
+        if not result.verdict.expects_outages:
+            _log_failures(result.failures)
+        elif result.verdict.outage_note or result.failures:
+            log(INFO, "%s", result.verdict.outage_note or OUTAGES)
         verdict = str(result.verdict)
-        _log_failures(result.failures)
         for line in replace(result, failures={}).problems():  # it would list them node by node
             if line != verdict:
                 log(WARNING, "%s", line)

@@ -1,5 +1,6 @@
 """Devices that go offline and return: when they train, whose models they get, and who is blamed."""
 
+import random
 from collections import Counter
 from math import inf
 
@@ -90,9 +91,20 @@ def test_configured_outages_get_one_line_and_no_warning(name, caplog):
     caplog.clear()
     caplog.set_level("INFO", "flwr")
     result, _ = run(strategy, 7, 8, AWAY)
-    assert warnings_in(caplog) == result.problems() == []
+    # An absence from secure sums can expose a site, which matters whatever its cause.
+    assert [text for text in warnings_in(caplog) if "stand out" not in text] == []
+    assert result.problems() == []
     notes = [line for line in caplog.messages if OUTAGES in line]
     assert notes == [result.verdict.outage_note]
+
+
+def test_a_sampled_device_that_leaves_is_no_failure_to_warn_of(caplog):
+    random.seed(0)
+    strategy = serverless(FedAvg(fraction_train=0.8, fraction_evaluate=0.0))
+    caplog.clear()
+    result, _ = run(strategy, 5, 3, {node: [(0, 1.5)] for node in (1, 4)})
+    assert result.failures
+    assert warnings_in(caplog) == result.problems() == []
 
 
 def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
