@@ -35,11 +35,12 @@ class SecureRun(AddOn):
     ``warned`` has the warnings so far.
     """
 
-    def __init__(self, spec: RunSpec, warned: set[str]) -> None:
+    def __init__(self, spec: RunSpec, warned: set[str], has_network: bool) -> None:
         self.causes = Causes()
         self._spec = spec
         is_weighted = spec.weighs_by_default and not spec.noise
-        self._sums = SumWatch(warned, spec.settings.weighted_by_key if is_weighted else None)
+        weighted_by = spec.settings.weighted_by_key if is_weighted else None
+        self._sums = SumWatch(warned, weighted_by, has_network)
 
     def read(self, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return the changes that record an order's sums and their members."""

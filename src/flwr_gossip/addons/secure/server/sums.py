@@ -15,14 +15,14 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
-from logging import WARNING
+from logging import DEBUG, WARNING
 
 from flwr_gossip.server_free.arrays.weighting import EQUAL_WEIGHTS
 from flwr_gossip.server_free.errors import ModError
 from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.runs.events import Event
-from flwr_gossip.server_free.sections.secure_sums import MOST_WITHHELD, SumReport
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, MOST_WITHHELD, SumReport
 from flwr_gossip.server_free.support.logs import (
     format_count,
     format_list,
@@ -59,6 +59,7 @@ class SumWatch:
 
     warned: set[str]
     weighted_by: str | None = None  # the train metric that all nodes must report if any does
+    has_network: bool = False  # a simulated one
     _members: tuple[int, ...] = ()  # of the latest training's sum that has opened
     _refused: set[int] = field(default_factory=set)  # the rounds whose training a site has refused
 
@@ -146,7 +147,9 @@ class SumWatch:
         elif outsiders:  # a node that leaves also makes the others repeat the sum
             for reason, nodes in outsiders.items():
                 text = "The secure sum of %s was opened without %s: %s."
-                log(WARNING, text, subject, node_list(nodes), reword(min(nodes), reason))
+                # In a simulation, the cause is a configured outage or a failure that is logged.
+                level = DEBUG if self.has_network and reason.endswith(LEFT_OUT) else WARNING
+                log(level, text, subject, node_list(nodes), reword(min(nodes), reason))
         elif summed.retries:
             text = "The secure sum of %s was repeated %s, since a member's messages were missing."
             log(WARNING, text, subject, _times(summed.retries))
