@@ -134,9 +134,8 @@ def test_a_device_that_trains_alone_is_named(tmp_path: Path) -> None:
     trace = OnlineTrace({node: [(600.0 * bool(node), np.inf)] for node in range(6)})
     network = Network(server_bytes_per_s=1e8, availability=trace)
     _, reading = run(ring, tmp_path / "run", 2, network=network)
-    assert str(reading.verdict) == (
-        "Node 0 has trained the final model alone. Nodes 1 to 5 never trained."
-    )
+    assert str(reading.verdict) == "Node 0 has trained the final model alone."
+    assert reading.verdict.outage_note.endswith("Nodes 1 to 5 never trained.")
     found = race_of([reading])
     assert found and found.warnings[0] == "In Gossip, a device trained alone."
 
@@ -145,8 +144,8 @@ def test_a_device_that_trains_alone_is_named(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("online", "text"),
     [
-        (2, "Only 2 of the nodes have trained the final model. Nodes 2 to 5 never trained."),
-        (3, "Nodes 3 to 5 never trained."),
+        (2, "Only 2 of the nodes have trained the final model."),
+        (3, ""),
     ],
 )
 def test_the_verdict_says_if_most_devices_never_came(
@@ -154,4 +153,6 @@ def test_the_verdict_says_if_most_devices_never_came(
 ) -> None:
     trace = OnlineTrace({node: [(600.0 * (node >= online), np.inf)] for node in range(6)})
     network = Network(server_bytes_per_s=1e8, availability=trace)
-    assert str(run(ring, tmp_path / "run", 2, network=network)[1].verdict) == text
+    verdict = run(ring, tmp_path / "run", 2, network=network)[1].verdict
+    assert str(verdict) == text
+    assert verdict.outage_note.endswith(f"Nodes {online} to 5 never trained.")

@@ -106,7 +106,7 @@ def test_settings_that_differ_come_first(samples: dict[str, Path]) -> None:
     tables = page_of(samples["teleportation"], samples["gossip"]).all("table")
     settings = next(rows_of(table) for table in tables if "strategy" in table.words())
     assert [row[0] for row in settings][:3] == ["strategy", "topology", "active nodes"]
-    assert settings[0] == ["strategy", "Teleportation", "Gossip"]
+    assert settings[0] == ["strategy", "Gossip", "Teleportation"]
 
 
 def test_a_run_that_is_named_twice_is_an_error(tmp_path: Path) -> None:
