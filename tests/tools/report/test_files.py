@@ -28,7 +28,11 @@ def test_the_report_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:
     code, said = call(run)
     path = run / "report.html"
     assert (code, said) == (0, f"report: {path}\n")
-    assert parsed(path.read_text()).all("h1")[0].text.startswith("The accuracy is ")
+    assert (
+        parsed(path.read_text())
+        .all("h1")[0]
+        .text.startswith("The accuracy of the global model is ")
+    )
     assert path.stat().st_mode & 0o777 == 0o600
 
 
