@@ -43,6 +43,7 @@ from flwr_gossip.server_free.runs.log_table import (
     training_cells,
 )
 from flwr_gossip.server_free.runs.pace import Pace
+from flwr_gossip.server_free.runs.verdict import OUTAGES
 from flwr_gossip.server_free.support.causes import by_cause, summary
 from flwr_gossip.server_free.support.logs import (
     format_count,
@@ -243,11 +244,13 @@ class RunLog:
                     self._log_remaining_time()
         self._flush_simulated_rows()
 
-    def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
-        """Add the evaluation of a candidate of a search."""
+    def add_candidate(
+        self, round: int, num_active: int, nodes: Mapping[str, Any], server: Mapping[str, Any]
+    ) -> None:
+        """Add the metrics of a candidate of a search, from the nodes and from ``evaluate_fn``."""
         simulated = self._state.result.simulated_seconds
         seconds = self.seconds() if simulated is None else self._earlier_passes_s + simulated
-        cells = {"active": str(num_active)} | evaluation_cells(metrics, {})
+        cells = {"active": str(num_active)} | evaluation_cells(nodes, server)
         self._table.add(round, cells | time_cell(seconds, simulated is not None))
         self._last, self._written_at = round, time.monotonic()
 
@@ -299,8 +302,11 @@ class RunLog:
         plan = None if isinstance(result, SearchResult) else result.plan
         if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan._has_own_schedule:
             _log_turns(plan)
+        if not result.verdict.expects_outages:
+            _log_failures(result.failures)
+        elif result.verdict.outage_note or result.failures:
+            log(INFO, "%s", result.verdict.outage_note or OUTAGES)
         verdict = str(result.verdict)
-        _log_failures(result.failures)
         for line in replace(result, failures={}).problems():  # it would list them node by node
             if line != verdict:
                 log(WARNING, "%s", line)
