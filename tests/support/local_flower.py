@@ -56,6 +56,7 @@ __all__ = [
     "Value",
     "register",
     "run_app",
+    "run_home",
     "simulation_superlink",
     "superlink",
     "supernode",
@@ -118,7 +119,7 @@ def run_app(
         If the run did not start, took longer than ``timeout_s``, or failed and ``check`` is set.
     """
     began = time.monotonic()
-    home = _run_home(link)
+    home = run_home(link)
     command = [program_path("flwr"), "run", str(Path(app).resolve()), CONNECTION, "--stream"]
     if run_config:
         command += ["--run-config", str(_write_toml(home / "run-config.toml", run_config))]
@@ -150,14 +151,14 @@ def run_app(
 
 def register(link: SuperLink, public_key: Path) -> int:
     """Register a SuperNode with ``flwr supernode register``, and return its Flower node id."""
-    text = _ask(_run_home(link), "supernode", "register", str(public_key), CONNECTION)
+    text = _ask(run_home(link), "supernode", "register", str(public_key), CONNECTION)
     found = re.search(r"SuperNode (\d+) registered", text)
     if found is None:
         raise LocalError(f"{public_key} was not registered: {text}")
     return int(found[1])
 
 
-def _run_home(link: SuperLink) -> Path:
+def run_home(link: SuperLink) -> Path:
     """Create a Flower home whose config.toml has the address of the SuperLink for `flwr`."""
     home = link.home / f"run-{time.monotonic_ns()}"
     home.mkdir()
