@@ -354,11 +354,17 @@ def _exchanges(
     nodes = range(1 if are_alike else topology.num_nodes)
     plan, size = Plan(topology, AllActive(topology.num_nodes), 0), model_bytes or _USUAL_BYTES
 
+    def senders(node: int, round: int) -> set[int]:
+        return {node, *topology.weights(node, round)}
+
     def exchange(node: int, round: int) -> Sequence[_Exchange]:
-        degree = topology.degree(node, round)
+        row = senders(node, round)
+        degree = len(row) - 1
         # With thousands of neighbours the search takes long, and such a topology is no good choice.
         is_quick = degree < LARGE or plan.is_complete
-        if degree > 1 and is_quick and (group := parts.group(plan, node, round, size)):
+        # All members of a group have the same senders, which rules out most rows without a search.
+        may_be_group = degree > 1 and is_quick and senders(max(row - {node}), round) == row
+        if may_be_group and (group := parts.group(plan, node, round, size)):
             members = _in_trees(len(group), parts.count_in_group(len(group), size), teleports)
             return members if are_alike else [members[group.index(node)]]
         # In Gossip a node already has its own model. In Teleportation it also fetches its slot's.
