@@ -65,6 +65,9 @@ from support.local_servers import (
 ROUNDS = 5
 """Of a simulation. A deployment has one round, since its start is what a user waits for."""
 
+GRAPH = "small-world:4,0.1"
+"""A topology whose spectrum has no closed form."""
+
 _PR_SET_CHILD_SUBREAPER = 36
 
 
@@ -174,10 +177,10 @@ def conversion(user: Operator, count: int) -> Iterator[Row]:
 
 @scenario("topology", "topology SPEC", sizes=(100, 10_000), unit="node")
 def topology(user: Operator, nodes: int) -> Iterator[Row]:
-    """The ranking, and the description of a graph without a closed form."""
+    """The ranking, and the description of ``GRAPH``."""
     flag = f"--nodes={nodes}"
     yield Row("topology", timed(call, user, "topology", flag))
-    yield Row("topology SPEC", timed(call, user, "topology", "random-regular:4", flag))
+    yield Row("topology SPEC", timed(call, user, "topology", GRAPH, flag))
 
 
 @scenario("simulate", "watch", "report", "models", "stop", sizes=(4, 64), unit="node")
@@ -402,7 +405,13 @@ def results(user: Operator, nodes: int) -> Iterator[Row]:
     yield Row("read_run", timed_here(read_run, "gossip"))
 
 
-VECTORIZED = ("simulate()", "simulate_search", "read_jsonl", "plot_histories", "plot_overview")
+VECTORIZED = (
+    "simulation.simulate",
+    "simulate_search",
+    "read_jsonl",
+    "plot_histories",
+    "plot_overview",
+)
 
 
 @scenario(*VECTORIZED, sizes=(16, 1024), unit="node", warms_up=True)
@@ -414,11 +423,13 @@ def vectorized(user: Operator, nodes: int) -> Iterator[Row]:
     inputs = torch.randn(nodes, 32, 20, generator=generator)
     data = [(examples, examples[:, :10].argmax(dim=1)) for examples in inputs]
     task = torch.nn.Linear(20, 10), torch.nn.functional.cross_entropy, data
-    settings: Any = {"num_rounds": 30, "learning_rate": 0.1, "device": "cpu", "progress": False}
+    settings: Any = {"num_rounds": 30, "device": "cpu", "progress": False}
     runs = []
     simulate = partial(simulation.simulate, *task, Gossip(), test_data=data[0], **settings)
-    yield Row("simulate()", timed_here(lambda: runs.append(simulate())))
-    search = partial(simulation.simulate_search, validation_data=data[0], **settings)
+    yield Row("simulation.simulate", timed_here(lambda: runs.append(simulate(learning_rate=0.1))))
+    search = partial(
+        simulation.simulate_search, learning_rates=[0.1], validation_data=data[0], **settings
+    )
     yield Row("simulate_search", timed_here(search, *task, TeleportationSearch()))
     runs[0].to_jsonl("history.jsonl")
     yield Row("read_jsonl", timed_here(simulation.read_jsonl, "history.jsonl"))
@@ -458,8 +469,8 @@ def files(user: Operator, nodes: int) -> Iterator[Row]:
 
 
 def graph(nodes: int) -> topologies.Topology:
-    """Return a topology without a closed form."""
-    return topologies.from_spec("random-regular:4", nodes)
+    """Return ``GRAPH`` for a number of nodes."""
+    return topologies.from_spec(GRAPH, nodes)
 
 
 def fit_gamma(nodes: int) -> object:

@@ -96,6 +96,8 @@ def local_deployment(
         stack.callback(stop.set)
         stack.callback(_kill_server_apps)
         echo(f"Starting a coordinator and {format_count(len(names), 'site')} on this machine.")
+        # Or flwr would be started just to write its default connections, which nobody uses here.
+        (home / "config.toml").touch()
         address, relay = _addresses()
         start([Coordinator(address, relay, names, home, show_coordinator, is_trial=True)])
         sites = []
