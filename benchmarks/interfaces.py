@@ -336,17 +336,20 @@ def fedavg(fraction: float = 1.0) -> FedAvg:
     return FedAvg(fraction_train=fraction, fraction_evaluate=0.0)
 
 
-def train(strategy: Any, nodes: int, make_grid: Any = InProcessGrid, **options: Any) -> Any:
+def start(strategy: Any, grid: InProcessGrid, **options: Any) -> Any:
     """Run a strategy with a client that does almost nothing, and return its result."""
+    config = ConfigRecord({"training": "trivial"})
+    return strategy.start(grid, initial(CASES["linear"]), ROUNDS, train_config=config, **options)
+
+
+def train(strategy: Any, nodes: int, network: Network | None = None, **options: Any) -> Any:
+    """Run a strategy on a new grid; for Flower's own, the clients have no mod."""
     app = client_app.app
     if type(strategy) is FedAvg:
         app = ClientApp()
         app.train()(client_app.train)
-    config = ConfigRecord({"training": "trivial"})
-    with make_grid(app, nodes, progress=False) as grid:
-        return strategy.start(
-            grid, initial(CASES["linear"]), ROUNDS, train_config=config, **options
-        )
+    with InProcessGrid(app, nodes, progress=False, network=network) as grid:
+        return start(strategy, grid, **options)
 
 
 def add_strategy(name: str, make: Callable[[int], Any], fraction: float, **options: Any) -> None:
@@ -373,25 +376,22 @@ add_strategy(
         {"loss": float(arrays.to_numpy_ndarrays()[0].sum())}
     ),
 )
-add_strategy(
-    "Network",
-    lambda _: Gossip(**UNEVALUATED),
-    1.0,
-    make_grid=partial(InProcessGrid, network=Network.home()),
-)
+add_strategy("Network", lambda _: Gossip(**UNEVALUATED), 1.0, network=Network.home())
 
 
 @scenario("ShardedGrid", sizes=(16, 256), unit="node")
 def sharded(user: Operator, nodes: int) -> Iterator[Row]:
-    """Two shards, without the start of Ray."""
+    """Two shards that have started. Ray does not pass on the CPU time of those that have ended."""
     import ray
 
     from flwr_gossip.server_free.simulation.sharded import start_ray
 
     start_ray(address="local", num_cpus=2, include_dashboard=False)
     try:
-        ours = timed(train, Gossip(**UNEVALUATED), nodes, simulation.ShardedGrid)
-        theirs = timed(train, fedavg(), nodes, simulation.ShardedGrid)
+        with simulation.ShardedGrid(client_app.app, nodes, progress=False) as grid:
+            start(Gossip(**UNEVALUATED), grid)  # for the shards' imports
+            ours = timed(start, Gossip(**UNEVALUATED), grid)
+            theirs = timed(start, fedavg(), grid)
     finally:
         ray.shutdown()
     yield Row("ShardedGrid", ours, "FedAvg", theirs)
