@@ -166,12 +166,14 @@ def start_of_a_command(user: Operator, count: int) -> Iterator[Row]:
     yield Row("new", timed(lambda: [call(user, "new", f"app-{n}") for n in range(count)]))
 
 
-@scenario("convert", sizes=(1, 300), unit="module")
+@scenario("convert", sizes=(1, 100), unit="module")
 def conversion(user: Operator, count: int) -> Iterator[Row]:
-    """A FedAvg project with further modules, which are copies of one of Python's."""
+    """A FedAvg project that imports further modules, which are copies of one of Python's."""
     app = shutil.copytree(APP, user.folder / "app")
-    for number in range(1, count):
-        shutil.copy(textwrap.__file__, app / f"module_{number}.py")
+    with (app / "plain_fedavg.py").open("a") as code:
+        for number in range(1, count):
+            shutil.copy(textwrap.__file__, app / f"module_{number}.py")
+            print(f"import module_{number}", file=code)
     yield Row("convert", timed(call, user, "convert", "app", "--apply"))
 
 
