@@ -9,7 +9,7 @@ rows by the names that ``--list`` prints; the rows of one line there share their
 CPU seconds include all processes that a command starts. A command that keeps running is timed until
 it is ready. Python calls are timed after a smaller call, so without their imports.
 
-It needs Linux, nginx, Ray and PyTorch, and about five minutes of CPU time. The results are in
+It needs Linux, nginx, Ray and PyTorch, and about eight minutes of CPU time. The results are in
 benchmarks/README.md.
 """
 
