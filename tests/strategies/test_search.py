@@ -218,7 +218,7 @@ def test_the_server_can_judge_the_mean_models() -> None:
     assert {t.num_active: t.value for t in result.trials} == pytest.approx(known, rel=1e-9)
     assert result.num_active == min(known, key=known.__getitem__)
     assert result.evaluate_metrics_serverapp[ROUNDS]["loss"] == pytest.approx(min(known.values()))
-    assert rounds == [ROUNDS] * len(known)
+    assert rounds == [ROUNDS] * (len(known) + 1)  # the winner comes once more, at the end
 
 
 @pytest.mark.slow
@@ -503,6 +503,12 @@ def test_evaluate_fn_ranks_the_models_that_the_search_would_return(options: dict
     assert result.num_active == min(known, key=known.__getitem__)
     assert result.evaluate_metrics_serverapp[ROUNDS] == opposite(ROUNDS, result.arrays)
     assert result.evaluate_metrics_clientapp[ROUNDS]["loss"] > 0
+
+
+def test_an_evaluate_fn_that_saves_its_model_ends_with_the_winner() -> None:
+    saved = []
+    result = searched(start={"evaluate_fn": lambda *a: saved.append(a[1]) or mean_loss(*a)})
+    np.testing.assert_array_equal(to_vector(saved[-1]), to_vector(result.arrays))
 
 
 @pytest.mark.parametrize(

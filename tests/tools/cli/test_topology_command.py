@@ -402,7 +402,7 @@ def test_a_picture_beside_json(tmp_path: Path) -> None:
     [
         ([], "say how many nodes there are: --nodes N"),
         (["ring"], "say how many nodes 'ring' has: --nodes N"),
-        (["edges:a.txt"], "say how many nodes 'edges:a.txt' has"),
+        (["edges:a.txt"], "a.txt cannot be read: No such file"),
         (["wring"], "topology 'wring' is unknown (did you mean 'ring'?)"),
         (["torus:4x8", "--nodes", "31"], "has 32 nodes, but num_nodes is 31"),
         (["torus:4"], "write torus:RxC"),
