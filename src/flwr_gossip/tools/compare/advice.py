@@ -1,42 +1,39 @@
-"""Decides whether ``flwr-gossip compare`` advises the user to switch strategies.
+"""Words the advice of ``flwr-gossip compare``: to switch strategies, or to keep the project's.
 
-The answer is "Switch" only if a candidate strategy has clearly beaten the project's current one
-(the *baseline*) in simulated time to the target: on the network seeds that selected the candidate,
-and again on each fresh seed. Otherwise it is "Keep your strategy", with the reason.
+The answer is "Switch" only for the leaderboard's winner. Whatever the answer is, its reason names
+each row of the table that is ahead of the advised one, and says why that row was passed over.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import isfinite
 from statistics import median
 from typing import NamedTuple
 
-from msgspec import structs
+from flwr_gossip.server_free.support.logs import format_list, size_text, time_text
+from flwr_gossip.tools.report.judge import MARGIN
 
-from flwr_gossip.server_free.support.logs import size_text, time_text
-from flwr_gossip.tools.report.judge import MARGIN, faster
-
+from .candidates import arguments_of, code_of
 from .leaderboard import Leaderboard
 from .trials import FinishedTrial
-from .turning import switching_mbits
 from .values import Candidate, Goal, StrategyFacts
-from .wording import code_of
-from .wrappers import has_masks
 
-SWITCH, KEEP = "Switch.", "Keep your strategy."
+SWITCH, KEEP, UNDECIDED = "Switch.", "Keep your strategy.", "Undecided."
+
+_TIE = f"a lead of up to {100 * (MARGIN - 1):.0f} % counts as a tie"
 
 
 @dataclass(frozen=True)
 class StrategyAdvice:
-    """The advice to switch or to keep. See :class:`.Answer`, where ``price`` is ``cautions``."""
+    """The advice, with the fields of :class:`.Answer` that have the same names."""
 
     headline: str
     reason: str
     winner: Candidate | None = None
     num_rounds: int | None = None
-    turning: str = ""
-    price: list[str] = field(default_factory=list)
+    cautions: list[str] = field(default_factory=list)
     where: str = ""
     code: list[str] = field(default_factory=list)
 
@@ -50,99 +47,115 @@ class _Cost(NamedTuple):
     traffic: float
 
 
-def advice_of(leaderboard: Leaderboard) -> StrategyAdvice:
-    """Return the advice, with its reason."""
-    baseline, goal = leaderboard.baseline, leaderboard.goal
-    if not leaderboard.is_complete:
-        is_lost = any(run.result.cause == "lost" for run in leaderboard.runs)
-        cause = "A run has died" if is_lost else "The budget has run out"
-        reason = f"{cause}, so nothing is decided. Run the same command again to go on."
-        return StrategyAdvice(KEEP, reason)
-    # ``fresh`` has the selected candidate's trials, then the baseline's. The baseline is credited
-    # with its earliest possible arrival (``not_before``).
-    if leaderboard.fresh and not leaderboard.failure(baseline):
-        runs, baseline_runs = leaderboard.fresh.values()
-        pairs = zip(runs, baseline_runs, strict=True)
-        if all(
-            faster([new.finish(goal).seconds], [old.finish(goal).not_before]) for new, old in pairs
-        ):
-            return _switch(leaderboard, runs, baseline_runs)
-    turning = ""
-    if mbits := switching_mbits(leaderboard):
-        turning = (
-            f"With a server link below about {mbits:,g} Mbit/s, another line would be faster. That "
-            "is computed; check it with --server-mbits."
-        )
-    rounds = max(leaderboard.rounds(baseline), default=None)
-    return StrategyAdvice(KEEP, _reason_to_keep(leaderboard), baseline, rounds, turning)
+def undecided(cause: str) -> StrategyAdvice:
+    """Return the answer of an incomplete comparison; ``cause`` is the start of a sentence."""
+    reason = f"{cause}, so nothing is decided. The same command goes on from the finished runs."
+    return StrategyAdvice(UNDECIDED, reason)
 
 
-def _reason_to_keep(leaderboard: Leaderboard) -> str:
-    baseline = leaderboard.baseline
-    if leaderboard.failure(baseline):
-        return "It has failed here, as the note above the table says, so no gain can be measured."
-    if leaderboard.fresh:
-        name = leaderboard.name(next(iter(leaderboard.fresh)))
-        return f"{name} was ahead with three seeds, but not clearly with two fresh ones."
-    rivals = sorted(
-        leaderboard.results.keys() - {baseline},
-        key=lambda rival: (leaderboard.score(rival), repr(rival)),
+def advice_of(board: Leaderboard, stopped_by: str) -> StrategyAdvice:
+    """Return the advice. ``stopped_by`` says what has ended the trials early, if anything."""
+    if stopped_by:
+        return undecided(stopped_by)
+    if winner := board.winner():
+        return _switch(board, winner)
+    if any(run.result.cause == "lost" for run in board.results.values()):
+        return undecided("A run has died")
+    baseline = board.baseline
+    if board.failure(baseline):
+        reason = "It has failed here, as the note above the table says, so no gain can be measured."
+    else:
+        reason = " ".join(_passed_over(board, baseline)) or "No other line was faster."
+    if all(candidate.has_server for candidate in board.ranked()):
+        reason += " No run without a server has succeeded; the notes above the table say why."
+    return StrategyAdvice(KEEP, reason, baseline, _rounds(board, baseline))
+
+
+def _passed_over(board: Leaderboard, advised: Candidate) -> list[str]:
+    """Return a sentence on why not, for the candidates that are ahead of the advised one."""
+    ranked = board.ranked()
+    names: dict[str, list[str]] = {}  # objection -> candidates
+    for candidate in ranked[: ranked.index(advised)]:
+        names.setdefault(_objection(board, candidate), []).append(board.name(candidate))
+    return [
+        f"{format_list(ahead, len(ahead))} {'are' if ahead[1:] else 'is'} ahead, but {objection}."
+        for objection, ahead in names.items()
+    ]
+
+
+def _objection(board: Leaderboard, candidate: Candidate) -> str:
+    first, *fresh = board.seeds
+    if board.drops_protection(candidate):
+        return f"a server would drop your option {board.strategy.protection}"
+    if board.failure(candidate):
+        return "failed with a fresh seed"
+    if board.wins(candidate, first):
+        return f"not clearly with both fresh seeds; {_TIE}"
+    yours = board.finish(board.baseline, first)
+    if yours.seconds <= MARGIN * board.finish(candidate, first).seconds:
+        return _TIE
+    if isfinite(yours.seconds):
+        return "your line is evaluated too rarely to tell if it was really later"
+    return (
+        f"your line has run out of rounds after {time_text(yours.not_before)}, too early to tell. "
+        "Give the app more rounds, or choose an easier --target"
     )
-    rivals = [candidate for candidate in rivals if not leaderboard.cannot_run(candidate)]
-    if all(candidate.has_server for candidate in [baseline, *rivals]):
-        return "No run without a server has succeeded; the notes above the table say why."
-    for candidate in filter(leaderboard.beats_baseline, rivals):
-        if objection := leaderboard.objection(candidate):
-            return f"{leaderboard.name(candidate)} seems faster, but {objection}."
-    return "No other line has beaten it with every seed, and by over 15 % in the median."
 
 
-def _switch(
-    leaderboard: Leaderboard, runs: Sequence[FinishedTrial], baseline_runs: Sequence[FinishedTrial]
-) -> StrategyAdvice:
-    goal, strategy, winner = leaderboard.goal, leaderboard.predictor.strategy, runs[0].trial.entrant
+def _rounds(board: Leaderboard, candidate: Candidate) -> int | None:
+    """Return the most rounds that a candidate has needed to the target."""
+    arrivals = (run.result.arrival(board.goal) for run in board.runs(candidate))
+    return max((point.round for point in arrivals if point), default=None)
+
+
+def _switch(board: Leaderboard, winner: Candidate) -> StrategyAdvice:
+    goal, strategy = board.goal, board.strategy
+    # The first seed has chosen the winner, so only the fresh ones measure its gain fairly.
+    runs, baseline_runs = board.runs(winner)[1:], board.runs(board.baseline)[1:]
     new, old = _cost(runs, goal), _cost(baseline_runs, goal)
     over = "" if all(run.result.arrival(goal) for run in baseline_runs) else "over "
     reason = (
-        f"With two fresh seeds, {leaderboard.name(winner)} needs {time_text(new.seconds)}, and "
+        f"With two fresh seeds, {board.name(winner)} needs {time_text(new.seconds)}, and "
         f"your line {over}{time_text(old.seconds)}."
     )
     if new.seconds and old.rounds:
         reason += f" That is {over}{old.seconds / new.seconds:.1f} times as fast."
-        if old.seconds / old.rounds <= MARGIN * new.seconds / new.rounds:
+        if (
+            new.rounds < old.rounds
+            and old.seconds / old.rounds <= MARGIN * new.seconds / new.rounds
+        ):
             rounds = f"{new.rounds:g} against {old.rounds:g}"
-            reason += f" The gain comes from fewer rounds ({rounds}), not from faster ones."
-    price = (
+            reason += f" The gain comes mostly from fewer rounds ({rounds})."
+    reason = " ".join([reason, *_passed_over(board, winner)])
+
+    num_rounds = _rounds(board, winner) or 1
+    cautions = [
         f"It takes {new.local_updates:,.0f} local updates against {old.local_updates:,.0f}, and "
-        f"about {size_text(new.traffic)} of traffic against {size_text(old.traffic)}. Your "
-        f"evaluations run {_evaluations(leaderboard, winner)}."
-    )
-    mixing = leaderboard.mixing(winner)
-    if mixing.for_devices and "weighting" not in strategy.kept:
-        price += " All nodes get equal weight."
-    num_rounds = max(leaderboard.rounds(winner))
-    # The trials have had lower minimums if the project's own are never reached.
-    as_tried = structs.replace(winner, least=winner.least or leaderboard.setup.least)
-    code = code_of(as_tried, strategy, leaderboard.predictor.num_nodes, num_rounds)
-    cautions = [price]
-    if exposure := _exposure(winner, strategy, leaderboard.predictor.num_nodes):
+        f"about {size_text(new.traffic)} of traffic against {size_text(old.traffic)}."
+    ]
+    arguments = arguments_of(winner, strategy, num_rounds)
+    if "evaluate_every" in arguments:
+        cautions.append(f"Your evaluations run only every {arguments['evaluate_every']} rounds.")
+    if "weighting" in arguments:
+        cautions.append("All nodes get equal weight.")
+    if exposure := _exposure(runs[0], baseline_runs[0]):
         cautions.append(exposure)
-    return StrategyAdvice(
-        SWITCH, reason, winner, num_rounds, "", cautions, _where(winner, strategy), code
-    )
+    code = code_of(winner, strategy, board.setup, num_rounds)
+    where = _where(winner, strategy)
+    return StrategyAdvice(SWITCH, reason, winner, num_rounds, cautions, where, code)
 
 
-def _exposure(winner: Candidate, strategy: StrategyFacts, num_nodes: int) -> str:
-    """Return a sentence on who gets to see the sites' models after a switch; "" if nobody does."""
-    if has_masks(strategy, winner, num_nodes):
+def _exposure(new: FinishedTrial, old: FinishedTrial) -> str:
+    """Return a sentence on who newly gets to see the sites' models; "" if nobody does."""
+    has_server = new.trial.entrant.has_server
+    if new.result.has_masks:
         return ""
-    if strategy.has_masks:
-        if winner.has_server:
-            return "It drops the masks of your line, so the server will see each site's model."
-        return "It drops the masks of your line, so sites will see each other's models."
-    if strategy.written or winner.has_server:
-        return ""
-    return "It has no masks, so sites will see each other's models."
+    who = "the server will see each site's model"
+    if not has_server:
+        who = "sites will see each other's models"
+    if old.result.has_masks:
+        return f"It drops the masks of your line, so {who}."
+    return "" if has_server == old.trial.entrant.has_server else f"It has no masks, so {who}."
 
 
 def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
@@ -157,15 +170,6 @@ def _cost(runs: Sequence[FinishedTrial], goal: Goal) -> _Cost:
         seconds = finish.seconds if arrival else finish.not_before
         costs.append((seconds, rounds, sum(result.local_updates[:rounds]), traffic))
     return _Cost(*map(median, zip(*costs, strict=True)))
-
-
-def _evaluations(leaderboard: Leaderboard, candidate: Candidate) -> str:
-    """Return when the app's own evaluations run with a candidate."""
-    mixing = leaderboard.mixing(candidate)
-    if mixing.keeps_evaluations or mixing.average_every == 1:
-        return "in every round"
-    when = f"every {mixing.average_every} rounds" if mixing.average_every else "at the end"
-    return f"only {when}, not in every round"
 
 
 def _where(winner: Candidate, strategy: StrategyFacts) -> str:

@@ -1,210 +1,149 @@
-"""Chooses the candidates (strategies with their settings) that ``flwr-gossip compare`` simulates.
+"""The fixed list of candidates that ``flwr-gossip compare`` runs, with their names and their code.
 
-Two configurations that often win, the *steps*, are included unless the strategy refuses
-them: ``serverless`` with an update codec, and Gossip with periodic averages, momentum and bf16. In
-the latter, "auto" gets the period for the app's own rounds. If the winner's rounds would give
-another period, the printed code has the number.
-
-For the other candidates, a :class:`.Predictor` estimates the time to the target: the rounds by
-theory, from the app's updates, and their duration by simulation. The first step also runs with int4
-if that promises to be faster. If the server cannot get momentum, the second also runs without it. A
-candidate is left out if its options are refused, together or with the project's strategy.
-
-The default conversion to ``serverless`` and the candidates with ``keeps_evaluations`` run the app's
-own evaluations in every round. Candidates with ``average_every`` run them at their averages, and
-the others only at the end.
+A candidate is a line that the user could write. The trial and the printed code both come from
+:func:`sampling` and :func:`arguments_of`, so the pasted code is the one that was timed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from math import ceil, exp, inf, sqrt
+from typing import Any
 
-from msgspec.structs import replace
+import numpy as np
 
-from flwr_gossip.server_free.algorithms.for_devices import PEER_TIMEOUT_S as DEVICE_TIMEOUT_S
-from flwr_gossip.server_free.algorithms.for_devices import TOPOLOGY, ForDevices, num_slots
+from flwr_gossip.server_free.algorithms.for_devices import num_slots
 from flwr_gossip.server_free.plans import auto_period
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.server_free.simulation.network.networks import Network
 
-from .predictor import Predictor
-from .values import COMPLETE, CONVERTED, OWN, Candidate, Mixing
-from .wrappers import is_refused
+from .values import CONVERTED, OWN, Candidate, Setup, StrategyFacts, Work
 
-_SPARSE = ("groups:8", "groups:4", "base-graph:3", "base-graph:1")
-"""Topologies that exist for any number of nodes, and keep a mean that is weighted by examples."""
+_MOST_ACTIVE = 8  # as in ``Teleportation()``
+_SERVER_MOMENTUM = 0.5
+_ABOUT_EQUAL = 2.0
+"""The largest ratio between two sites' examples with which they may get equal weight."""
 
-_FEWEST_ACTIVE = 4
-_WAIT_FOR = 0.8
-_SHARES = (0.97, 0.8)  # of the nodes that meet a server's deadline
-
-PEER_TIMEOUT_S = 3.0
-"""For networks whose devices leave: the counterpart of a server's deadline."""
-
-_WORTHWHILE = 0.95
-"""An option that loses accuracy has to bring the predicted time below this share."""
+_WIDTH = 92
 
 
-def first_candidates(predictor: Predictor) -> list[Candidate]:
-    """Return the project's strategy, its conversion, two more with a server, and several without.
+def candidates_for(
+    strategy: StrategyFacts, work: Work, network: Network, num_nodes: int
+) -> list[Candidate]:
+    """Return the candidates for a project, its own line first.
 
-    Both with and without a server, the favourite comes first.
+    A wrapper may still refuse the project's strategy or options, which only its trial can tell.
     """
-    sampled = [_sampled(predictor, OWN, count) for count in _counts(predictor)]
-    deadlines = [
-        _fastest(predictor, (_with_deadline(predictor, c, share) for c in sampled))
-        for share in _SHARES
-    ]
-    favourite, second = sorted(deadlines, key=predictor.seconds)
-    favourite = _if_worthwhile(predictor, _fastest(predictor, sampled), favourite)
-    # ``OWN`` is the project's strategy with a server, and ``CONVERTED`` the same without one.
-    candidates = [OWN, CONVERTED, _with_momentum(predictor, favourite), second]
-    if predictor.strategy.converted:  # otherwise its one trial tells why it needs a server
-        candidates += _without_server(predictor)
-    return list(dict.fromkeys(candidates))
+    samples = strategy.num_active < num_nodes
+    active = min(num_nodes, _MOST_ACTIVE, max(SMALLEST_GROUP, num_nodes // 2))
+    if samples:
+        active = strategy.num_active
+
+    candidates = [CONVERTED, OWN] if strategy.written else [OWN]
+    if strategy.can_add_momentum and not strategy.protection:
+        candidates.append(Candidate(active=active, server_momentum=_SERVER_MOMENTUM))
+    for codec in ("none", "update:int8"):
+        if codec != strategy.step_codec:
+            candidates.append(Candidate(wrapper="serverless", codec=codec))
+    candidates.append(Candidate(wrapper="Gossip"))
+    if not strategy.can_sample:
+        return candidates
+    candidates.append(Candidate(wrapper="Teleportation", active=active))
+
+    uplinks = network.rates(np.arange(num_nodes))[0]
+    has_devices = network.availability is not None or uplinks.min() < uplinks.max()
+    if has_devices and max(work.examples) <= _ABOUT_EQUAL * min(work.examples):
+        slots = active if samples else num_slots(num_nodes)
+        candidates.append(Candidate(wrapper="Teleportation.for_devices", active=slots))
+    return candidates
 
 
-def _without_server(predictor: Predictor) -> list[Candidate]:
-    base = Candidate(mixing=Mixing())
-    if predictor.has_outages:
-        base = _changed(base, peer_timeout=PEER_TIMEOUT_S)
-    exact = _fastest(predictor, (_sampled(predictor, base, count) for count in _counts(predictor)))
-    everybody = _sampled(predictor, base, predictor.num_nodes)
-    sparse = [_changed(everybody, topology=spec) for spec in _SPARSE if predictor.num_nodes > 4]
-    gossip = sorted((c for c in sparse if _is_allowed(predictor, c)), key=predictor.seconds)
-    # Momentum comes first, since it may rule out overlap.
-    tuned = (_tuned(predictor, _with_momentum(predictor, c)) for c in [exact, *gossip[:1]])
-    others = [*sorted(tuned, key=predictor.seconds), _changed(exact, wait_for=_WAIT_FOR)]
-    allowed = [c for c in others if _is_allowed(predictor, c)]
-    return [*allowed, *_for_devices(predictor), *_steps(predictor, base)]
+def name_of(candidate: Candidate, strategy: StrategyFacts) -> str:
+    """Return a short name, such as "Teleportation (4 active)"."""
+    if candidate.is_converted:
+        return f"{strategy.written} (yours)"
+    if candidate.wrapper == "serverless":
+        name = f"serverless({strategy.name})"
+        return name if candidate.codec == "none" else f"{name} with int8 updates"
+    name = "FedAvgM" if candidate.server_momentum else candidate.wrapper or strategy.name
+    return f"{name} ({candidate.active} active)" if candidate.active else name
 
 
-def _steps(predictor: Predictor, base: Candidate) -> list[Candidate]:
-    """Return the two usual winners if they apply, whatever their predicted times."""
-    strategy = predictor.strategy
-    sampled = _sampled(predictor, base, strategy.num_active)
-    quantized = _changed(sampled, codec="update:int8", keeps_evaluations=True)
-    # Trials get more rounds, which must not change the period.
-    every = auto_period(strategy.num_rounds)
-    gossip = _changed(sampled, topology="base-graph:1", average_every=every, codec="bf16")
-    steps = [
-        quantized,
-        _if_worthwhile(predictor, quantized, _changed(quantized, codec="update:int4")),
-        _changed(gossip, momentum=0.6),
-    ]
-    if not strategy.can_add_momentum:  # the verdict then needs a row without it
-        steps.append(gossip)
-    return [c for c in steps if not is_refused(strategy, c, predictor.num_nodes)]
+def sampling(strategy: StrategyFacts, candidate: Candidate, setup: Setup) -> dict[str, float]:
+    """Return the attributes of a Flower strategy that a trial changes, with their values."""
+    fraction_key, min_key = "fraction_train", "min_train_nodes"
+    if strategy.is_old:
+        fraction_key, min_key = "fraction_fit", "min_fit_clients"
+    active = candidate.active or strategy.num_active
+    limits = dict.fromkeys(strategy.minimums, setup.least or setup.nodes)
+    limits[min_key] = min(active, setup.least or active)
+    lowered: dict[str, float] = {
+        name: limits[name] for name, value in strategy.minimums.items() if value > limits[name]
+    }
+    # The minimum, and not the fraction, may have decided how many nodes the project samples.
+    if active != strategy.num_active or (min_key in lowered and strategy.can_sample):
+        return {fraction_key: fraction_for(active, setup.nodes), **lowered}
+    return lowered
 
 
-def _for_devices(predictor: Predictor) -> list[Candidate]:
-    """Return ``Teleportation.for_devices`` if the network is one that it is made for."""
-    if predictor.num_nodes < 2 * _FEWEST_ACTIVE or not predictor.has_uneven_devices:
-        return []
-    mixing = Mixing(
-        topology=TOPOLOGY, momentum=ForDevices.beta, peer_timeout=DEVICE_TIMEOUT_S, for_devices=True
-    )
-    candidate = _sampled(predictor, Candidate(mixing=mixing), num_slots(predictor.num_nodes))
-    return [_tuned(predictor, candidate)] if _is_allowed(predictor, candidate) else []
+def fraction_for(active: int, num_nodes: int) -> float:
+    """Return the shortest fraction with which Flower, which rounds down, samples so many nodes."""
+    shares = (round((active + 0.2) / num_nodes, digits) for digits in range(1, 12))
+    return min(1.0, next(share for share in shares if int(num_nodes * share) == active))
 
 
-def variation(
-    predictor: Predictor, leader: Candidate, tried: Collection[Candidate]
-) -> Candidate | None:
-    """Return the most promising untried candidate that differs from a leader in one setting."""
-    if leader.is_converted:
-        return None
-    count = predictor.active(leader)
-    is_sparse = leader.mixing is not None and leader.mixing.topology != COMPLETE
-    others = [] if is_sparse else resampled(predictor, leader)
-    variants = [c for c in others if count / 3 < predictor.active(c) < count * 3]
-    if leader.deadline_s:
-        variants += [_with_deadline(predictor, leader, share) for share in _SHARES]
-    # The theory says nothing of momentum, so only a trial can tell.
-    variants = [_with_momentum(predictor, leader), *sorted(variants, key=predictor.seconds)]
-    return next((c for c in variants if c not in tried and _is_allowed(predictor, c)), None)
+def arguments_of(candidate: Candidate, strategy: StrategyFacts, num_rounds: int) -> dict[str, Any]:
+    """Return the arguments of a candidate's wrapper, without the project's ``kept`` options."""
+    arguments: dict[str, Any] = {}
+    if candidate.active:
+        arguments["num_active"] = candidate.active
+    if candidate.codec != "none":
+        arguments["codec"] = candidate.codec
+    if candidate.wrapper == "Gossip":
+        # This is its default for the project's rounds. A trial has more, which must not change it.
+        period = auto_period(strategy.num_rounds)
+        arguments["average_every"] = period
+        if period > 1:  # otherwise an evaluate_fn would get an average in every round
+            arguments["evaluate_every"] = period
+    if candidate.wrapper == "Teleportation.for_devices":
+        arguments["evaluate_every"] = num_rounds  # each evaluation takes as long as a round
+        if "weighting" not in strategy.kept:
+            arguments["weighting"] = "equal"
+    return arguments
 
 
-def resampled(predictor: Predictor, candidate: Candidate) -> list[Candidate]:
-    """Return the candidate with other numbers of active nodes; the same share meets a deadline."""
-    counts = [n for n in _counts(predictor) if n != predictor.active(candidate)]
-    variants = [_sampled(predictor, candidate, n) for n in counts]
-    if not candidate.deadline_s:
-        return variants
-    return [_with_deadline(predictor, c, predictor.share_in_time(candidate)) for c in variants]
+def code_of(candidate: Candidate, strategy: StrategyFacts, setup: Setup, rounds: int) -> list[str]:
+    """Return the lines of code that turn the project's ``strategy`` into the candidate."""
+    lines = []
+    if strategy.is_stand_in or candidate.server_momentum:
+        fraction, package = ("fit", "server") if strategy.is_old else ("train", "serverapp")
+        arguments = [f"{name}=strategy.{name}" for name in strategy.given_arguments]
+        if strategy.is_stand_in:
+            share = fraction_for(strategy.num_active, setup.nodes)
+            arguments = [f"fraction_{fraction}={share}", *strategy.stand_in_code]
+        if candidate.server_momentum:
+            arguments.append(f"server_momentum={candidate.server_momentum}")
+        name = "FedAvgM" if candidate.server_momentum else "FedAvg"
+        lines += [f"from flwr.{package}.strategy import {name}", *_assignment(name, arguments)]
+    if changed := sampling(strategy, candidate, setup):
+        names = ", ".join(f"strategy.{name}" for name in changed)
+        lines.append(f"{names} = {', '.join(map(repr, changed.values()))}")
+    if name := candidate.wrapper:
+        options = arguments_of(candidate, strategy, rounds)
+        if options.get("average_every") == auto_period(rounds):
+            del options["average_every"]
+        arguments = [f"{key}={value!r}".replace("'", '"') for key, value in options.items()]
+        arguments += [f"{key}={code}" for key, code in strategy.kept.items()]
+        inner = "strategy" if name == "serverless" else "strategy=strategy"
+        lines.insert(0, f"from flwr_gossip.strategies import {name.partition('.')[0]}")
+        lines += _assignment(name, [inner, *arguments])
+    return lines or [f"# Your {strategy.name} needs no wrapper, and no other settings."]
 
 
-def _counts(predictor: Predictor) -> list[int]:
-    """Return the numbers of active nodes to consider: the project's, all, and halves of all."""
-    current = predictor.strategy.num_active
-    if not predictor.strategy.can_sample:
-        return [current]
-    halves = (predictor.num_nodes >> power for power in range(predictor.num_nodes.bit_length()))
-    others = [n for n in halves if n >= _FEWEST_ACTIVE and not current / 1.3 < n < current * 1.3]
-    return [current, *others]
-
-
-def _sampled(predictor: Predictor, candidate: Candidate, count: int) -> Candidate:
-    """Return the candidate with ``count`` active nodes. If devices leave, it waits for half."""
-    strategy = predictor.strategy
-    min_nodes = max(SMALLEST_GROUP, count // 2)
-    waits = predictor.has_outages and max(strategy.minimums.values(), default=0) > min_nodes
-    is_own = count == strategy.num_active or not strategy.can_sample
-    return replace(candidate, active=None if is_own else count, least=min_nodes if waits else None)
-
-
-def _with_deadline(predictor: Predictor, candidate: Candidate, share: float) -> Candidate:
-    return replace(candidate, deadline_s=predictor.deadline_s(predictor.active(candidate), share))
-
-
-def _changed(candidate: Candidate, **options: object) -> Candidate:
-    return replace(candidate, mixing=replace(candidate.mixing or Mixing(), **options))
-
-
-def _fastest(predictor: Predictor, candidates: Iterable[Candidate]) -> Candidate:
-    return min(candidates, key=predictor.seconds)
-
-
-def _with_momentum(predictor: Predictor, candidate: Candidate) -> Candidate:
-    """Return the candidate with momentum if a server can have it too; both get equal step sizes.
-
-    After t rounds, the option ``momentum`` makes a step 1 + b / (1 - b) (1 - exp(-(1 - b)^2 t))
-    times as long, so b is chosen to build up within the run. FedAvgM soon has 1 / (1 - b).
-    """
-    if not predictor.strategy.can_add_momentum or (candidate.mixing and candidate.mixing.momentum):
-        return candidate
-    rounds = predictor.own_rounds
-    beta = min(0.7, max(0.5, round(1 - 1 / sqrt(rounds), 1)))
-    if candidate.mixing:
-        other = _changed(candidate, momentum=beta)
-        return other if _is_allowed(predictor, other) else candidate
-    built_up = (1 - beta) ** 2 * rounds
-    mean_factor = 1 + beta / (1 - beta) * (1 - (1 - exp(-built_up)) / built_up)
-    return replace(candidate, server_momentum=ceil(10 * (1 - 1 / mean_factor)) / 10)
-
-
-def _tuned(predictor: Predictor, candidate: Candidate) -> Candidate:
-    """Return the candidate with a codec and with overlap, if they are predicted to pay off."""
-    # A node that was idle lacks the model to which a compressed update belongs.
-    is_exact = candidate.mixing is not None and candidate.mixing.topology == COMPLETE
-    sends_updates = is_exact and predictor.active(candidate) == predictor.num_nodes
-    for codec in ("update:int8", "update:int4") if sends_updates else ("bf16",):
-        candidate = _if_worthwhile(predictor, candidate, _changed(candidate, codec=codec))
-    return _if_worthwhile(predictor, candidate, _changed(candidate, overlap=True))
-
-
-def _if_worthwhile(predictor: Predictor, candidate: Candidate, other: Candidate) -> Candidate:
-    """Return ``other`` if it is allowed and clearly faster, or else ``candidate``."""
-    limit_s = _WORTHWHILE * predictor.seconds(candidate)
-    return (
-        other if _is_allowed(predictor, other) and predictor.seconds(other) < limit_s else candidate
-    )
-
-
-def _is_allowed(predictor: Predictor, candidate: Candidate) -> bool:
-    """Return whether a candidate can run, and is not predicted to diverge."""
-    if candidate.has_server:
-        return True
-    if is_refused(predictor.strategy, candidate, predictor.num_nodes):
-        return False
-    return predictor.seconds(candidate) < inf
+def _assignment(name: str, arguments: list[str]) -> list[str]:
+    """Return the lines of a call, which break only between its arguments."""
+    lines = [f"strategy = {name}({arguments[0]}"]
+    for argument in arguments[1:]:
+        if len(lines[-1]) + len(argument) > _WIDTH:
+            lines[-1:] = [f"{lines[-1]},", f"    {argument}"]
+        else:
+            lines[-1] += f", {argument}"
+    return [*lines[:-1], f"{lines[-1]})"]

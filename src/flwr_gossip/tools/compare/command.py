@@ -70,13 +70,13 @@ def compare_app(
     """Tell whether to keep an app's strategy, or to switch to a faster one.
 
     APP_DIR is a Flower app or a project of scripts, converted or not. Its first run is made in a
-    temporary copy, on the simulated --network with three network seeds: with its own strategy, with
-    sampling and a deadline, through serverless, and with a few settings of Gossip and
-    Teleportation. Slow ones are dropped early. The advice is to switch only if another line beats
-    the project's with each seed, by 15 % in the median, and again with each of two fresh seeds.
+    temporary copy, on the simulated --network: with its own line, with a server, with a FedAvgM
+    that samples, through serverless, and with Gossip and Teleportation. The advice is to switch
+    only if another line is over 20 % faster than the project's, and again with each of two fresh
+    seeds.
 
-    After Ctrl-C or the budget, the same command goes on from the runs that have finished. The exit
-    code is 0 with any answer, and 1 if the comparison is incomplete.
+    After Ctrl-C or the budget, the answer is "Undecided", and the same command goes on from the
+    runs that have finished. The exit code is then 130 or 1, and otherwise 0.
     """
     from .project import AppFlags
     from .steps import CompareFlags, compare

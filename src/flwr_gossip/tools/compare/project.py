@@ -16,8 +16,13 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
+import msgspec
+from pathspec import GitIgnoreSpec
+
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.runs.ignore_files import GITIGNORE
 from flwr_gossip.server_free.simulation.app_folder import app_table
+from flwr_gossip.server_free.support.versions import flower_version, plugin_version
 from flwr_gossip.tools.cli.network_flags import PRESETS, NetworkFlags
 from flwr_gossip.tools.convert.obstacles import uses
 from flwr_gossip.tools.convert.planning import plan_conversion
@@ -26,11 +31,23 @@ from .copying import copy_with_surroundings, files_of, place_of
 from .values import Setup
 
 _INPUTS = "flwr-gossip-inputs"
+_SETTINGS = (".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".env")
 
 _LIBRARY = re.compile(
     rb"^\s*(?:from|import) ((?:torch|torchvision|sklearn|scipy|pandas)\b[\w.]*)", re.MULTILINE
 )
 """Libraries that are slow to import, and safe to import before a fork on Linux."""
+
+
+class Stamps(msgspec.Struct, frozen=True):
+    """Texts that change with a project's files and flags, by their names.
+
+    Stored results are valid for the same ``inputs``. The ``ignored`` files are those that Git
+    ignores, other than code and settings. They are mostly what the app itself has written.
+    """
+
+    inputs: dict[str, str]
+    ignored: dict[str, str]
 
 
 @dataclass(frozen=True)
@@ -41,8 +58,6 @@ class ProjectCopy:
     ----------
     folder : Path
         The app's folder, which is the working directory of the trials.
-    digest : str
-        Changes when a file of the project or an input does.
     libraries : list of str
         Modules that the trials will probably import. This guess only saves time.
     has_added_wrapper : bool
@@ -55,11 +70,16 @@ class ProjectCopy:
 
     folder: Path
     setup: Setup
-    digest: str
+    stamps: Stamps
     libraries: list[str]
     has_added_wrapper: bool
     notes: list[str]
     overlays: Path | None
+
+    @property
+    def digest(self) -> str:
+        """A text that changes when the stored results are no longer valid."""
+        return _hash(msgspec.json.encode(self.stamps.inputs, order="sorted"))
 
 
 @dataclass(frozen=True)
@@ -98,13 +118,16 @@ def copy_project(
     )
     code = [file.read_bytes() for file in files if _is_code(file)]
     libraries = {name.decode() for text in code for name in _LIBRARY.findall(text)}
-    stamps = [(str(f.relative_to(source)), *_stamp(f)) for f in files if not _is_code(f)]
-    described = repr((code, stamps, inputs.contents, flags.server, flags.clients))
-    digest = hashlib.sha256(described.encode()).hexdigest()
+    described = repr((setup, inputs.contents, flags.server, flags.clients))
+    others = {
+        "the flags": _hash(described.encode()),
+        "the installed versions": f"{plugin_version()} {flower_version()}",
+    }
+    stamps = _stamps_of(source, files)
     return ProjectCopy(
         folder,
         setup,
-        digest,
+        Stamps(stamps.inputs | others, stamps.ignored),
         sorted(libraries),
         has_added_wrapper,
         notes,
@@ -144,9 +167,48 @@ def _is_code(file: Path) -> bool:
     return file.suffix == ".py" and file.is_file()
 
 
-def _stamp(file: Path) -> tuple[int, int]:
-    stat = file.stat()
-    return stat.st_size, stat.st_mtime_ns
+def _hash(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()
+
+
+def _stamps_of(source: Path, files: Sequence[Path]) -> Stamps:
+    rule_files = [file for file in (*files, *_rules_above(source)) if file.name == GITIGNORE]
+    rules = {
+        file.parent: GitIgnoreSpec.from_lines(file.read_text("utf-8", "replace").splitlines())
+        for file in rule_files
+    }
+
+    def is_ignored(path: Path, suffix: str = "") -> bool:
+        above = rules.keys() & path.parents
+        return any(rules[top].match_file(f"{path.relative_to(top)}{suffix}") for top in above)
+
+    inputs, ignored = {}, {}
+    for file in files:
+        if file.name == GITIGNORE or (file.is_dir() and not file.is_symlink()):
+            continue  # this command may add to the former, and the latter is empty
+        name = ascii(str(file.relative_to(source)))[1:-1]  # JSON cannot hold every file name
+        if _is_code(file):
+            inputs[name] = _hash(file.read_bytes())
+            continue
+        stat = file.stat()
+        stamp = f"{stat.st_size} {stat.st_mtime_ns}"
+        # Hydra and the like save a copy of the settings with each run's outputs.
+        is_setting = file.name.endswith(_SETTINGS) and not is_ignored(file.parent, "/")
+        if is_ignored(file) and not is_setting:
+            ignored[name] = stamp
+        else:
+            inputs[name] = stamp
+    return Stamps(inputs, ignored)
+
+
+def _rules_above(source: Path) -> list[Path]:
+    """Return the .gitignore files above a project that is a folder of a larger repository."""
+    found = []
+    for folder in (source, *source.parents):
+        found += folder.glob(GITIGNORE)
+        if (folder / ".git").exists():
+            return found
+    return []
 
 
 def _make_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, list[str]]:

@@ -1,9 +1,8 @@
 """The main function of ``flwr-gossip compare``: copy the project, run the trials, and report.
 
 A *trial* is a simulated run with one strategy, timed until a metric reaches the target. If no
-metric gives a target, the command stops after the run of the project's own strategy. With
-``--budget-seconds``, it shortens that strategy's runs if necessary, and ends a few seconds after
-that time.
+metric gives a target, the command stops after the run of the project's own strategy. After Ctrl-C
+or ``--budget-seconds``, it shows the trials that have finished.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ import msgspec
 from flwr_gossip.server_free.errors import PlanError, RunError
 from flwr_gossip.server_free.files import flower_home
 from flwr_gossip.server_free.runs.ignore_files import hide_output
-from flwr_gossip.server_free.support.logs import printable
+from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.server_free.support.termination import interrupt, on_termination
 from flwr_gossip.server_free.support.validation import check_int, check_number, check_size
-from flwr_gossip.server_free.support.versions import flower_version, plugin_version, untested_flower
+from flwr_gossip.server_free.support.versions import untested_flower
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.cli.node_configs import node_configs
 from flwr_gossip.tools.deploy.programs import locked
@@ -36,14 +35,16 @@ from flwr_gossip.tools.report.run_data import SERVED, plain
 from . import overlays
 from .answer import Answer, answer_of
 from .leaderboard import Leaderboard
-from .output import ProgressLine, explanation, print_answer
-from .project import AppFlags, ProjectCopy, copy_project
+from .output import explanation, print_answer, print_progress
+from .project import AppFlags, ProjectCopy, Stamps, copy_project
+from .race import Race
 from .runners import LocalRunner, RayRunner, Runner, num_cores
-from .tournament import Tournament
-from .trials import UNFINISHED, Trials
+from .trials import INTERRUPTED, UNFINISHED, Trials
 from .values import Goal
 
-INCOMPLETE, INTERRUPTED = 1, 130
+_EXIT_INCOMPLETE, _EXIT_INTERRUPTED = 1, 130
+_STAMPS = ".compared-files"
+"""The file beside the results that has the ``ProjectCopy.stamps`` of the previous command."""
 
 
 @dataclass(frozen=True)
@@ -89,24 +90,26 @@ def compare(request: CompareFlags, as_json: bool) -> int:
         print(note, file=sys.stderr)
     try:
         with on_termination(interrupt):  # so that the copy of the project is deleted
-            answer = answer_to(request)
-    except KeyboardInterrupt:
+            answer, stopped_by = _answer_to(request)
+    except KeyboardInterrupt:  # while no trial was running
         print("Interrupted. The same command goes on from the finished runs.", file=sys.stderr)
-        return INTERRUPTED
+        return _EXIT_INTERRUPTED
     if as_json:
         print(msgspec.json.format(msgspec.json.encode(answer)).decode())
     else:
         print_answer(answer)
-    return INCOMPLETE if answer.verdict == "incomplete" else 0
+    if stopped_by == INTERRUPTED:
+        return _EXIT_INTERRUPTED
+    return _EXIT_INCOMPLETE if answer.verdict == "incomplete" else 0
 
 
-def answer_to(request: CompareFlags) -> Answer:
-    """Run a comparison, and write its report."""
+def _answer_to(request: CompareFlags) -> tuple[Answer, str]:
+    """Run a comparison and write its report; also return what has stopped it, if anything."""
     started_at = time.monotonic()
     request.check()
     network = request.network.build()
     network.check(request.app.nodes)
-    folder, budget_s = request.folder(), request.budget_s
+    folder = request.folder()
     with ExitStack() as stack:
         # Windows cannot delete a folder that a child of a trial still uses.
         scratch = stack.enter_context(
@@ -114,24 +117,41 @@ def answer_to(request: CompareFlags) -> Answer:
         )
         copy = copy_project(request.project, Path(scratch), request.app, request.network, folder)
         for note in copy.notes:
-            print(printable(note), file=sys.stderr, flush=True)
+            print_progress(note)
         stack.enter_context(_locked(folder))
+        _explain_reuse(copy, folder)
         runner = stack.enter_context(closing(_runner(request, copy)))
-        with ProgressLine(runner.width, budget_s) as progress:
-            digest = f"{copy.digest} {plugin_version()} {flower_version()}"
-            trials = Trials(folder, digest, runner, progress, started_at + (budget_s or inf))
-            limits = request.target, request.network.max_seconds, budget_s
-            leaderboard = Tournament(
-                trials, copy.setup, network, *limits, progress.begin_stage, copy.has_added_wrapper
-            ).play()
-        answer = answer_of(leaderboard)
-        answer = msgspec.structs.replace(
-            answer,
-            assumptions=[request.network.assumptions(), *answer.assumptions],
-            report=str(folder / "report.html"),
+        trials = Trials(folder, copy.digest, runner, started_at + (request.budget_s or inf))
+        max_seconds = request.network.max_seconds
+        race = Race(
+            trials, copy.setup, network, request.target, max_seconds, copy.has_added_wrapper
         )
-        _write_report(leaderboard, answer)
-    return answer
+        board = race.play()
+        answer = answer_of(board, trials.stopped_by)
+        assumptions = [request.network.assumptions(), *answer.assumptions]
+        answer = msgspec.structs.replace(answer, assumptions=assumptions)
+        if board:
+            answer = msgspec.structs.replace(answer, report=str(folder / "report.html"))
+            _write_report(board, answer)
+    return answer, trials.stopped_by
+
+
+def _explain_reuse(copy: ProjectCopy, folder: Path) -> None:
+    """Say whether the runs of the previous command are reused, and what has changed since."""
+    file = folder / _STAMPS
+    with suppress(FileNotFoundError, msgspec.MsgspecError):
+        previous = msgspec.json.decode(file.read_bytes(), type=Stamps)
+        if changed := _changed(previous.inputs, copy.stamps.inputs):
+            print_progress(f"Earlier runs cannot be reused, because of changes to {changed}.")
+        else:
+            print_progress(f"Reusing the finished runs in {folder}; delete it to start anew.")
+            if changed := _changed(previous.ignored, copy.stamps.ignored):
+                print_progress(f"Do so if the app reads these changed, ignored files: {changed}.")
+    file.write_bytes(msgspec.json.encode(copy.stamps))
+
+
+def _changed(old: dict[str, str], new: dict[str, str]) -> str:
+    return format_list(sorted({name for name, _ in old.items() ^ new.items()}), max_names=3)
 
 
 @contextmanager
@@ -140,7 +160,7 @@ def _locked(folder: Path) -> Iterator[None]:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"{folder} cannot be created: {error.strerror}. Give --out.") from None
-    hide_output(folder, ["trial-*/", f"{UNFINISHED}*/", "report.html"])
+    hide_output(folder, ["trial-*/", f"{UNFINISHED}*/", "report.html", _STAMPS])
     refusal = "{}. Wait for that comparison, or give another --out."
     with ExitStack() as stack:
         with suppress(OSError):  # this system has no locks
@@ -155,15 +175,15 @@ def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
     return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4), prefix)
 
 
-def _write_report(leaderboard: Leaderboard, answer: Answer) -> None:
+def _write_report(board: Leaderboard, answer: Answer) -> None:
     named = [
-        (folder, row.name)
+        (folder, row.label)
         for row in answer.rows
-        for run in leaderboard.results.get(row.settings, ())
+        for run in board.runs(row.settings)
         if (folder := run.run_folder)
     ]
     runs = read_all([folder for folder, _ in named])
-    goal = leaderboard.goal
+    goal = board.goal
     runs = [_for_report(run, name, goal) for run, (_, name) in zip(runs, named, strict=True)]
     code = "\n".join(answer.code)
     lines = [answer.headline, explanation(answer), code and f"    {code}"]

@@ -9,23 +9,24 @@ import hashlib
 import shutil
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
 from flwr_gossip.server_free.runs.reader import CONFIG
+from flwr_gossip.server_free.support.logs import format_count, time_text
 from flwr_gossip.tools.report.judge import Finish
 
 from .runners import Runner
 from .values import LOG, RESULT, Goal, Trial, TrialResult
 
-_TICK_S = 0.5
+_TICK_S = 0.5  # on Windows, Ctrl-C interrupts no wait
+INTERRUPTED, OUT_OF_BUDGET = "The command was interrupted", "The budget has run out"
 UNFINISHED = "unfinished-trial-"
 
 
@@ -37,6 +38,11 @@ class FinishedTrial:
     result: TrialResult
     folder: Path
     is_reused: bool = False
+
+    @property
+    def has_failed(self) -> bool:
+        """True if it has ended with an error, other than that no round fits into its time."""
+        return bool(self.result.error) and self.result.cause != "too slow"
 
     @property
     def run_folder(self) -> Path | None:
@@ -61,6 +67,16 @@ class FinishedTrial:
             return Finish(point.seconds, point.not_before or point.seconds, gain)
         return Finish(inf, self._tried_s(), gain)
 
+    def time_text(self, goal: Goal) -> str:
+        """Return the run's time to the goal for the table, or the limit at which it has ended."""
+        if self.has_failed:
+            return "failed"
+        if point := self.result.arrival(goal):
+            return time_text(point.seconds)
+        if self._tried_s() == self.trial.max_seconds:
+            return f"> {time_text(self._tried_s())}"
+        return f"> {format_count(len(self.result.local_updates), 'round')}"
+
     def _tried_s(self) -> float:
         """Return the time up to which it is known that the run had no further model."""
         trial, result = self.trial, self.result
@@ -68,92 +84,77 @@ class FinishedTrial:
             return trial.max_seconds or inf
         last = result.curve[-1]
         has_rounds_left = last.round < (trial.num_rounds or result.strategy.num_rounds)
-        if trial.max_seconds and has_rounds_left and not result.was_cut:
+        if trial.max_seconds and has_rounds_left:
             return trial.max_seconds  # the next round would not have fitted
         return last.seconds
-
-
-class Progress(Protocol):
-    """Receives progress updates about the trials."""
-
-    def add(self, finished: FinishedTrial) -> None:
-        """Record a finished trial."""
-
-    def show(self, num_open: int) -> None:
-        """Show the state, in which ``num_open`` trials of the current stage have no result."""
 
 
 class Trials:
     """The trials of one comparison, with their files in ``folder``.
 
     ``digest`` stands for all that a result depends on beside its :class:`.Trial`. After
-    ``deadline``, a value of ``time.monotonic``, no trial runs any more.
+    ``deadline``, a value of ``time.monotonic``, or after Ctrl-C, no trial runs any more.
+    ``stopped_by`` then says which of the two it was.
     """
 
-    def __init__(
-        self, folder: Path, digest: str, runner: Runner, progress: Progress, deadline: float = inf
-    ) -> None:
+    def __init__(self, folder: Path, digest: str, runner: Runner, deadline: float = inf) -> None:
         self._folder = folder
         self._digest = digest
         self._runner = runner
-        self._progress = progress
         self._deadline = deadline
+        self.stopped_by = ""
         for leftover in folder.glob(f"{UNFINISHED}*"):
             shutil.rmtree(leftover, ignore_errors=True)
 
-    @property
-    def width(self) -> int:
-        """The number of trials that run at once."""
-        return self._runner.width
-
-    def seconds_left(self) -> float:
-        """Return the remaining time budget."""
-        return self._deadline - time.monotonic()
-
-    def run(self, trials: Sequence[Trial]) -> list[FinishedTrial]:
-        """Return the results in order, omitting trials that the time budget has cut off."""
-        done = {i: finished for i, trial in enumerate(trials) if (finished := self.stored(trial))}
-        for finished in done.values():
-            self._progress.add(finished)
-        pending = [i for i in range(len(trials)) if i not in done and self.seconds_left() > 0]
-        with ThreadPoolExecutor(self.width) as threads:
-            running = {threads.submit(self._run, trials[i]): i for i in pending}
+    def run(
+        self, trials: Sequence[Trial], on_result: Callable[[FinishedTrial], None] = lambda _: None
+    ) -> list[FinishedTrial]:
+        """Return the trials that have finished. ``on_result`` gets each as soon as it has."""
+        if self.stopped_by:
+            return []
+        stored = [self._stored(trial) for trial in trials]
+        done = [finished for finished in stored if finished]
+        for finished in done:
+            on_result(finished)
+        pending = [trial for trial, finished in zip(trials, stored, strict=True) if not finished]
+        with ThreadPoolExecutor(self._runner.width) as threads:
             try:
-                while running and self.seconds_left() > 0:
-                    self._progress.show(len(running))
-                    for future in wait(running, _TICK_S, FIRST_COMPLETED).done:
-                        done[running.pop(future)] = future.result()
-                        self._progress.add(future.result())
+                running = {threads.submit(self._run, trial) for trial in pending}
+                while running and time.monotonic() < self._deadline:
+                    ended, running = wait(running, _TICK_S, FIRST_COMPLETED)
+                    for future in ended:
+                        done.append(future.result())
+                        on_result(done[-1])
+                if running:
+                    self.stopped_by = OUT_OF_BUDGET
+            except KeyboardInterrupt:
+                self.stopped_by = INTERRUPTED
             finally:
-                if running:  # by the budget, or by Ctrl-C
+                if len(done) < len(trials):
                     threads.shutdown(wait=False, cancel_futures=True)
                     self._runner.close()
-        return [done[i] for i in sorted(done)]
+        return done
 
-    def stored(self, trial: Trial) -> FinishedTrial | None:
+    def _stored(self, trial: Trial) -> FinishedTrial | None:
         """Return the cached result, if any. Failures are retried, as they may have been fixed."""
-        for was_cut in (False, True):
-            folder = self._folder_of(trial, was_cut)
-            with suppress(OSError, msgspec.MsgspecError):
-                result = _read(folder)
-                cached = FinishedTrial(trial, result, folder, is_reused=True)
-                if cached.run_folder or result.cause == "too slow":
-                    return cached
+        folder = self._folder_of(trial)
+        with suppress(OSError, msgspec.MsgspecError):
+            cached = FinishedTrial(trial, _read(folder), folder, is_reused=True)
+            if cached.run_folder or cached.result.cause in ("too slow", "refused"):
+                return cached
         return None
 
     def _run(self, trial: Trial) -> FinishedTrial:
         unfinished = Path(tempfile.mkdtemp(prefix=UNFINISHED, dir=self._folder))
         failure = self._runner.run(trial, unfinished)
         result = TrialResult(error=failure, cause="lost") if failure else _read(unfinished)
-        folder = self._folder_of(trial, result.was_cut)
+        folder = self._folder_of(trial)
         shutil.rmtree(folder, ignore_errors=True)
         unfinished.rename(folder)
         return FinishedTrial(trial, result, folder)
 
-    def _folder_of(self, trial: Trial, was_cut: bool) -> Path:
-        """Return a trial's folder. The budget matters only if it has ended the run."""
-        described = trial if was_cut else msgspec.structs.replace(trial, budget_s=None)
-        name = hashlib.sha256(self._digest.encode() + msgspec.json.encode(described)).hexdigest()
+    def _folder_of(self, trial: Trial) -> Path:
+        name = hashlib.sha256(self._digest.encode() + msgspec.json.encode(trial)).hexdigest()
         return self._folder / f"trial-{name[:16]}"
 
 

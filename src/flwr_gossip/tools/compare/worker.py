@@ -45,7 +45,15 @@ _FORKS = hasattr(os, "fork") and sys.platform != "darwin"
 """On macOS, a forked child can abort in system libraries, or hang in MPS."""
 
 _POLL_S = 0.05
-_ALWAYS = ("flwr.server", "flwr_gossip.strategies.bridge.old_api")
+_ALWAYS = (
+    "flwr.server",
+    "numpy.random",
+    "flwr_gossip.server_free.peers.in_process_peer",
+    "flwr_gossip.strategies.bridge.old_api",
+    "flwr_gossip.strategies.runtimes.simulated_time.run_clock",
+    "flwr_gossip.strategies.runtimes.simulated_time.runtimes",
+)
+"""Modules that are imported lazily, which every trial would otherwise do again."""
 
 
 class TrialJob(msgspec.Struct, frozen=True):
@@ -91,10 +99,10 @@ def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
             os.dup2(nothing.fileno(), 0)
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
-        cpu_start, wall_start = time.process_time(), time.monotonic()
+        cpu_start = time.process_time()
         result = _result(run_trial, job.trial, folder)
-        costs = {"cpu_s": time.process_time() - cpu_start, "wall_s": time.monotonic() - wall_start}
-        encoded = msgspec.json.encode(msgspec.structs.replace(result, **costs))
+        cpu_s = time.process_time() - cpu_start
+        encoded = msgspec.json.encode(msgspec.structs.replace(result, cpu_s=cpu_s))
         write_atomic(folder / RESULT, [encoded], mode=0o666)
         code = 0
     finally:

@@ -85,7 +85,9 @@ def _is_compare_result(content: bytes) -> bool:
     """Return whether ``compare`` has written a file."""
     with suppress(msgspec.DecodeError, ValueError, RecursionError):
         keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
-        return {"through_server", "client_error"} <= keys <= set(TrialResult.__struct_fields__)
+        # Results of earlier releases must not change an approved app's digest either.
+        known = {*TrialResult.__struct_fields__, "was_cut", "wall_s"}
+        return {"through_server", "client_error"} <= keys <= known
     return False
 
 

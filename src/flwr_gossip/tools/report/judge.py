@@ -4,10 +4,10 @@ A *competitor* is a strategy with its settings. Its *draws* are runs that differ
 the simulated network. The fastest competitors of the two *sides*, with and without a server, are
 compared by their time to the target in the draws that both have.
 
-- "Faster": first in each draw, and by over 15 % in the median, even if the other got there in the
+- "Faster": first in each draw, and by over 20 % in the median, even if the other got there in the
   round after its previous evaluation. It must also beat the rest of that side in these draws.
 - "No clear difference": neither is faster, with several draws.
-- "As fast": the times of a single draw differ by at most 15 %.
+- "As fast": the times of a single draw differ by at most 20 %.
 - "Too close to call": the evaluations are too far apart. Lower ``evaluate_every``.
 - "Not clear yet": one run has not reached the target, but it ended before the other did.
 """
@@ -22,8 +22,8 @@ from typing import Generic, NamedTuple, TypeVar
 
 from flwr_gossip.server_free.support.logs import format_count, time_text
 
-MARGIN = 1.15
-"""The factor by which a winner has to be faster: the clock's own error, at most."""
+MARGIN = 1.2
+"""The factor by which a winner has to be faster. It is no bound on the simulated clock's error."""
 
 
 @dataclass(frozen=True)
@@ -111,7 +111,7 @@ def _fastest(competitors: Sequence[Competitor[F]]) -> Competitor[F]:
 
 
 def faster(a: Sequence[float], b: Sequence[float]) -> bool:
-    """Return whether ``a`` arrives first in every draw, and by over 15 % in the median.
+    """Return whether ``a`` arrives first in every draw, and by over 20 % in the median.
 
     Both have the seconds to the target for the same draws in the same order, and infinity for a
     draw that never arrives. Raises ``ValueError`` if their lengths differ.

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from threading import Lock
-from time import perf_counter
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -53,44 +52,6 @@ class _Sum:
         return {**self.first, **means}
 
 
-@dataclass
-class _Updates:
-    """The squared lengths of a run's updates, and of their expected values, summed over rounds."""
-
-    squares: float = 0.0
-    expected_squares: float = 0.0
-    _total: np.ndarray | None = None
-    _round_squares: float = 0.0
-    _count: int = 0
-
-    def add(self, initial: Model, trained: Model) -> None:
-        if [a.shape for a in initial.values()] != [a.shape for a in trained.values()]:
-            return
-        pairs = zip(initial.values(), trained.values(), strict=True)
-        parts = [np.subtract(new, old).ravel() for old, new in pairs if old.dtype.kind == "f"]
-        update = np.concatenate([np.zeros(0, np.float32), *parts])
-        if self._total is None:
-            self._total = np.zeros_like(update)
-        if update.shape == self._total.shape and np.isfinite(square := float(update @ update)):
-            self._total += update
-            self._round_squares += square
-            self._count += 1
-
-    def end_round(self) -> None:
-        count = self._count
-        if self._total is not None and count > 1:
-            # The mean product of two different updates has no part of their noise.
-            products = float(self._total @ self._total) - self._round_squares
-            self.expected_squares += products / (count * (count - 1))
-            self.squares += self._round_squares / count
-        self._total, self._round_squares, self._count = None, 0.0, 0
-
-    def noise_ratio(self) -> float:
-        if not self.squares:
-            return 1.0
-        return max(1.0, self.squares / max(self.expected_squares, 1e-6 * self.squares))
-
-
 class _Call(NamedTuple):
     """A call of the train function. ``round`` is None if the message does not name it."""
 
@@ -99,7 +60,6 @@ class _Call(NamedTuple):
     received: dict[str, Model]
     returned: dict[str, Model]
     metrics: dict[str, Any]
-    seconds: float
 
 
 class Probe:
@@ -112,21 +72,17 @@ class Probe:
         self._is_open = False
         self._sum = _Sum()
         self._means: list[tuple[int, Model]] = []
-        self._updates = _Updates()
-        self._calls: dict[int, tuple[float, float]] = {}  # node id -> examples and seconds
-        self._sizes = (0, 0)
+        self._examples: dict[int, float] = {}  # by node id
+        self._model_bytes = 0
         self.local_updates: Counter[int] = Counter()  # by round
         self._unclear: list[str] = []
-        self.begin("arrays", "num-examples", is_weighted=True, measures_updates=False)
+        self.begin("arrays", "num-examples", is_weighted=True)
 
-    def begin(
-        self, arrays_key: str, examples_key: str, is_weighted: bool, measures_updates: bool
-    ) -> None:
+    def begin(self, arrays_key: str, examples_key: str, is_weighted: bool) -> None:
         """Set the strategy's record keys, and whether its mean is weighted by examples."""
         self._arrays_key = arrays_key
         self._examples_key = examples_key
         self._is_weighted = is_weighted
-        self._measures_updates = measures_updates
 
     def __call__(
         self, msg: Message, ctxt: Context, call_next: Callable[[Message, Context], Message]
@@ -137,13 +93,11 @@ class Probe:
         if not received:
             return call_next(msg, ctxt)
         round = _round_of(msg)
-        started_at = perf_counter()
         reply = call_next(msg, ctxt)
-        seconds = perf_counter() - started_at
         if isinstance(reply, Message) and reply.has_content():
             returned, metrics = _models_in(reply.content), metrics_of(reply.content)
             with self._lock:
-                self._new.append(_Call(ctxt.node_id, round, received, returned, metrics, seconds))
+                self._new.append(_Call(ctxt.node_id, round, received, returned, metrics))
         return reply
 
     def add_calls(self) -> None:
@@ -170,17 +124,10 @@ class Probe:
         return means
 
     def work(self) -> Work | None:
-        """Return the measurements of the local updates so far; None if there was none."""
-        if not self._calls:
+        """Return the sizes of the model and of the nodes' data; None if no node has trained."""
+        if not self._examples:
             return None
-        calls = [self._calls[node] for node in sorted(self._calls)]
-        return Work(
-            model_bytes=self._sizes[0],
-            num_numbers=self._sizes[1],
-            examples=[examples for examples, _ in calls],
-            measured_s=[seconds for _, seconds in calls],
-            noise_ratio=self._updates.noise_ratio(),
-        )
+        return Work(model_bytes=self._model_bytes, examples=list(self._examples.values()))
 
     def _add(self, call: _Call) -> None:
         initial = self._model_among(call.received)
@@ -197,11 +144,8 @@ class Probe:
         reported = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
         examples = float(reported) if isinstance(reported, int | float) and reported >= 0 else 1.0
         self._sum.add(initial, examples if self._is_weighted else 1.0)
-        self._calls[call.node_id] = examples, call.seconds
-        trained = self._model_among(call.returned) or initial
-        self._sizes = num_bytes(trained), sum(array.size for array in trained.values())
-        if self._measures_updates:
-            self._updates.add(initial, trained)
+        self._examples[call.node_id] = examples
+        self._model_bytes = num_bytes(self._model_among(call.returned) or initial)
 
     def _model_among(self, records: dict[str, Model]) -> Model:
         if len(records) == 1:
@@ -211,7 +155,6 @@ class Probe:
     def _end_round(self) -> None:
         if self._sum.weight:
             self._means.append((self._round - 1, self._sum.mean()))
-        self._updates.end_round()
         self._sum, self._is_open = _Sum(), False
 
 

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 from flwr.serverapp.strategy import FedAvg, Strategy
 
-from flwr_gossip.server_free.errors import FlowerVersionError, PlanError
+from flwr_gossip.server_free.errors import FlowerVersionError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.support.patching import wrapped
 from flwr_gossip.strategies.bridge.facade import Facade
@@ -36,8 +36,7 @@ class Start:
     strategy
         As the app has it: Flower's, the result of ``serverless``, or Gossip and the like.
     run : callable
-        Makes the call with another strategy. It takes new values for ``num_rounds`` and
-        ``timeout``, or None for the app's.
+        Makes the call with another strategy. It takes a new ``num_rounds``, or None for the app's.
     arguments : dict
         In the message API, the call's arguments by Flower's names.
     is_old : bool
@@ -46,7 +45,7 @@ class Start:
 
     strategy: Any
     num_rounds: int
-    run: Callable[[Any, int | None, float | None], object]
+    run: Callable[[Any, int | None], object]
     arguments: dict[str, Any] = field(default_factory=dict)
     is_old: bool = True
 
@@ -110,7 +109,6 @@ def _start(
     kwargs: dict[str, Any],
     strategy: Any,
     num_rounds: int | None,
-    timeout: float | None,
 ) -> object:
     parameters = signature(app_strategy.start).parameters.values()
     named = [p.name for p in parameters if p.kind is Parameter.POSITIONAL_OR_KEYWORD]
@@ -118,15 +116,11 @@ def _start(
     takes_any = any(p.kind is Parameter.VAR_KEYWORD for p in parameters)
     in_order = list(args)
     by_name = dict(kwargs)
-    for name, value in (("num_rounds", num_rounds), ("timeout", timeout)):
-        if value is None:
-            continue
-        if name in positional:
-            in_order[positional.index(name)] = value
-        elif takes_any or any(p.name == name for p in parameters):
-            by_name[name] = value
-        elif name == "timeout":  # with its own number of rounds, it can still take part
-            raise PlanError(f"{type(app_strategy).__name__}.start has no argument timeout.")
+    # If its start has no such argument, it takes part with its own number of rounds.
+    if num_rounds and "num_rounds" in positional:
+        in_order[positional.index("num_rounds")] = num_rounds
+    elif num_rounds and (takes_any or any(p.name == "num_rounds" for p in parameters)):
+        by_name["num_rounds"] = num_rounds
     return strategy.start(*in_order, **by_name)
 
 
@@ -135,8 +129,8 @@ def _server(start_grid: Callable[..., Any], /, **kwargs: Any) -> Start:
     config = kwargs.get("config") or old.ServerConfig()
     app_strategy = server.strategy if server else kwargs.get("strategy") or old.FedAvg()
 
-    def run(strategy: Any, num_rounds: int | None, timeout: float | None) -> object:
-        changed = {"config": _config(config, num_rounds, timeout)}
+    def run(strategy: Any, num_rounds: int | None) -> object:
+        changed = {"config": _config(config, num_rounds)}
         if server:
             server.set_strategy(strategy)
         else:
@@ -147,17 +141,15 @@ def _server(start_grid: Callable[..., Any], /, **kwargs: Any) -> Start:
 
 
 def _workflow(workflow: Any, /, grid: Any, context: Any) -> Start:
-    def run(strategy: Any, num_rounds: int | None, timeout: float | None) -> object:
-        if timeout is not None and strategy is with_server(strategy):
-            raise PlanError("Flower's DefaultWorkflow ignores round_timeout.")
+    def run(strategy: Any, num_rounds: int | None) -> object:
         context.strategy = strategy
-        context.config = _config(context.config, num_rounds, timeout)
+        context.config = _config(context.config, num_rounds)
         return workflow(grid, context)
 
     return Start(context.strategy, context.config.num_rounds, run)
 
 
-def _config(config: Any, num_rounds: int | None, timeout: float | None) -> Any:
+def _config(config: Any, num_rounds: int | None) -> Any:
     return old.ServerConfig(
-        num_rounds=num_rounds or config.num_rounds, round_timeout=timeout or config.round_timeout
+        num_rounds=num_rounds or config.num_rounds, round_timeout=config.round_timeout
     )

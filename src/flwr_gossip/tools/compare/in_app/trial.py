@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import os
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -18,12 +17,11 @@ from typing import Any, NoReturn
 
 from flwr.app import Message, MessageType, RecordDict
 from flwr.clientapp import ClientApp
-from msgspec import structs
 from safetensors.numpy import load_file
 
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.weighting import EQUAL
-from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.errors import NoRoundFits, PlanError
 from flwr_gossip.server_free.flower_internals import Mod, with_first_mods
 from flwr_gossip.server_free.runs.reader import CONFIG, MODEL, STOP, Run, read_run
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
@@ -38,7 +36,7 @@ from flwr_gossip.tools.compare.values import Trial, TrialResult
 from flwr_gossip.tools.report import read_all
 from flwr_gossip.tools.report.competitors import how_isolated
 
-from .candidates import Project
+from .candidates import Project, has_masks
 from .curves import curve_of, replace_evaluations
 from .evaluators import Evaluator, Evaluators, Metrics
 from .probe import Probe
@@ -167,25 +165,21 @@ class _JudgedRun:
         self._metrics: dict[int, Metrics] = {}
         self._put_off: tuple[int, Model] | None = None
         self._thread = get_ident()
-        self._started_at = time.monotonic()
-        self._was_cut = False
         self._error: Exception | None = None
 
     def run(self, project: Project, start: Start, network: Network) -> TrialResult:
         """Train with the trial's candidate, and return the result."""
         trial = self._trial
-        candidate = structs.replace(trial.entrant, least=trial.entrant.least or trial.setup.least)
-        strategy = project.strategy_for(candidate, trial.num_rounds or start.num_rounds)
-        inner = unwrapped(project.server_strategy)
-        self._probe.begin(
-            arrays_key=getattr(inner, "arrayrecord_key", "arrays"),
-            examples_key=getattr(inner, "weighted_by_key", "num-examples"),
-            is_weighted=not _has_equal_weights(strategy),
-            measures_updates=trial.goal is None,
-        )
-        self._grid.on_pause = self._on_pause
-        self._grid.after_call = self._probe.add_calls
-        start.run(strategy, trial.num_rounds, trial.entrant.deadline_s)
+        try:
+            strategy = project.strategy_for(trial)
+            is_masked = has_masks(strategy, trial.setup.nodes, start.num_rounds)
+            self._watch(strategy, unwrapped(project.server_strategy))
+            start.run(strategy, trial.num_rounds)
+        except PlanError as error:
+            is_refusal = not (self._probe.local_updates or isinstance(error, NoRoundFits))
+            if trial.entrant.wrapper and is_refusal:
+                return TrialResult(error=str(error), cause="refused")
+            raise
         self._probe.end_round()
         with self._grid.judging():
             self._evaluate_new()
@@ -211,8 +205,18 @@ class _JudgedRun:
             local_updates=[updates[round] for round in range(1, max(updates, default=0) + 1)],
             doubts=_doubts(run),
             client_error=self._grid.client_error(),
-            was_cut=self._was_cut,
+            has_masks=is_masked,
         )
+
+    def _watch(self, strategy: Any, inner: Any) -> None:
+        """Let the probe follow the run of ``strategy``, which may wrap the project's ``inner``."""
+        self._probe.begin(
+            arrays_key=getattr(inner, "arrayrecord_key", "arrays"),
+            examples_key=getattr(inner, "weighted_by_key", "num-examples"),
+            is_weighted=not _has_equal_weights(strategy),
+        )
+        self._grid.on_pause = self._on_pause
+        self._grid.after_call = self._probe.add_calls
 
     def _on_pause(self) -> None:
         if get_ident() != self._thread:  # a round is under way
@@ -223,10 +227,7 @@ class _JudgedRun:
                 self._evaluate_new()
         except Exception as error:  # the strategy might swallow it
             self._error = self._error or error
-        budget_s = self._trial.budget_s
-        if budget_s and len(self._metrics) > 2 and time.monotonic() - self._started_at > budget_s:
-            self._was_cut = True
-        if self._has_arrived() or self._was_cut or self._error:
+        if self._has_arrived() or self._error:
             self._stop()
 
     def _has_arrived(self) -> bool:
