@@ -70,7 +70,7 @@ def main(grid, context):
 """
 NOISY_LOSS = "0.8**server_round * luck"
 TRUE_LOSS = "np.mean((weights - 1) ** 2)"
-SEEDS_OF_A_CALL = 5
+SEEDS_OF_A_CALL = 3
 FURTHER_SEEDS = (1000, 1001, 1002)
 
 

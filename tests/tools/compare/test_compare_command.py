@@ -6,7 +6,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from contextlib import chdir, closing, contextmanager
 from functools import partial
 from math import inf
@@ -21,12 +20,11 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
-from flwr_gossip.tools.compare.output import ProgressLine
+from flwr_gossip.tools.compare.candidates import code_of
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
 from flwr_gossip.tools.compare.trials import Trials
-from flwr_gossip.tools.compare.values import CONVERTED, OWN, Candidate, Goal, Mixing, Trial
-from flwr_gossip.tools.compare.wording import code_of
+from flwr_gossip.tools.compare.values import CONVERTED, OWN, Candidate, Goal, Setup, Trial
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.simulated_apps import run_app_in_process
 from support.styled_projects import styled_project
@@ -45,14 +43,10 @@ NODES = 6
 DEADLINE_S = 250.0
 CLINIC = "client.py --partition-id {partition-id} --num-partitions {num-partitions}"
 SLOW_SERVER = NetworkFlags("home", server_mbits=2.0)  # so that the way of the mean to it shows
-AVERAGED = Mixing(topology="base-graph:1", average_every=2, momentum=0.6, codec="bf16")
-PRELOADED = [  # each trial would import them again
-    "numpy.random",
-    "flwr_gossip.addons.serverless.server.strategy",
-    "flwr_gossip.server_free.peers.in_process_peer",
-    "flwr_gossip.strategies.runtimes.simulated_time.run_clock",
-    "flwr_gossip.strategies.runtimes.simulated_time.runtimes",
-]
+SETUP = Setup(nodes=NODES, run_config=[], node_config=[], network={})
+SERVERLESS = Candidate(wrapper="serverless")
+GOSSIP = Candidate(wrapper="Gossip")
+TELEPORTATION = Candidate(wrapper="Teleportation", active=4)
 
 PROJECT = """\
 [project]
@@ -126,7 +120,7 @@ def trials_of(tmp_path_factory):
         shutil.copytree(copy, folder, dirs_exist_ok=True)
         return SimpleNamespace(width=1, run=runner.run, close=lambda: None)
 
-    with closing(LocalRunner(folder, PRELOADED, width=1)) as runner:
+    with closing(LocalRunner(folder, [], width=1)) as runner:
         yield partial(trials_on, shared)
 
 
@@ -137,7 +131,7 @@ def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     flags = AppFlags(NODES, [], [], server, [CLINIC] if project.name == "clinics" else [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
     with closing(make_runner(copy.folder, copy.libraries)) as runner:
-        trials = Trials(scratch, copy.digest, runner, ProgressLine(1, None))
+        trials = Trials(scratch, copy.digest, runner)
 
         def run(entrant, **limits):
             [finished] = trials.run([Trial(setup=copy.setup, entrant=entrant, seed=0, **limits)])
@@ -156,33 +150,38 @@ def simulated(project):
 @pytest.mark.usefixtures("no_charts")
 def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     project, out = write_app(tmp_path / "pull"), tmp_path / "out"
-    before = files_in(project)
-    words = ["compare", ".", "--nodes", str(NODES), "--network", "home", "--out", str(out)]
-    command = [sys.executable, "-c", AS_IN_A_TERMINAL, *COMMAND, *words]
-    with subprocess.Popen(command, cwd=project, stderr=subprocess.PIPE) as first:
-        deadline = time.monotonic() + DEADLINE_S
-        while time.monotonic() < deadline and first.poll() is None and not any(out.glob("trial-*")):
-            time.sleep(0.02)
+    (project / ".gitignore").write_text("outputs/\n")
+    flags = ["--out", out, "--json", "--target", "loss=0.15", "--workers", 1]
+    words = ["compare", ".", "--nodes", NODES, "--network", "home", *flags]
+    command = [sys.executable, "-c", AS_IN_A_TERMINAL, *COMMAND, *map(str, words)]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=project, **pipes) as first:
+        next(line for line in first.stderr if line.startswith("  FedAvgM"))  # the second row
         first.send_signal(signal.SIGINT)
-        assert b"The same command goes on" in first.communicate(timeout=DEADLINE_S)[1]
+        partial_answer = json.loads(first.communicate(timeout=DEADLINE_S)[0])
+    assert (first.returncode, partial_answer["headline"]) == (130, "Undecided.")
+    assert {row["status"] for row in partial_answer["rows"]} == {"finished", "skipped"}
+    (project / "outputs" / ".hydra").mkdir(parents=True)
+    (project / "outputs" / ".hydra" / "config.yaml").touch()
+    before = files_in(project)
 
-    result = compare(project, "--out", out, "--json", "--target", "loss=0.15")
+    result = compare(project, *flags)
 
     assert result.exit_code == 0, result.output
     answer = json.loads(result.stdout)
-    assert "Reused" in result.stderr
+    assert result.stderr.count("(reused)") >= 2
+    assert "ignored files: outputs" in result.stderr
     assert files_in(project) == before
     assert answer["target"] == {"metric": "loss", "value": 0.15, "is_loss": True}
     assert {"FedAvg", "serverless(FedAvg)"} < {row["name"] for row in answer["rows"]}
     assert not [row for row in answer["rows"] if row["error"]]
-    advisable = [row["name"] for row in answer["rows"] if not row["settings"]["deadline_s"]]
-    assert answer["winner"] in advisable
+    assert answer["winner"] in [row["name"] for row in answer["rows"]]
     assert answer["headline"] in Path(answer["report"]).read_text()
     assert not any(out.glob("unfinished-*"))
-    runs = [str(file.parent) for file in out.glob("trial-*/*/config.json")]
-    words = ["report", *runs, "--target", "loss=0.15", "--out", str(tmp_path / "report.html")]
-    is_faster = CliRunner().invoke(app, words).stdout.startswith("Faster without a server")
-    assert is_faster == (answer["verdict"] == "drop-server")
+
+    (project / "pull.py").write_text("")
+    changed = compare(project, *flags, "--budget-seconds", 0.01)
+    assert "cannot be reused, because of changes to pull.py." in changed.stderr
 
 
 @pytest.mark.slow  # needs Ray
@@ -193,10 +192,10 @@ def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(
     project = write_app(tmp_path / "pull", rounds=2)
     (tmp_path / "ray").mkdir()
     with trials_of(project, tmp_path) as run:
-        local = run(CONVERTED)
+        local = run(SERVERLESS)
     try:
         with trials_on(RayRunner, project, tmp_path / "ray") as run:
-            remote = run(CONVERTED)
+            remote = run(SERVERLESS)
     finally:
         sys.modules["ray"].shutdown()
 
@@ -209,8 +208,9 @@ def test_a_trial_on_ray_has_the_result_and_the_files_of_a_local_one(
 def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_path):
     project = write_app(tmp_path / "pull", rounds=3)
     with trials_of(project, tmp_path) as run:
-        own, converted = run(OWN), run(CONVERTED)
+        own, converted = run(OWN), run(SERVERLESS)
 
+    assert converted.has_masks and not own.has_masks
     rows = simulated(project).server_evaluations
     losses = pytest.approx([row.metrics["loss"] for row in rows])
     assert [point.metrics["loss"] for point in own.curve] == losses
@@ -222,28 +222,27 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_
 @pytest.mark.parametrize(
     ("name", "entrant"),
     [
-        ("serverless", Candidate(mixing=Mixing(codec="update:int8", keeps_evaluations=True))),
-        ("Gossip", Candidate(mixing=Mixing(topology="base-graph:1", momentum=0.5))),
-        ("Gossip", Candidate(mixing=AVERAGED)),
-        ("FedAvgM", Candidate(server_momentum=0.3)),
-        ("Teleportation.for_devices", Candidate(mixing=Mixing(for_devices=True), active=3)),
+        ("serverless", Candidate(wrapper="serverless", codec="update:int8")),
+        ("Gossip", GOSSIP),
+        ("Teleportation", TELEPORTATION),
+        ("FedAvgM", Candidate(server_momentum=0.5)),
+        ("Teleportation.for_devices", Candidate(wrapper="Teleportation.for_devices", active=3)),
     ],
 )
 def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
     trials_of, tmp_path, name, entrant
 ):
     goal = Goal("loss", 0.15, is_loss=True)
-    with trials_of(write_app(tmp_path / "pull"), tmp_path) as run:
+    with trials_of(write_app(tmp_path / "pull", rounds=12), tmp_path) as run:
         result = run(entrant, goal=goal, num_rounds=50)
     arrival = result.arrival(goal)
-    code = code_of(entrant, result.strategy, NODES, arrival.round)
+    code = code_of(entrant, result.strategy, SETUP, arrival.round)
 
     pasted = simulated(write_app(tmp_path / "pasted", code, arrival.round, is_converted=True))
 
     assert f"strategy = {name}(" in "".join(code)
     assert result.curve[-1].round <= arrival.round + 2
-    close = 1e-3 if "bf16" in "".join(code) else 1e-6  # only the pasted run's last round is exact
-    assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics, rel=close)
+    assert pasted.server_evaluations[-1].metrics == pytest.approx(arrival.metrics, rel=1e-6)
     assert pasted.end.simulated_seconds == pytest.approx(arrival.seconds, rel=0.02)
 
 
@@ -276,13 +275,13 @@ def test_the_old_api_and_scripts_run_with_and_without_a_server(trials_of, tmp_pa
     project = Path(__file__).parent / "apps" / name
     server = f"calibrate.py --num-clients {NODES}" if name == "sensors" else None
     with trials_of(project, tmp_path, server, NetworkFlags("home", server_mbits=inf)) as run:
-        late = run(Candidate(deadline_s=5.0, active=NODES), num_rounds=2)
-        exact = run(Candidate(mixing=Mixing(), active=NODES), num_rounds=2)
+        served = run(Candidate(active=NODES), num_rounds=2)
+        exact = run(Candidate(wrapper="Teleportation", active=NODES), num_rounds=2)
 
-    assert late.error == exact.error == ""
-    assert late.between_clients == 0 < exact.between_clients
-    assert [point.round for point in late.curve] == [0, 1, 2]
-    first, *_, last = (point.metrics["loss"] for point in late.curve)
+    assert served.error == exact.error == ""
+    assert served.between_clients == 0 < exact.between_clients
+    assert [point.round for point in served.curve] == [0, 1, 2]
+    first, *_, last = (point.metrics["loss"] for point in served.curve)
     assert last < first
     assert exact.curve[-1].metrics["loss"] == pytest.approx(last, abs=0.1 * (first - last))
 
@@ -305,11 +304,10 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
         plan_conversion(folder).apply()
         return folder
 
-    entrant = Candidate(mixing=Mixing(momentum=0.5), active=4)
     project = with_lines("mine", "from flwr_gossip import Teleportation", f"strategy = {written}")
     with trials_of(project, tmp_path) as run:
-        own, converted, tried = run(OWN), run(CONVERTED), run(entrant)
-    pasted = simulated(with_lines("pasted", *code_of(entrant, tried.strategy, NODES, 3)))
+        own, converted, tried = run(OWN), run(CONVERTED), run(TELEPORTATION)
+    pasted = simulated(with_lines("pasted", *code_of(TELEPORTATION, tried.strategy, SETUP, 3)))
 
     assert own.error == converted.error == tried.error == ""
     assert own.between_clients == 0 < converted.between_clients
@@ -321,11 +319,11 @@ def test_code_pasted_into_the_old_api_gives_the_run_of_the_trial(
 def test_a_converted_project_keeps_its_period_like_the_candidate(trials_of, tmp_path):
     code = [
         "strategy.fraction_train = 0.5",
-        "strategy = Gossip(strategy=strategy, evaluate_every=2, momentum=0.6, codec='bf16')",
+        "strategy = Gossip(strategy=strategy, evaluate_every=2)",
     ]
     limits = {"goal": Goal("loss", 0.15, is_loss=True), "num_rounds": 96}
     with trials_of(write_app(tmp_path / "pull", code, 12, is_converted=True), tmp_path) as run:
-        converted, tried = run(CONVERTED, **limits), run(Candidate(mixing=AVERAGED), **limits)
+        converted, tried = run(CONVERTED, **limits), run(GOSSIP, **limits)
 
     assert converted.error == tried.error == ""
     assert converted.curve == tried.curve  # the times too, so both pay for the same evaluations
@@ -372,7 +370,7 @@ def test_a_strategy_may_choose_one_trainer_for_each_round(trials_of, tmp_path):
         "    sorted(plain(round, *given), key=lambda m: m.metadata.dst_node_id)[round % 6]]",
     ]
     with trials_of(write_app(tmp_path / "pull", code), tmp_path) as run:
-        result = run(CONVERTED, goal=Goal("loss", 0.3, is_loss=True))
+        result = run(SERVERLESS, goal=Goal("loss", 0.3, is_loss=True))
 
     assert result.error == ""
     assert set(result.local_updates) == {1}
@@ -386,9 +384,30 @@ def test_an_evaluation_may_ask_the_grid_after_the_run_has_ended(trials_of, tmp_p
         "evaluate = lambda *given: list(grid.get_node_ids()) and plain(*given)",
     ]
     with trials_of(write_app(tmp_path / "pull", code, rounds=20), tmp_path) as run:
-        result = run(OWN, budget_s=1e-9)
+        result = run(OWN, goal=Goal("loss", 0.5, is_loss=True))
 
-    assert (result.error, result.was_cut) == ("", True)
+    assert result.error == ""
+    assert result.curve[-1].round < 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "entrant"),
+    [
+        ("strategy = FedMedian(fraction_evaluate=0.0)", SERVERLESS),
+        ("strategy = flower.FedAdam(fraction_evaluate=0.0)", GOSSIP),
+        ("strategy = flower.DifferentialPrivacyServerSideFixedClipping(strategy, 1, 1, 6)", GOSSIP),
+        (
+            "strategy = serverless(strategy, secure=True)",
+            Candidate(wrapper="Teleportation.for_devices", active=3),
+        ),
+    ],
+    ids=["median", "optimizer", "noise", "secure"],
+)
+def test_a_line_that_the_project_rules_out_is_refused(trials_of, tmp_path, code, entrant):
+    lines = ["from flwr.serverapp import strategy as flower", code]
+    with trials_of(write_app(tmp_path / "pull", lines, is_converted=True), tmp_path) as run:
+        assert run(entrant).cause == "refused"
 
 
 def test_a_users_limit_on_threads_is_not_overridden(tmp_path, monkeypatch):
@@ -432,8 +451,8 @@ def test_a_budget_ends_an_app_that_hangs(tmp_path):
 
     result = compare(project, "--out", tmp_path / "out", "--budget-seconds", 2)
 
-    assert result.exit_code == 2
-    assert "has finished 0 of its 3 runs" in result.stderr
+    assert result.exit_code == 1
+    assert "Undecided.\nThe budget has run out during the first run" in result.stdout
 
 
 @pytest.mark.parametrize(
@@ -492,3 +511,34 @@ def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
     assert not (first.folder / "outputs").is_symlink()
     assert not (first.folder / ".venv").exists()
     assert first.digest == same.digest != copied("c").digest
+
+
+@pytest.mark.parametrize("rules_in", ["pull", "."])
+@pytest.mark.parametrize(
+    ("name", "is_reused"),
+    [
+        ("outputs/1/.hydra/config.yaml", True),
+        ("outputs/1/main.log", True),
+        ("last.log", True),
+        ("outputs/generated.py", False),
+        ("local.yaml", False),
+        ("data.csv", False),
+    ],
+)
+def test_only_ignored_outputs_leave_the_stored_runs_valid(tmp_path, rules_in, name, is_reused):
+    (tmp_path / "repository" / ".git").mkdir(parents=True)
+    project = write_app(tmp_path / "repository" / "pull")
+    (project.parent / rules_in / ".gitignore").write_text("outputs/\n*.log\nlocal.yaml\n")
+
+    def digest(scratch):
+        (tmp_path / scratch).mkdir()
+        flags = AppFlags(NODES, [], [], None, [])
+        return copy_project(
+            project, tmp_path / scratch, flags, SLOW_SERVER, tmp_path / "out"
+        ).digest
+
+    before = digest("a")
+    (project / name).parent.mkdir(parents=True, exist_ok=True)
+    (project / name).touch()
+
+    assert (digest("b") == before) == is_reused

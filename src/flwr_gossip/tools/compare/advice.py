@@ -84,7 +84,7 @@ def _passed_over(board: Leaderboard, advised: Candidate) -> list[str]:
 
 
 def _objection(board: Leaderboard, candidate: Candidate) -> str:
-    first, *fresh = board.seeds
+    first = board.seeds[0]
     if board.drops_protection(candidate):
         return f"a server would drop your option {board.strategy.protection}"
     if board.failure(candidate):
@@ -97,7 +97,7 @@ def _objection(board: Leaderboard, candidate: Candidate) -> str:
     if isfinite(yours.seconds):
         return "your line is evaluated too rarely to tell if it was really later"
     return (
-        f"your line has run out of rounds after {time_text(yours.not_before)}, too early to tell. "
+        f"the run of your line has ended after {time_text(yours.not_before)}, too early to tell. "
         "Give the app more rounds, or choose an easier --target"
     )
 

@@ -44,7 +44,7 @@ _MORE_TIME = 1.5
 
 _MORE_UPDATES = 2
 _MORE_ROUNDS = 8
-"""It also ends after these multiples of the app's own local updates and rounds, to bound its cost."""
+"""To bound its cost, it also ends after these multiples of the app's local updates and rounds."""
 
 
 @dataclass(frozen=True)
