@@ -176,7 +176,7 @@ def test_for_devices_needs_devices_of_about_equal_size(network, examples, is_lis
         (converted(codec="update:int8", folder="mine"), {INT8}),
         (converted(topology="ring"), set()),
         (converted(evaluate_every=5), set()),
-        (converted(secure=True), {SERVERLESS, FEDAVGM}),
+        (converted(secure=True), {SERVERLESS, FEDAVGM, GOSSIP}),
         (FedProx, {FEDAVGM}),
         (FedAdam, {FEDAVGM}),
         (

@@ -43,7 +43,8 @@ def candidates_for(
     for codec in ("none", "update:int8"):
         if codec != strategy.step_codec:
             candidates.append(Candidate(wrapper="serverless", codec=codec))
-    candidates.append(Candidate(wrapper="Gossip"))
+    if strategy.protection not in ("secure", "robust"):  # these rule out its pairs and averages
+        candidates.append(Candidate(wrapper="Gossip"))
     if not strategy.can_sample:
         return candidates
     candidates.append(Candidate(wrapper="Teleportation", active=active))
