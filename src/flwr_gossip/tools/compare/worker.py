@@ -24,6 +24,7 @@ import msgspec
 from flwr_gossip.clients.mod import gossip_mod
 from flwr_gossip.server_free.errors import GossipError, NoNodesLeft, NoRoundFits
 from flwr_gossip.server_free.files import write_atomic
+from flwr_gossip.server_free.support.garbage import frozen_imports
 from flwr_gossip.server_free.support.platforms import allow_any_output
 from flwr_gossip.server_free.support.tracebacks import with_location
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
@@ -47,7 +48,10 @@ _FORKS = hasattr(os, "fork") and sys.platform != "darwin"
 _POLL_S = 0.05
 _ALWAYS = (
     "flwr.server",
+    "numpy.ma",
     "numpy.random",
+    "flwr_gossip.addons.privacy.server.ledger",
+    "flwr_gossip.addons.secure.client.open_mean",
     "flwr_gossip.server_free.peers.in_process_peer",
     "flwr_gossip.strategies.bridge.old_api",
     "flwr_gossip.strategies.runtimes.simulated_time.run_clock",
@@ -73,12 +77,13 @@ def serve(run_trial: RunTrial, libraries: list[str]) -> None:
     for name in (*_ALWAYS, *libraries):
         with suppress(Exception):  # if the app needs it, its own import reports the error
             import_module(name)
-    for line in sys.stdin.buffer:
-        job = msgspec.json.decode(line, type=TrialJob)
-        child = os.fork() if _FORKS else 0
-        if not child:
-            _work(run_trial, job)
-        print(_exit_code(child), file=answers, flush=True)
+    with frozen_imports():  # or each child's first garbage collection would copy all their pages
+        for line in sys.stdin.buffer:
+            job = msgspec.json.decode(line, type=TrialJob)
+            child = os.fork() if _FORKS else 0
+            if not child:
+                _work(run_trial, job)
+            print(_exit_code(child), file=answers, flush=True)
 
 
 def _exit_code(child: int) -> int:
