@@ -162,7 +162,7 @@ def test_the_list_is_fixed():
 
 @pytest.mark.parametrize(
     ("network", "examples", "is_listed"),
-    [(Network.home(), [10, 20], True), (MOBILE, [10, 21], False), (SITES, [10, 10], False)],
+    [(Network.home(), [10, 30], True), (MOBILE, [10, 10, 50], False), (SITES, [10, 10], False)],
 )
 def test_for_devices_needs_devices_of_about_equal_size(network, examples, is_listed):
     work = replace(WORK, examples=examples)

@@ -6,6 +6,7 @@ A candidate is a line that the user could write. The trial and the printed code 
 
 from __future__ import annotations
 
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -20,7 +21,7 @@ from .values import CONVERTED, OWN, Candidate, Setup, StrategyFacts, Work
 _MOST_ACTIVE = 8  # as in ``Teleportation()``
 _SERVER_MOMENTUM = 0.5
 _ABOUT_EQUAL = 2.0
-"""The largest ratio between two sites' examples with which they may get equal weight."""
+"""Sites may get equal weight if none has more than this multiple of their mean size."""
 
 _WIDTH = 92
 
@@ -51,7 +52,7 @@ def candidates_for(
 
     uplinks = network.rates(np.arange(num_nodes))[0]
     has_devices = network.availability is not None or uplinks.min() < uplinks.max()
-    if has_devices and max(work.examples) <= _ABOUT_EQUAL * min(work.examples):
+    if has_devices and max(work.examples) <= _ABOUT_EQUAL * fmean(work.examples):
         slots = active if samples else num_slots(num_nodes)
         candidates.append(Candidate(wrapper="Teleportation.for_devices", active=slots))
     return candidates

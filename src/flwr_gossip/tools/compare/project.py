@@ -203,7 +203,7 @@ def _stamps_of(source: Path, files: Sequence[Path]) -> Stamps:
 
 def _rules_above(source: Path) -> list[Path]:
     """Return the .gitignore files above a project that is a folder of a larger repository."""
-    found = []
+    found: list[Path] = []
     for folder in (source, *source.parents):
         found += folder.glob(GITIGNORE)
         if (folder / ".git").exists():
