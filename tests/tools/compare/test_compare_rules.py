@@ -493,6 +493,13 @@ def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path):
     assert any("--message-seconds" in text for text in found.warnings)
 
 
+@pytest.mark.parametrize(("round_s", "is_warned"), [(0.5, True), ((0.5, 0.5, 0.6), False)])
+def test_seeds_that_change_nothing_get_a_warning(tmp_path, round_s, is_warned):
+    found = answer(tmp_path, MadeUp({GOSSIP: round_s}))
+
+    assert any("a seed of its own" in text for text in found.warnings) == is_warned
+
+
 # Protections.
 
 
