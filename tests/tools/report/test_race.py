@@ -48,7 +48,7 @@ def race(root: Path, gossip: dict[str, Any], target: str | None = None, **fedavg
         ({"round_s": 5}, None, "Faster without a server: Gossip reaches 88.0 % accuracy in 20 s"),
         ({"round_s": 20}, "70%", "Faster with a server: FedAvg reaches 70.0 % accuracy in 20 s"),
         ({"round_s": 10.2}, "0.8", "As fast without a server as with one"),
-        ({"round_s": 1.2, "every": 10}, "0.9", "Too close to call"),
+        ({"round_s": 1.25, "every": 10}, "0.9", "Too close to call"),
         ({"values": [0.6] * 5}, "0.9", "Faster with a server"),
         ({"values": [0.6] * 2}, "0.9", "Not clear yet"),
         ({}, "accuracy=95 %", "No run reaches 95.0 % accuracy."),
@@ -121,12 +121,12 @@ def draws(root: Path, name: str, times: dict[int, float]) -> list[Path]:
 @pytest.mark.parametrize(
     ("gossip", "headline"),
     [
-        ({0: 18, 1: 34, 2: 50}, "Faster without a server"),
+        ({0: 18, 1: 32, 2: 50}, "Faster without a server"),
         ({0: 30, 1: math.inf, 2: 70}, "Faster with a server"),
         ({0: 21, 1: 21, 2: 21}, "No clear difference"),
         ({0: 10, 1: 10, 2: math.inf}, "No clear difference"),
-        ({0: 18, 1: 36, 2: 54}, "No clear difference"),  # within the clock's error
-        ({2: 50}, "Faster without a server"),
+        ({0: 18, 1: 34, 2: 54}, "No clear difference"),  # a lead of under 20 %
+        ({2: 48}, "Faster without a server"),
         ({3: 10, 4: 10}, "These runs cannot tell if a server is faster."),
     ],
 )
