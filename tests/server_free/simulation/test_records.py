@@ -53,7 +53,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(PlanError, match=r"none\.jsonl cannot be read: No such file"):
         read_jsonl(tmp_path / "none.jsonl")
     (tmp_path / "binary.jsonl").write_bytes(b"\xff\xfe")
-    with pytest.raises(PlanError, match=r"binary\.jsonl is not text: .*UTF-8"):
+    with pytest.raises(PlanError, match=r"binary\.jsonl is not text in UTF-8"):
         read_jsonl(tmp_path / "binary.jsonl")
 
 

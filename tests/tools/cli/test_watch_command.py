@@ -188,7 +188,7 @@ def test_a_report_without_a_folder_is_about_the_newest_run(
     opened: list[str] = []
     monkeypatch.setattr("webbrowser.open", lambda page: opened.append(page) or True)
     done = CliRunner().invoke(app, ["report", "--open"])
-    answer = "Teleportation reaches 85.0 % accuracy in 3.6 s of simulated time."
+    answer = "Teleportation reaches 85.0 % accuracy (global model) in 3.6 s of simulated time."
     first, warning, *advice, last = done.output.splitlines()
     assert (done.exit_code, first, last) == (0, answer, f"report: {newer / 'report.html'}")
     assert "the time to collect the global model is unknown" in warning

@@ -689,7 +689,7 @@ if __name__ == "__main__":
     [
         ("x = f'{y[1]'", "If the project needs a later Python than 3."),
         ("x = 1\ndef broken(:\n", "server_app.py:2: invalid syntax; correct this first"),
-        ("x = 1\0", "server_app.py has a zero byte"),
+        ("x = 1\0", "server_app.py is not text in UTF-8"),
         (None, "serverapp in [tool.flwr.app.components] of"),
     ],
 )

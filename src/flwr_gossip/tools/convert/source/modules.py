@@ -70,8 +70,6 @@ class Module:
     def __init__(self, path: Path, text: str | None = None) -> None:
         self.path = path
         self.text = re.sub("\r\n?", "\n", read_text(path) if text is None else text)
-        if "\0" in self.text:
-            raise PlanError(f"{path} has a zero byte, which Python refuses; save it in UTF-8.")
         try:
             self.tree = _parse(self.text)
         except SyntaxError as error:
