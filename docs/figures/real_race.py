@@ -11,10 +11,9 @@ HERE = Path(__file__).parent
 OURS, SERVER = "#2a78d6", "#9a9a9a"
 ROWS = {
     "FedAvg, the original": ("FedAvg, the original", SERVER),
-    "FedAvgM, sampling, tuned": ("tuned FedAvgM", SERVER),
-    "1. `serverless`": ("1. serverless", OURS),
-    "2. with `update:int8`": ("2. with int8 updates", OURS),
-    "3. Gossip with momentum and `bf16`": ("3. Gossip with momentum", OURS),
+    "FedAvgM, sampling and compressing": ("tuned FedAvgM, compressing", SERVER),
+    "1. `serverless`": ("1. serverless, masked", OURS),
+    "2. with `update:int8`": ("2. with int8 updates, masked", OURS),
 }
 """The table's name of a method -> its label and its colour."""
 
