@@ -292,7 +292,7 @@ def test_a_late_file_beside_an_availability_trace_needs_its_start(first_s, start
     strategy, devices = Gossip(f"contacts:{tmp_path / 'trace'},window=100{start}"), Devices(2)
     network = Network(availability=OnlineTrace({0: [(0, inf)], 1: [(0, inf)]}))
     if not met_in:
-        with pytest.raises(PlanError, match=r"Give start=0 if both .* or start=200 if"):
+        with pytest.raises(PlanError, match=r"Give start=0 .* Or give start=200, and subtract 200"):
             devices.run(strategy, 4, network=network)
         assert not devices.starts
         return

@@ -254,8 +254,8 @@ def warn_of_waiting(waited_s: float) -> None:
     """Warn if a strategy has waited for more nodes while some were online."""
     if waited_s:
         text = (
-            "The server waited %s simulated seconds for more nodes to come online, while "
-            "Gossip goes on with those that are. To compare them, lower the strategy's minimum "
-            "numbers of nodes, such as min_available_nodes and min_train_nodes."
+            "The server waited %s simulated seconds for more nodes to come online. To go on with "
+            "those that are, as a plain Gossip() does, lower the strategy's minimum numbers of "
+            "nodes, such as min_available_nodes and min_train_nodes."
         )
         log(WARNING, text, f"{waited_s:,.0f}")
