@@ -23,6 +23,7 @@ from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.compare.candidates import code_of
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
+from flwr_gossip.tools.compare.steps import _digest_of_runs
 from flwr_gossip.tools.compare.trials import Trials
 from flwr_gossip.tools.compare.values import CONVERTED, OWN, Candidate, Goal, Setup, Trial
 from flwr_gossip.tools.convert.planning import plan_conversion
@@ -131,7 +132,7 @@ def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     flags = AppFlags(NODES, [], [], server, [CLINIC] if project.name == "clinics" else [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
     with closing(make_runner(copy.folder, copy.libraries)) as runner:
-        trials = Trials(scratch, copy.digest, runner)
+        trials = Trials(scratch, copy.stamps.digest, runner)
 
         def run(entrant, **limits):
             [finished] = trials.run([Trial(setup=copy.setup, entrant=entrant, seed=0, **limits)])
@@ -510,7 +511,7 @@ def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
     assert (first.folder / "outputs").is_dir()
     assert not (first.folder / "outputs").is_symlink()
     assert not (first.folder / ".venv").exists()
-    assert first.digest == same.digest != copied("c").digest
+    assert first.stamps.digest == same.stamps.digest != copied("c").stamps.digest
 
 
 @pytest.mark.parametrize("rules_in", ["pull", "."])
@@ -523,22 +524,33 @@ def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
         ("outputs/generated.py", False),
         ("local.yaml", False),
         ("data.csv", False),
+        ("data/train.csv", False),
+        ("data/split.yaml", False),
+        ("report.html", True),
     ],
 )
-def test_only_ignored_outputs_leave_the_stored_runs_valid(tmp_path, rules_in, name, is_reused):
+def test_only_new_ignored_outputs_leave_the_stored_runs_valid(
+    tmp_path, capsys, rules_in, name, is_reused
+):
     (tmp_path / "repository" / ".git").mkdir(parents=True)
-    project = write_app(tmp_path / "repository" / "pull")
-    (project.parent / rules_in / ".gitignore").write_text("outputs/\n*.log\nlocal.yaml\n")
+    project, out = write_app(tmp_path / "repository" / "pull"), tmp_path / "out"
+    (project.parent / rules_in / ".gitignore").write_text("outputs/\ndata/\n*.log\nlocal.yaml\n")
+    (project / "data").mkdir()
+    for existing in ("data/train.csv", "data/split.yaml", "report.html"):
+        (project / existing).touch()
+    out.mkdir()
 
     def digest(scratch):
         (tmp_path / scratch).mkdir()
         flags = AppFlags(NODES, [], [], None, [])
-        return copy_project(
-            project, tmp_path / scratch, flags, SLOW_SERVER, tmp_path / "out"
-        ).digest
+        copy = copy_project(project, tmp_path / scratch, flags, SLOW_SERVER, out)
+        return _digest_of_runs(copy.stamps, out)
 
     before = digest("a")
     (project / name).parent.mkdir(parents=True, exist_ok=True)
-    (project / name).touch()
+    (project / name).write_text("1")
+    after = digest("b")
 
-    assert (digest("b") == before) == is_reused
+    assert (after == before) == is_reused
+    assert (f"because of changes to {name}." in capsys.readouterr().err) != is_reused
+    assert digest("c") == after

@@ -30,6 +30,9 @@ from flwr_gossip.tools.convert.planning import plan_conversion
 from .copying import copy_with_surroundings, files_of, place_of
 from .values import Setup
 
+REPORT, STAMPS = "report.html", ".compared-files"
+"""The files beside the stored runs. The latter has the :class:`Stamps` for which they are valid."""
+
 _INPUTS = "flwr-gossip-inputs"
 _SETTINGS = (".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".env")
 
@@ -42,12 +45,23 @@ _LIBRARY = re.compile(
 class Stamps(msgspec.Struct, frozen=True):
     """Texts that change with a project's files and flags, by their names.
 
-    Stored results are valid for the same ``inputs``. The ``ignored`` files are those that Git
-    ignores, other than code and settings. They are mostly what the app itself has written.
+    The ``ignored`` files are those that Git ignores, other than code and settings. A new one is
+    mostly an output of the app, while one that has changed may well be its data.
     """
 
     inputs: dict[str, str]
     ignored: dict[str, str]
+
+    @property
+    def digest(self) -> str:
+        """A hash of all stamps."""
+        return _hash(msgspec.json.encode(self, order="sorted"))
+
+    def changes_since(self, earlier: Stamps) -> list[str]:
+        """Return the names of the changes that invalidate the results of an earlier state."""
+        changed = earlier.inputs.items() ^ self.inputs.items()
+        changed |= earlier.ignored.items() - self.ignored.items()
+        return sorted({name for name, _ in changed})
 
 
 @dataclass(frozen=True)
@@ -75,11 +89,6 @@ class ProjectCopy:
     has_added_wrapper: bool
     notes: list[str]
     overlays: Path | None
-
-    @property
-    def digest(self) -> str:
-        """A text that changes when the stored results are no longer valid."""
-        return _hash(msgspec.json.encode(self.stamps.inputs, order="sorted"))
 
 
 @dataclass(frozen=True)
@@ -184,8 +193,8 @@ def _stamps_of(source: Path, files: Sequence[Path]) -> Stamps:
 
     inputs, ignored = {}, {}
     for file in files:
-        if file.name == GITIGNORE or (file.is_dir() and not file.is_symlink()):
-            continue  # this command may add to the former, and the latter is empty
+        if file.name in (GITIGNORE, REPORT, STAMPS) or (file.is_dir() and not file.is_symlink()):
+            continue  # this command may write the former, and the latter is empty
         name = ascii(str(file.relative_to(source)))[1:-1]  # JSON cannot hold every file name
         if _is_code(file):
             inputs[name] = _hash(file.read_bytes())

@@ -36,15 +36,13 @@ from . import overlays
 from .answer import Answer, answer_of
 from .leaderboard import Leaderboard
 from .output import explanation, print_answer, print_progress
-from .project import AppFlags, ProjectCopy, Stamps, copy_project
+from .project import REPORT, STAMPS, AppFlags, ProjectCopy, Stamps, copy_project
 from .race import Race
 from .runners import LocalRunner, RayRunner, Runner, num_cores
 from .trials import INTERRUPTED, UNFINISHED, Trials
 from .values import Goal
 
 _EXIT_INCOMPLETE, _EXIT_INTERRUPTED = 1, 130
-_STAMPS = ".compared-files"
-"""The file beside the results that has the ``ProjectCopy.stamps`` of the previous command."""
 
 
 @dataclass(frozen=True)
@@ -119,9 +117,9 @@ def _answer_to(request: CompareFlags) -> tuple[Answer, str]:
         for note in copy.notes:
             print_progress(note)
         stack.enter_context(_locked(folder))
-        _explain_reuse(copy, folder)
+        digest = _digest_of_runs(copy.stamps, folder)
         runner = stack.enter_context(closing(_runner(request, copy)))
-        trials = Trials(folder, copy.digest, runner, started_at + (request.budget_s or inf))
+        trials = Trials(folder, digest, runner, started_at + (request.budget_s or inf))
         max_seconds = request.network.max_seconds
         race = Race(
             trials, copy.setup, network, request.target, max_seconds, copy.has_added_wrapper
@@ -131,27 +129,25 @@ def _answer_to(request: CompareFlags) -> tuple[Answer, str]:
         assumptions = [request.network.assumptions(), *answer.assumptions]
         answer = msgspec.structs.replace(answer, assumptions=assumptions)
         if board:
-            answer = msgspec.structs.replace(answer, report=str(folder / "report.html"))
+            answer = msgspec.structs.replace(answer, report=str(folder / REPORT))
             _write_report(board, answer)
     return answer, trials.stopped_by
 
 
-def _explain_reuse(copy: ProjectCopy, folder: Path) -> None:
-    """Say whether the runs of the previous command are reused, and what has changed since."""
-    file = folder / _STAMPS
+def _digest_of_runs(stamps: Stamps, folder: Path) -> str:
+    """Return the digest of the stored runs if they are still valid, or else a new one; say which."""
+    file = folder / STAMPS
     with suppress(FileNotFoundError, msgspec.MsgspecError):
-        previous = msgspec.json.decode(file.read_bytes(), type=Stamps)
-        if changed := _changed(previous.inputs, copy.stamps.inputs):
+        stored = msgspec.json.decode(file.read_bytes(), type=Stamps)
+        if changed := format_list(stamps.changes_since(stored), 3):
             print_progress(f"Earlier runs cannot be reused, because of changes to {changed}.")
         else:
             print_progress(f"Reusing the finished runs in {folder}; delete it to start anew.")
-            if changed := _changed(previous.ignored, copy.stamps.ignored):
-                print_progress(f"Do so if the app reads these changed, ignored files: {changed}.")
-    file.write_bytes(msgspec.json.encode(copy.stamps))
-
-
-def _changed(old: dict[str, str], new: dict[str, str]) -> str:
-    return format_list(sorted({name for name, _ in old.items() ^ new.items()}), max_names=3)
+            if added := format_list(sorted(stamps.ignored.keys() - stored.ignored.keys()), 3):
+                print_progress(f"Do so if the app reads these new, ignored files: {added}.")
+            return stored.digest
+    file.write_bytes(msgspec.json.encode(stamps))
+    return stamps.digest
 
 
 @contextmanager
@@ -160,7 +156,7 @@ def _locked(folder: Path) -> Iterator[None]:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"{folder} cannot be created: {error.strerror}. Give --out.") from None
-    hide_output(folder, ["trial-*/", f"{UNFINISHED}*/", "report.html", _STAMPS])
+    hide_output(folder, ["trial-*/", f"{UNFINISHED}*/", REPORT, STAMPS])
     refusal = "{}. Wait for that comparison, or give another --out."
     with ExitStack() as stack:
         with suppress(OSError):  # this system has no locks
