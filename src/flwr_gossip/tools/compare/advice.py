@@ -146,9 +146,12 @@ def _switch(board: Leaderboard, winner: Candidate) -> StrategyAdvice:
 
 
 def _exposure(new: FinishedTrial, old: FinishedTrial) -> str:
-    """Return a sentence on who newly gets to see the sites' models; "" if nobody does."""
+    """Return a sentence on what a switch newly reveals of the sites' models; "" if nothing."""
     has_server = new.trial.entrant.has_server
     if new.result.has_masks:
+        active, old_active = new.trial.entrant.active, max(old.result.local_updates, default=0)
+        if old.result.has_masks and active and active < old_active:
+            return f"Its secure sums hide each site among only {active}, instead of {old_active}."
         return ""
     who = "the server will see each site's model"
     if not has_server:
