@@ -124,9 +124,9 @@ class MadeUp:
         self.closed.set()
 
 
-def answer(folder, runner, target=None, network=SITES, budget_s=math.inf):
+def answer(folder, runner, target=None, network=SITES, budget_s=math.inf, max_seconds=None):
     trials = Trials(folder, "digest", runner, time.monotonic() + budget_s)
-    return answer_of(Race(trials, SETUP, network, target, None).play(), trials.stopped_by)
+    return answer_of(Race(trials, SETUP, network, target, max_seconds).play(), trials.stopped_by)
 
 
 def printed(found, capsys):
@@ -411,6 +411,18 @@ def test_a_line_that_runs_out_of_rounds_early_is_not_beaten_by_a_later_arrival(t
 
     assert (found.headline, found.rows[-1].times) == (KEEP, ["> 20 rounds"])
     assert "ahead, but the run of your line has ended after 2 s, too early" in found.reason
+
+
+def test_a_line_whose_last_round_is_not_evaluated_is_not_charged_the_time_limit(tmp_path):
+    def sparse(trial):
+        result = runner.trained(trial, 0.1)
+        return replace(result, curve=result.curve[:4])
+
+    runner = MadeUp({CONVERTED: sparse}, converted())
+
+    found = answer(tmp_path, runner, max_seconds=100.0)
+
+    assert (found.headline, found.rows[-1].times) == (KEEP, ["> 20 rounds"])
 
 
 @pytest.mark.parametrize("round_s", [CRASH, (2.0, 2.0, CRASH)])

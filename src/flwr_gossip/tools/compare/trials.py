@@ -82,11 +82,11 @@ class FinishedTrial:
         trial, result = self.trial, self.result
         if not (result.curve and result.strategy):
             return trial.max_seconds or inf
-        last = result.curve[-1]
-        has_rounds_left = last.round < (trial.num_rounds or result.strategy.num_rounds)
-        if trial.max_seconds and has_rounds_left:
+        # The curve may end earlier than the run, since an app need not evaluate every round.
+        num_rounds = trial.num_rounds or result.strategy.num_rounds
+        if trial.max_seconds and len(result.local_updates) < num_rounds:
             return trial.max_seconds  # the next round would not have fitted
-        return last.seconds
+        return result.curve[-1].seconds
 
 
 class Trials:
