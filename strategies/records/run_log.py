@@ -302,10 +302,10 @@ class RunLog:
         plan = None if isinstance(result, SearchResult) else result.plan
         if plan and plan.has_idle_nodes and plan.is_known_ahead and not plan._has_own_schedule:
             _log_turns(plan)
-        if not result.verdict.expects_outages:
-            _log_failures(result.failures)
-        elif result.verdict.outage_note or result.failures:
+        failures = result._unexpected_failures()
+        if result.verdict.outage_note or failures != result.failures:
             log(INFO, "%s", result.verdict.outage_note or OUTAGES)
+        _log_failures(failures)
         verdict = str(result.verdict)
         for line in replace(result, failures={}).problems():  # it would list them node by node
             if line != verdict:
