@@ -43,12 +43,11 @@ from flwr_gossip.tools.compare.values import (
     Setup,
     Trial,
     TrialResult,
-    Work,
 )
 
 NODES = 8
 SETUP = Setup(nodes=NODES, run_config=[], node_config=[], network={})
-WORK = Work(model_bytes=4000, examples=[10, 15])
+EXAMPLES = [10, 15]
 SITES = Network.sites()
 MOBILE = Network.mobile()
 
@@ -108,7 +107,7 @@ class MadeUp:
         ]
         return TrialResult(
             strategy=project.facts,
-            work=WORK,
+            examples=EXAMPLES,
             judge="a test",
             curve=curve,
             through_server=1000 * (len(curve) - 1),
@@ -139,8 +138,8 @@ def converted(**options):
     return lambda: serverless(FedAvg(), **options)
 
 
-def listed(strategy, network=SITES, work=WORK):
-    return candidates_for(project_of(strategy).facts, work, network, NODES)
+def listed(strategy, network=SITES, examples=EXAMPLES):
+    return candidates_for(project_of(strategy).facts, examples, network, NODES)
 
 
 # The list.
@@ -165,8 +164,7 @@ def test_the_list_is_fixed():
     [(Network.home(), [10, 30], True), (MOBILE, [10, 10, 50], False), (SITES, [10, 10], False)],
 )
 def test_for_devices_needs_devices_of_about_equal_size(network, examples, is_listed):
-    work = replace(WORK, examples=examples)
-    assert (FOR_DEVICES in listed(FedAvg(), network, work)) == is_listed
+    assert (FOR_DEVICES in listed(FedAvg(), network, examples)) == is_listed
 
 
 @pytest.mark.parametrize(

@@ -416,7 +416,11 @@ HARMLESS = {
     "a checkpoint in the app's folder": {"run.jsonl": CHECKPOINT, "state/3.json": "{}"},
     "an empty checkpoint": {"saved/run.jsonl": ""},
     "comparison": {"out/a/result.json": TRIAL},
-    "an older comparison": {"out/a/result.json": TRIAL.replace("{", '{"was_cut": 0, "wall_s": 1,')},
+    "an older comparison": {
+        "out/a/result.json": TRIAL.replace(
+            "{", '{"was_cut": 0, "wall_s": 1, "seconds": 1, "work": null,'
+        )
+    },
     "vendored copy": {"vendored-flwr-gossip/setup.py": MARK},
     "comments": with_project('name = "reviewed"', "name = 'reviewed'  # ours"),
     "patterns": with_project('"us"', '"us"\nfab-exclude = ["*.md"]'),

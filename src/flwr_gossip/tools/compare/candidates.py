@@ -6,6 +6,7 @@ A candidate is a line that the user could write. The trial and the printed code 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from statistics import fmean
 from typing import Any
 
@@ -16,7 +17,7 @@ from flwr_gossip.server_free.plans import auto_period
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.simulation.network.networks import Network
 
-from .values import CONVERTED, OWN, Candidate, Setup, StrategyFacts, Work
+from .values import CONVERTED, OWN, Candidate, Setup, StrategyFacts
 
 _MOST_ACTIVE = 8  # as in ``Teleportation()``
 _SERVER_MOMENTUM = 0.5
@@ -27,11 +28,12 @@ _WIDTH = 92
 
 
 def candidates_for(
-    strategy: StrategyFacts, work: Work, network: Network, num_nodes: int
+    strategy: StrategyFacts, examples: Sequence[float], network: Network, num_nodes: int
 ) -> list[Candidate]:
     """Return the candidates for a project, its own line first.
 
-    A wrapper may still refuse the project's strategy or options, which only its trial can tell.
+    ``examples`` are the sizes of the nodes' data. A wrapper may still refuse the project's strategy
+    or options, which only its trial can tell.
     """
     samples = strategy.num_active < num_nodes
     active = min(num_nodes, _MOST_ACTIVE, max(SMALLEST_GROUP, num_nodes // 2))
@@ -52,7 +54,7 @@ def candidates_for(
 
     uplinks = network.rates(np.arange(num_nodes))[0]
     has_devices = network.availability is not None or uplinks.min() < uplinks.max()
-    if has_devices and max(work.examples) <= _ABOUT_EQUAL * fmean(work.examples):
+    if has_devices and max(examples) <= _ABOUT_EQUAL * fmean(examples):
         slots = active if samples else num_slots(num_nodes)
         candidates.append(Candidate(wrapper="Teleportation.for_devices", active=slots))
     return candidates

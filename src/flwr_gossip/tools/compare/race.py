@@ -98,13 +98,13 @@ class Race:
         if result.error:
             log = f"\nIts output: {own.log}" if own.log.exists() else ""
             raise RunError(f"with a server, {result.error}{log}")
-        if len(result.curve) < 2 or not (result.strategy and result.work):
+        if len(result.curve) < 2 or not (result.strategy and result.examples):
             reason = result.client_error or "no trained model was evaluated"
             raise RunError(f"with a server, the app does not train: {reason}\nSee {own.log}")
         strategy = result.strategy
         if self.has_added_wrapper:
             strategy = structs.replace(strategy, written="", step_codec="", protection="")
-        candidates = candidates_for(strategy, result.work, self.network, setup.nodes)
+        candidates = candidates_for(strategy, result.examples, self.network, setup.nodes)
         seeds = range(own.trial.seed, own.trial.seed + _NUM_SEEDS)
         board = Leaderboard(_goal(own, self.target), strategy, setup, candidates, seeds)
         board.add(own)

@@ -135,7 +135,7 @@ def _answer_to(request: CompareFlags) -> tuple[Answer, str]:
 
 
 def _digest_of_runs(stamps: Stamps, folder: Path) -> str:
-    """Return the digest of the stored runs if they are still valid, or else a new one; say which."""
+    """Return the digest of the stored runs if they are valid, or else a new one; say which."""
     file = folder / STAMPS
     with suppress(FileNotFoundError, msgspec.MsgspecError):
         stored = msgspec.json.decode(file.read_bytes(), type=Stamps)

@@ -142,13 +142,6 @@ class StrategyFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_momentum: bool = False
 
 
-class Work(msgspec.Struct, frozen=True, kw_only=True):
-    """The size of the model, and the number of examples of each node that has trained."""
-
-    model_bytes: int
-    examples: list[float]
-
-
 class Point(msgspec.Struct, frozen=True):
     """The metrics of the mean model after a round, and the time at which the ServerApp has it.
 
@@ -170,12 +163,12 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
         The kind of the error: "too slow" if not even one round fits into ``max_seconds``, "too few
         nodes" are online, "refused" before any training, or "lost" if its process has died, which
         says nothing of the candidate.
+    examples : list of float
+        The number of examples of each node that has trained.
     judge : str
         How the models were evaluated, in words.
-    seconds : float
-        The simulated time of the whole run.
     through_server, between_clients : int
-        Its traffic in bytes.
+        The traffic of the whole run in bytes.
     local_updates : list of int
         The number of trainings in each round.
     doubts : str
@@ -191,10 +184,9 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     cause: Literal["", "too slow", "too few nodes", "refused", "lost"] = ""
     strategy: StrategyFacts | None = None
-    work: Work | None = None
+    examples: list[float] = []
     judge: str = ""
     curve: list[Point] = []
-    seconds: float = 0.0
     through_server: int = 0
     between_clients: int = 0
     local_updates: list[int] = []

@@ -86,7 +86,7 @@ def _is_compare_result(content: bytes) -> bool:
     with suppress(msgspec.DecodeError, ValueError, RecursionError):
         keys = msgspec.json.decode(content, type=dict[str, msgspec.Raw]).keys()
         # Results of earlier releases must not change an approved app's digest either.
-        known = {*TrialResult.__struct_fields__, "was_cut", "wall_s"}
+        known = {*TrialResult.__struct_fields__, "seconds", "wall_s", "was_cut", "work"}
         return {"through_server", "client_error"} <= keys <= known
     return False
 

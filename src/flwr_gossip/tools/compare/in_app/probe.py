@@ -19,7 +19,6 @@ from flwr.app import Context, Message, MessageType, RecordDict
 from flwr_gossip.server_free.arrays.models import Model, num_bytes
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, metrics_of
-from flwr_gossip.tools.compare.values import Work
 
 
 @dataclass
@@ -72,8 +71,8 @@ class Probe:
         self._is_open = False
         self._sum = _Sum()
         self._means: list[tuple[int, Model]] = []
-        self._examples: dict[int, float] = {}  # by node id
-        self._model_bytes = 0
+        self.examples: dict[int, float] = {}  # by node id
+        self.model_bytes = 0
         self.local_updates: Counter[int] = Counter()  # by round
         self._unclear: list[str] = []
         self.begin("arrays", "num-examples", is_weighted=True)
@@ -123,12 +122,6 @@ class Probe:
             means, self._means = self._means, []
         return means
 
-    def work(self) -> Work | None:
-        """Return the sizes of the model and of the nodes' data; None if no node has trained."""
-        if not self._examples:
-            return None
-        return Work(model_bytes=self._model_bytes, examples=list(self._examples.values()))
-
     def _add(self, call: _Call) -> None:
         initial = self._model_among(call.received)
         if not initial:
@@ -144,8 +137,8 @@ class Probe:
         reported = call.metrics.get(self._examples_key, call.metrics.get("num_examples"))
         examples = float(reported) if isinstance(reported, int | float) and reported >= 0 else 1.0
         self._sum.add(initial, examples if self._is_weighted else 1.0)
-        self._examples[call.node_id] = examples
-        self._model_bytes = num_bytes(self._model_among(call.returned) or initial)
+        self.examples[call.node_id] = examples
+        self.model_bytes = num_bytes(self._model_among(call.returned) or initial)
 
     def _model_among(self, records: dict[str, Model]) -> Model:
         if len(records) == 1:

@@ -187,8 +187,7 @@ class _JudgedRun:
                 raise self._error
             run = read_run(self._run_folder())
             self._evaluate_final(run)
-        work = self._probe.work()
-        curve = curve_of(run, self._metrics, network, work.model_bytes if work else 0)
+        curve = curve_of(run, self._metrics, network, self._probe.model_bytes)
         replace_evaluations(run, curve)
         if trial.goal and (arrival := TrialResult(curve=curve).arrival(trial.goal)):
             _check_together(run, arrival.round)
@@ -196,10 +195,9 @@ class _JudgedRun:
         updates = self._probe.local_updates
         return TrialResult(
             strategy=project.facts,
-            work=work,
+            examples=list(self._probe.examples.values()),
             judge=self._evaluator.description if self._evaluator else "",
             curve=curve,
-            seconds=(run.end.simulated_seconds or 0.0) if run.end else 0.0,
             through_server=last.bytes_through_server if last else 0,
             between_clients=last.bytes_between_clients if last else 0,
             local_updates=[updates[round] for round in range(1, max(updates, default=0) + 1)],
