@@ -1,11 +1,14 @@
 """The decisions of ``flwr-gossip compare``, on trials whose results are made up."""
 
 import math
+import shutil
 import threading
 import time
 from concurrent import futures
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -16,11 +19,14 @@ from flwr.serverapp.strategy import (
     FedProx,
 )
 from msgspec.structs import replace
+from typer.testing import CliRunner
 
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import serverless
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.compare import steps
 from flwr_gossip.tools.compare.advice import KEEP, SWITCH, UNDECIDED
 from flwr_gossip.tools.compare.answer import answer_of
 from flwr_gossip.tools.compare.candidates import (
@@ -302,6 +308,7 @@ def test_a_run_that_the_budget_ends_sets_no_target_and_is_not_stored(tmp_path, c
 
     assert (found.headline, found.target) == (UNDECIDED, None)
     assert "The budget has run out" in found.reason
+    assert "--budget-seconds must cover a whole one" in found.reason
     assert "not run" in printed(found, capsys)
     assert answer(tmp_path, MadeUp(), "90%").headline == KEEP
 
@@ -333,6 +340,18 @@ def test_ctrl_c_shows_the_finished_rows_and_the_next_call_goes_on(
     second = MadeUp({GOSSIP: 0.5})
     assert answer(tmp_path, second).winner == "Gossip"
     assert second.trials[0] == first.trials[-1]
+
+
+def test_ctrl_c_during_the_report_still_shows_the_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr(steps, "_runner", lambda *_: MadeUp())
+    monkeypatch.setattr(steps, "_write_report", Mock(side_effect=KeyboardInterrupt))
+    project = shutil.copytree(Path(__file__).parent / "apps" / "keyboard", tmp_path / "app")
+    flags = ["--nodes", str(NODES), "--network", "sites", "--out", str(tmp_path / "out")]
+
+    result = CliRunner().invoke(app, ["compare", str(project), *flags])
+
+    assert "FedAvg (yours)" in result.stdout and KEEP in result.stdout
+    assert "report:" not in result.stdout
 
 
 @pytest.mark.parametrize("round_s", [LOST, (0.5, 0.5, LOST)])

@@ -17,7 +17,7 @@ from flwr_gossip.tools.report.judge import MARGIN
 
 from .candidates import arguments_of, code_of
 from .leaderboard import Leaderboard
-from .trials import FinishedTrial
+from .trials import OUT_OF_BUDGET, FinishedTrial
 from .values import Candidate, Goal, StrategyFacts
 
 SWITCH, KEEP, UNDECIDED = "Switch.", "Keep your strategy.", "Undecided."
@@ -50,6 +50,8 @@ class _Cost(NamedTuple):
 def undecided(cause: str) -> StrategyAdvice:
     """Return the answer of an incomplete comparison; ``cause`` is the start of a sentence."""
     reason = f"{cause}, so nothing is decided. The same command goes on from the finished runs."
+    if cause.startswith(OUT_OF_BUDGET):
+        reason += " An unfinished run starts again, so --budget-seconds must cover a whole one."
     return StrategyAdvice(UNDECIDED, reason)
 
 

@@ -129,8 +129,9 @@ def _answer_to(request: CompareFlags) -> tuple[Answer, str]:
         assumptions = [request.network.assumptions(), *answer.assumptions]
         answer = msgspec.structs.replace(answer, assumptions=assumptions)
         if board:
-            answer = msgspec.structs.replace(answer, report=str(folder / REPORT))
-            _write_report(board, answer)
+            with suppress(KeyboardInterrupt):  # the charts take seconds, and the table needs none
+                _write_report(board, answer, folder / REPORT)
+                answer = msgspec.structs.replace(answer, report=str(folder / REPORT))
     return answer, trials.stopped_by
 
 
@@ -171,7 +172,7 @@ def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
     return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4), prefix)
 
 
-def _write_report(board: Leaderboard, answer: Answer) -> None:
+def _write_report(board: Leaderboard, answer: Answer, file: Path) -> None:
     named = [
         (folder, row.label)
         for row in answer.rows
@@ -185,7 +186,7 @@ def _write_report(board: Leaderboard, answer: Answer) -> None:
     lines = [answer.headline, explanation(answer), code and f"    {code}"]
     lines += [*answer.warnings, *answer.assumptions[1:]]
     target = repr(goal.value)
-    write_report(runs, Path(answer.report), target, answer=[line for line in lines if line])
+    write_report(runs, file, target, answer=[line for line in lines if line])
 
 
 def _for_report(run_data: RunData, name: str, goal: Goal) -> RunData:
