@@ -111,13 +111,14 @@ class MadeUp:
             for t in range((trial.num_rounds or self.rounds) + 1)
             if t * seconds <= (trial.max_seconds or math.inf)
         ]
+        active = NODES if trial.entrant == GOSSIP else project.facts.num_active
         return TrialResult(
             strategy=project.facts,
             examples=EXAMPLES,
             judge="a test",
             curve=curve,
             through_server=1000 * (len(curve) - 1),
-            local_updates=[trial.entrant.active or NODES] * (len(curve) - 1),
+            local_updates=[trial.entrant.active or active] * (len(curve) - 1),
             has_masks=has_masks(project.strategy_for(trial), NODES, self.rounds),
         )
 

@@ -63,7 +63,7 @@ class Race:
 
         Raises ``RunError`` if the project's strategy fails with a server, or gives no target.
         """
-        print_progress("Running the app with a server, for all of its rounds.")
+        print_progress("Running the app with a server, to its end.")
         own = self._own_run()
         if own is None:
             return None

@@ -114,6 +114,21 @@ def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
     assert str(reading.verdict) == str(result.verdict)
 
 
+def test_a_real_failure_in_the_training_alone_is_a_problem_despite_outages():
+    calls = Counter()
+
+    def fail_the_second_time(node, round):
+        calls[node, round] += 1
+        if (node, calls[node, round]) == (2, 2):
+            raise ValueError("no data")
+
+    app = quadratic_app(before_train=fail_the_second_time)
+    grid = {"network": Network(loss_probability=0.3)}
+    result = play(Gossip("ring", compare="alone"), app, 4, 2, grid=grid)
+    (problem,) = result.problems()
+    assert problem.startswith("Node 2 failed") and "no data" in problem
+
+
 @pytest.mark.slow
 def test_a_report_has_one_line_about_the_outages_of_all_runs(tmp_path):
     for spec in ("ring", "complete"):
