@@ -570,6 +570,12 @@ def test_a_protection_is_never_given_up(tmp_path, option):
     assert f"{name}={value}" in "".join(code_of(TELEPORTATION, facts, SETUP, 5))
 
 
+def test_a_switch_keeps_a_run_closed_to_new_nodes(tmp_path):
+    found = answer(tmp_path, MadeUp({GOSSIP: 0.5}, converted(admit_new_nodes=False)))
+
+    assert found.code[-1] == "strategy = Gossip(strategy=strategy, admit_new_nodes=False)"
+
+
 # The code.
 
 
