@@ -49,6 +49,15 @@ def never_asked(
     return tuple(sorted(never_live | passed_over))
 
 
+def any_always_live(plan: Plan, last: int, nodes: Collection[int]) -> bool:
+    """Return whether one of the nodes was live in all rounds up to ``last``."""
+    always_live = set(nodes)
+    for round in range(1, last + 1):
+        if always_live and (live := plan.live_in(round)):
+            always_live.intersection_update(live)
+    return bool(always_live)
+
+
 def _is_plausible(count: int, expected: float) -> bool:
     """Return whether chance can explain ``count``, given its mean, by the Chernoff bound."""
     if count <= expected:

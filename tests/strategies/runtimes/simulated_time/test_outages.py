@@ -114,6 +114,18 @@ def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
     assert str(reading.verdict) == str(result.verdict)
 
 
+@pytest.mark.parametrize("online", [{}, {1: [(0, 2.5), (5, inf)]}])
+def test_outages_do_not_excuse_a_strategy_that_never_picks_an_online_node(online):
+    class Skipping(FedAvg):
+        def configure_train(self, *arguments):
+            messages = super().configure_train(*arguments)
+            return sorted(messages, key=lambda message: message.metadata.dst_node_id)[:-1]
+
+    result, _ = run(serverless(Skipping(fraction_evaluate=0.0)), 5, 30, online)
+    assert "Node 4 never trained." in str(result.verdict)
+    assert result.verdict.outage_note == ""
+
+
 def test_a_real_failure_in_the_training_alone_is_a_problem_despite_outages():
     calls = Counter()
 
