@@ -41,8 +41,14 @@ FEW_ROUNDS = 3
 """The verdict ignores up to this many rounds that lack a model, unless they are most of a run."""
 SHARE_TOLERANCE = 0.1
 """The tolerated relative deviation of a node's share of the training from its intended share."""
-SIMULATED_OUTAGE = re.compile("^simulated: |(the node is offline|(message|reply) was lost)$")
-"""Matches the reasons that a simulated network gives for a missing model or reply."""
+SIMULATED_OUTAGE = re.compile(
+    r"^simulated: |(the node is offline|the nodes that have the model are offline"
+    r"|(message|reply) was lost|its client has not been at work for \S+ s)$"
+)
+"""Matches the reasons that a simulated network gives for a missing model or reply.
+
+A simulated client that is not at work has not got its order, which is recorded with its own reason.
+"""
 OUTAGES = "The simulated network had outages, as configured."
 _MAX_NAMED = 6
 _MAX_SHARES = 2

@@ -107,6 +107,19 @@ def test_a_sampled_device_that_leaves_is_no_failure_to_warn_of(caplog):
     assert warnings_in(caplog) == result.problems() == []
 
 
+def test_a_lost_order_to_train_is_no_failure_to_warn_of(caplog):
+    random.seed(5)
+    strategy = serverless(FedAvg(fraction_train=0.3, fraction_evaluate=0.0))
+    network = Network.mobile(seed=4, compute_s=20, loss_probability=0.2)
+    caplog.clear()
+    result = play(strategy, quadratic_app(), 20, 8, grid={"network": network})
+    assert "not-started" in {missing.kind for missing in result.missing_models}
+    assert any("have the model are offline" in text for text in map(str, result.failures.values()))
+    # A mean of one reply exposes that site, which matters whatever its cause.
+    assert [text for text in warnings_in(caplog) if "a single reply" not in text] == []
+    assert result.problems() == []
+
+
 def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
     result, _ = run(Gossip(fraction_evaluate=0.0, folder=tmp_path), 7, 8, AWAY, failing=[2])
     assert "The training of node 2 never reached the final model." in warnings_in(caplog)[-1]
