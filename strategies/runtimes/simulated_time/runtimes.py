@@ -7,7 +7,7 @@ serves runs that follow a plan, and :class:`OrderedNetwork` server-directed runs
 from __future__ import annotations
 
 from collections.abc import Sequence
-from logging import WARNING
+from logging import DEBUG, WARNING
 from typing import Any
 
 from msgspec.structs import replace
@@ -82,7 +82,8 @@ class SimulatedNetwork(SharedPeer):
         """Return the masked sums that are lost; the clock counts the traffic."""
         rounds = sorted(set(self.time.lost.values()) - state.result.secure_sums.keys())
         reason = "too many devices have gone offline during it"
-        return [lost_sum(state, t, holders(state.plan, t), reason) for t in rounds]
+        # The user has configured these outages, and the verdict names the lost sums.
+        return [lost_sum(state, t, holders(state.plan, t), reason, DEBUG) for t in rounds]
 
     def _start_s(self, spec: RunSpec) -> float:
         return _CLOCK_START_S

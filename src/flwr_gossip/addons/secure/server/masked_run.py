@@ -30,9 +30,11 @@ class MaskedRun(AddOn):
         return outcome
 
 
-def lost_sum(state: RunState, round: int, nodes: Collection[int], reason: str) -> SecureChange:
+def lost_sum(
+    state: RunState, round: int, nodes: Collection[int], reason: str, level: int = WARNING
+) -> SecureChange:
     """Log that a sum of ``round`` is lost for ``nodes``, and return the change for the verdict."""
-    log(WARNING, "The masked sum of round %d was lost for %s: %s.", round, node_list(nodes), reason)
+    log(level, "The masked sum of round %d was lost for %s: %s.", round, node_list(nodes), reason)
     earlier = state.result.secure_sums.get(round, SecureSum(()))
     lost = tuple(sorted({*earlier.lost, *nodes}))
     return SecureChange(trainings={round: SecureSum((), skipped=reason, lost=lost)})
