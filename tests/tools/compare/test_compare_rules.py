@@ -1,11 +1,14 @@
 """The decisions of ``flwr-gossip compare``, on trials whose results are made up."""
 
 import math
+import shutil
 import threading
 import time
 from concurrent import futures
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -16,11 +19,14 @@ from flwr.serverapp.strategy import (
     FedProx,
 )
 from msgspec.structs import replace
+from typer.testing import CliRunner
 
 from flwr_gossip import Gossip, Teleportation
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import serverless
+from flwr_gossip.tools.cli.app import app
+from flwr_gossip.tools.compare import steps
 from flwr_gossip.tools.compare.advice import KEEP, SWITCH, UNDECIDED
 from flwr_gossip.tools.compare.answer import answer_of
 from flwr_gossip.tools.compare.candidates import (
@@ -43,12 +49,11 @@ from flwr_gossip.tools.compare.values import (
     Setup,
     Trial,
     TrialResult,
-    Work,
 )
 
 NODES = 8
 SETUP = Setup(nodes=NODES, run_config=[], node_config=[], network={})
-WORK = Work(model_bytes=4000, examples=[10, 15])
+EXAMPLES = [10, 15]
 SITES = Network.sites()
 MOBILE = Network.mobile()
 
@@ -106,13 +111,14 @@ class MadeUp:
             for t in range((trial.num_rounds or self.rounds) + 1)
             if t * seconds <= (trial.max_seconds or math.inf)
         ]
+        active = NODES if trial.entrant == GOSSIP else project.facts.num_active
         return TrialResult(
             strategy=project.facts,
-            work=WORK,
+            examples=EXAMPLES,
             judge="a test",
             curve=curve,
             through_server=1000 * (len(curve) - 1),
-            local_updates=[trial.entrant.active or NODES] * (len(curve) - 1),
+            local_updates=[trial.entrant.active or active] * (len(curve) - 1),
             has_masks=has_masks(project.strategy_for(trial), NODES, self.rounds),
         )
 
@@ -124,9 +130,9 @@ class MadeUp:
         self.closed.set()
 
 
-def answer(folder, runner, target=None, network=SITES, budget_s=math.inf):
+def answer(folder, runner, target=None, network=SITES, budget_s=math.inf, max_seconds=None):
     trials = Trials(folder, "digest", runner, time.monotonic() + budget_s)
-    return answer_of(Race(trials, SETUP, network, target, None).play(), trials.stopped_by)
+    return answer_of(Race(trials, SETUP, network, target, max_seconds).play(), trials.stopped_by)
 
 
 def printed(found, capsys):
@@ -139,8 +145,8 @@ def converted(**options):
     return lambda: serverless(FedAvg(), **options)
 
 
-def listed(strategy, network=SITES, work=WORK):
-    return candidates_for(project_of(strategy).facts, work, network, NODES)
+def listed(strategy, network=SITES, examples=EXAMPLES):
+    return candidates_for(project_of(strategy).facts, examples, network, NODES)
 
 
 # The list.
@@ -165,8 +171,7 @@ def test_the_list_is_fixed():
     [(Network.home(), [10, 30], True), (MOBILE, [10, 10, 50], False), (SITES, [10, 10], False)],
 )
 def test_for_devices_needs_devices_of_about_equal_size(network, examples, is_listed):
-    work = replace(WORK, examples=examples)
-    assert (FOR_DEVICES in listed(FedAvg(), network, work)) == is_listed
+    assert (FOR_DEVICES in listed(FedAvg(), network, examples)) == is_listed
 
 
 @pytest.mark.parametrize(
@@ -304,6 +309,7 @@ def test_a_run_that_the_budget_ends_sets_no_target_and_is_not_stored(tmp_path, c
 
     assert (found.headline, found.target) == (UNDECIDED, None)
     assert "The budget has run out" in found.reason
+    assert "--budget-seconds must cover a whole one" in found.reason
     assert "not run" in printed(found, capsys)
     assert answer(tmp_path, MadeUp(), "90%").headline == KEEP
 
@@ -335,6 +341,18 @@ def test_ctrl_c_shows_the_finished_rows_and_the_next_call_goes_on(
     second = MadeUp({GOSSIP: 0.5})
     assert answer(tmp_path, second).winner == "Gossip"
     assert second.trials[0] == first.trials[-1]
+
+
+def test_ctrl_c_during_the_report_still_shows_the_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr(steps, "_runner", lambda *_: MadeUp())
+    monkeypatch.setattr(steps, "_write_report", Mock(side_effect=KeyboardInterrupt))
+    project = shutil.copytree(Path(__file__).parent / "apps" / "keyboard", tmp_path / "app")
+    flags = ["--nodes", str(NODES), "--network", "sites", "--out", str(tmp_path / "out")]
+
+    result = CliRunner().invoke(app, ["compare", str(project), *flags])
+
+    assert "FedAvg (yours)" in result.stdout and KEEP in result.stdout
+    assert "report:" not in result.stdout
 
 
 @pytest.mark.parametrize("round_s", [LOST, (0.5, 0.5, LOST)])
@@ -411,6 +429,18 @@ def test_a_line_that_runs_out_of_rounds_early_is_not_beaten_by_a_later_arrival(t
 
     assert (found.headline, found.rows[-1].times) == (KEEP, ["> 20 rounds"])
     assert "ahead, but the run of your line has ended after 2 s, too early" in found.reason
+
+
+def test_a_line_whose_last_round_is_not_evaluated_is_not_charged_the_time_limit(tmp_path):
+    def sparse(trial):
+        result = runner.trained(trial, 0.1)
+        return replace(result, curve=result.curve[:4])
+
+    runner = MadeUp({CONVERTED: sparse}, converted())
+
+    found = answer(tmp_path, runner, max_seconds=100.0)
+
+    assert (found.headline, found.rows[-1].times) == (KEEP, ["> 20 rounds"])
 
 
 @pytest.mark.parametrize("round_s", [CRASH, (2.0, 2.0, CRASH)])
@@ -510,7 +540,8 @@ def test_seeds_that_change_nothing_get_a_warning(tmp_path, round_s, is_warned):
         (converted(), TELEPORTATION, "drops the masks of your line, so sites will see"),
         (converted(), FEDAVGM, "drops the masks of your line, so the server will see"),
         (converted(), INT8, ""),
-        (converted(secure=True), TELEPORTATION, ""),
+        (converted(secure=True), TELEPORTATION, "each site among only 4, instead of 8"),
+        (lambda: serverless(FedAvg(fraction_train=0.5), secure=True), TELEPORTATION, ""),
         (converted(secure=False), GOSSIP, ""),
         (converted(topology="ring"), OWN, "It has no masks, so the server will see"),
         (FedAvg, INT8, ""),
@@ -537,6 +568,12 @@ def test_a_protection_is_never_given_up(tmp_path, option):
     assert f"FedAvg is ahead, but a server would drop your option {name}" in found.reason
     facts = project_of(converted(**option)()).facts
     assert f"{name}={value}" in "".join(code_of(TELEPORTATION, facts, SETUP, 5))
+
+
+def test_a_switch_keeps_a_run_closed_to_new_nodes(tmp_path):
+    found = answer(tmp_path, MadeUp({GOSSIP: 0.5}, converted(admit_new_nodes=False)))
+
+    assert found.code[-1] == "strategy = Gossip(strategy=strategy, admit_new_nodes=False)"
 
 
 # The code.

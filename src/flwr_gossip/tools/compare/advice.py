@@ -17,7 +17,7 @@ from flwr_gossip.tools.report.judge import MARGIN
 
 from .candidates import arguments_of, code_of
 from .leaderboard import Leaderboard
-from .trials import FinishedTrial
+from .trials import OUT_OF_BUDGET, FinishedTrial
 from .values import Candidate, Goal, StrategyFacts
 
 SWITCH, KEEP, UNDECIDED = "Switch.", "Keep your strategy.", "Undecided."
@@ -50,6 +50,8 @@ class _Cost(NamedTuple):
 def undecided(cause: str) -> StrategyAdvice:
     """Return the answer of an incomplete comparison; ``cause`` is the start of a sentence."""
     reason = f"{cause}, so nothing is decided. The same command goes on from the finished runs."
+    if cause.startswith(OUT_OF_BUDGET):
+        reason += " An unfinished run starts again, so --budget-seconds must cover a whole one."
     return StrategyAdvice(UNDECIDED, reason)
 
 
@@ -146,9 +148,12 @@ def _switch(board: Leaderboard, winner: Candidate) -> StrategyAdvice:
 
 
 def _exposure(new: FinishedTrial, old: FinishedTrial) -> str:
-    """Return a sentence on who newly gets to see the sites' models; "" if nobody does."""
+    """Return a sentence on what a switch newly reveals of the sites' models; "" if nothing."""
     has_server = new.trial.entrant.has_server
     if new.result.has_masks:
+        active, old_active = new.trial.entrant.active, max(old.result.local_updates, default=0)
+        if old.result.has_masks and active and active < old_active:
+            return f"Its secure sums hide each site among only {active}, instead of {old_active}."
         return ""
     who = "the server will see each site's model"
     if not has_server:

@@ -107,11 +107,51 @@ def test_a_sampled_device_that_leaves_is_no_failure_to_warn_of(caplog):
     assert warnings_in(caplog) == result.problems() == []
 
 
+def test_a_lost_order_to_train_is_no_failure_to_warn_of(caplog):
+    random.seed(5)
+    strategy = serverless(FedAvg(fraction_train=0.3, fraction_evaluate=0.0))
+    network = Network.mobile(seed=4, compute_s=20, loss_probability=0.2)
+    caplog.clear()
+    result = play(strategy, quadratic_app(), 20, 8, grid={"network": network})
+    assert "not-started" in {missing.kind for missing in result.missing_models}
+    assert any("have the model are offline" in text for text in map(str, result.failures.values()))
+    # A mean of one reply exposes that site, which matters whatever its cause.
+    assert [text for text in warnings_in(caplog) if "a single reply" not in text] == []
+    assert result.problems() == []
+
+
 def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
     result, _ = run(Gossip(fraction_evaluate=0.0, folder=tmp_path), 7, 8, AWAY, failing=[2])
     assert "The training of node 2 never reached the final model." in warnings_in(caplog)[-1]
     (reading,) = read_all([tmp_path])
     assert str(reading.verdict) == str(result.verdict)
+
+
+@pytest.mark.parametrize("online", [{}, {1: [(0, 2.5), (5, inf)]}])
+def test_outages_do_not_excuse_a_strategy_that_never_picks_an_online_node(online):
+    class Skipping(FedAvg):
+        def configure_train(self, *arguments):
+            messages = super().configure_train(*arguments)
+            return sorted(messages, key=lambda message: message.metadata.dst_node_id)[:-1]
+
+    result, _ = run(serverless(Skipping(fraction_evaluate=0.0)), 5, 30, online)
+    assert "Node 4 never trained." in str(result.verdict)
+    assert result.verdict.outage_note == ""
+
+
+def test_a_real_failure_in_the_training_alone_is_a_problem_despite_outages():
+    calls = Counter()
+
+    def fail_the_second_time(node, round):
+        calls[node, round] += 1
+        if (node, calls[node, round]) == (2, 2):
+            raise ValueError("no data")
+
+    app = quadratic_app(before_train=fail_the_second_time)
+    grid = {"network": Network(loss_probability=0.3)}
+    result = play(Gossip("ring", compare="alone"), app, 4, 2, grid=grid)
+    (problem,) = result.problems()
+    assert problem.startswith("Node 2 failed") and "no data" in problem
 
 
 @pytest.mark.slow
