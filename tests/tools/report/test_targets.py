@@ -61,8 +61,8 @@ def test_a_target_that_makes_no_sense_is_refused(text: str) -> None:
 @pytest.mark.parametrize(
     ("a", "b", "is_faster"),
     [
-        ([10], [11.6], True),
-        ([10], [11.4], False),
+        ([10], [12.1], True),
+        ([10], [11.9], False),
         ([10, 20, 30], [10.1, 25, inf], True),
         ([10, 10, 13], [23, 23, 12], False),
         ([10, 10, inf], [23, 23, inf], False),
