@@ -22,8 +22,9 @@ INSTALL_LOG := .venv/pip.log
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
-BENCHMARKS := codecs exact_average faults hostile in_process interfaces peer_throughput race \
-    relay robust shared_noise site_memory slow_site soak speed
+BENCHMARKS := codecs exact_average in_process interfaces peer_throughput race relay robust \
+    shared_noise site_memory slow_site speed
+STRESS_TESTS := faults hostile soak
 
 # More processes than two cores, since many tests wait. The quick ones wait little, and each process
 # has to import everything, so they get at most one for each core.
@@ -51,7 +52,7 @@ help:
 	@echo "make test-flower  test with another release or a nightly of Flower (VERSION=1.38.0)"
 	@echo "make lint         check the code with ruff and mypy"
 	@echo "make format       format the code and fix simple problems"
-	@echo "make bench        run the benchmarks (ARGS=--quick: small ones)"
+	@echo "make bench        run the benchmarks and three stress tests (ARGS=--quick: small ones)"
 	@echo "make reproduce    repeat the experiments of both papers, in up to three hours"
 	@echo "make docs         renew docs/reference/, and build the documentation in site/"
 	@echo "make release      build and check the files for PyPI in dist/; uploads nothing"
@@ -98,8 +99,8 @@ $(FLOWER)/.installed: $(STAMP)
 
 # A benchmark that finds a wrong result fails, which must not keep the others from running.
 bench: $(STAMP)
-	@failed=; for name in $(BENCHMARKS); do \
-	    $(BIN)/python benchmarks/$$name.py $(ARGS) || failed="$$failed $$name"; done; \
+	@failed=; for name in $(BENCHMARKS:%=benchmarks/%) $(STRESS_TESTS:%=tests/stress/%); do \
+	    $(BIN)/python $$name.py $(ARGS) || failed="$$failed $$name"; done; \
 	test -z "$$failed" || { echo "Failed:$$failed" >&2; exit 1; }
 
 reproduce: $(STAMP)

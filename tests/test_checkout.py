@@ -66,7 +66,7 @@ def test_no_subprocess_runs_python_before_its_exec(folder: str) -> None:
         ("benchmarks/common", importable("benchmarks") - {"common"}),
         ("examples", {"benchmarks", "common", "tests"} | importable("tests")),
         ("examples/harness", importable("examples") - {"harness"}),
-        ("tests/support", importable("benchmarks")),
+        ("tests/support", {"stress"} | importable("benchmarks")),
     ],
     ids=["benchmarks", "common", "examples", "harness", "support"],
 )
@@ -75,7 +75,7 @@ def test_imports_go_one_way(folder: str, forbidden: set[str]) -> None:
     assert found == set()
 
 
-@pytest.mark.parametrize("folder", ["benchmarks", "examples"])
+@pytest.mark.parametrize("folder", ["benchmarks", "examples", "tests/stress"])
 def test_the_top_level_has_only_commands_and_they_find_the_harness(folder: str) -> None:
     files = list((ROOT / folder).glob("*.py"))
     assert files
@@ -83,8 +83,10 @@ def test_the_top_level_has_only_commands_and_they_find_the_harness(folder: str) 
     assert (ROOT / folder / "harness").resolve() == ROOT / "examples" / "harness"
 
 
-def test_benchmarks_find_the_support_of_the_tests() -> None:
-    assert (ROOT / "benchmarks" / "support").resolve() == ROOT / "tests" / "support"
+@pytest.mark.parametrize("folder", ["benchmarks", "tests/stress"])
+def test_scripts_find_the_code_that_they_share(folder: str) -> None:
+    assert (ROOT / folder / "support").resolve() == ROOT / "tests" / "support"
+    assert (ROOT / folder / "common").resolve() == ROOT / "benchmarks" / "common"
 
 
 def test_the_harness_has_only_the_files_of_the_demo() -> None:
@@ -97,8 +99,11 @@ def test_editors_find_each_package_in_src() -> None:
         assert ROOT.joinpath("src", *package.split(".")).resolve() == ROOT / folder
 
 
-def test_each_script_of_make_bench_has_the_flag_quick() -> None:
+@pytest.mark.parametrize(
+    ("variable", "folder"), [("BENCHMARKS", "benchmarks"), ("STRESS_TESTS", "tests/stress")]
+)
+def test_each_script_of_make_bench_has_the_flag_quick(variable: str, folder: str) -> None:
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", " ")
-    (names,) = re.findall(r"(?m)^BENCHMARKS := (.+)", makefile)
+    (names,) = re.findall(rf"(?m)^{variable} := (.+)", makefile)
     for name in names.split():
-        assert '"--quick"' in (ROOT / "benchmarks" / f"{name}.py").read_text(), name
+        assert '"--quick"' in (ROOT / folder / f"{name}.py").read_text(), name

@@ -1,4 +1,4 @@
-"""Test that a run survives a hostile member or stranger, with attacks of the benchmark."""
+"""Test that a run survives a hostile member or stranger, with attacks of the stress test."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from hostile import FALSE_INITIAL, STRATEGIES, run
+from stress.hostile import FALSE_INITIAL, STRATEGIES, run
 from support.attacks.members import BEHAVIOURS
 from support.attacks.orders import MIDDLEMEN
 from support.attacks.strangers import STRANGERS
@@ -22,7 +22,7 @@ SLOW = {
     "says that all other nodes are missing",
     "names missing nodes with a reason of 4 MB each",
 }
-"""Left out here, because their readers wait as long as the run allows. The benchmark has them."""
+"""Left out here, because their readers wait as long as the run allows. The stress test has them."""
 PEER_TIMEOUT_S = 10.0
 """Generous, because honest nodes may get no processor time for some seconds."""
 
@@ -30,8 +30,8 @@ PEER_TIMEOUT_S = 10.0
 @pytest.fixture(autouse=True)
 def _small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A member turns hostile in round 3, and round 4 begins another segment."""
-    monkeypatch.setattr("hostile.NODES", 5)
-    monkeypatch.setattr("hostile.ROUNDS", 4)
+    monkeypatch.setattr("stress.hostile.NODES", 5)
+    monkeypatch.setattr("stress.hostile.ROUNDS", 4)
 
 
 @pytest.mark.parametrize("behaviour", sorted(BEHAVIOURS.keys() - SLOW))
@@ -64,7 +64,7 @@ def test_no_node_trains_a_false_initial_model() -> None:
 def test_a_stranger_costs_no_model(behaviour: str) -> None:
     seed = sorted(STRANGERS).index(behaviour)
     strategy = list(STRATEGIES)[seed % len(STRATEGIES)]
-    # A stranger takes processor time, as other programs do, so only the benchmark limits the
+    # A stranger takes processor time, as other programs do, so only the stress test limits the
     # duration. A peer that it has stalled shows here as a missing model.
     outcome = run(behaviour, strategy, seed, 2 * PEER_TIMEOUT_S, limit_s=math.inf)
     assert outcome.problems == ()

@@ -1,4 +1,4 @@
-"""Each benchmark finds what it imports, also those that no test runs."""
+"""Each benchmark and stress test finds what it imports, also those that no test runs."""
 
 import runpy
 
@@ -8,7 +8,9 @@ from support.source_tree import ROOT
 
 pytestmark = pytest.mark.slow
 
+SCRIPTS = sorted([*ROOT.glob("benchmarks/*.py"), *ROOT.glob("tests/stress/*.py")])
 
-@pytest.mark.parametrize("file", sorted(ROOT.glob("benchmarks/*.py")), ids=lambda file: file.stem)
+
+@pytest.mark.parametrize("file", SCRIPTS, ids=lambda file: file.stem)
 def test_a_script_can_be_imported(file):
     assert "main" in runpy.run_path(str(file))

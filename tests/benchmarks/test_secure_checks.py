@@ -4,11 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-import secure_faults
-import secure_markers
 from common.secure_app.secure_app import task
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
+from stress import secure_faults, secure_markers
 from support.secure_stage import Death
 
 

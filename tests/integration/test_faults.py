@@ -1,7 +1,7 @@
-"""Run some scenarios of ``benchmarks/faults.py``, with one seed each.
+"""Run some scenarios of ``tests/stress/faults.py``, with one seed each.
 
-The benchmark runs all scenarios with many seeds. For those left out here, the components that they
-hit have tests of their own.
+The stress test runs all scenarios with many seeds. For those left out here, the components that
+they hit have tests of their own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The scenarios of the fault benchmark."""
+"""The scenarios of ``tests/stress/faults.py``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The infrastructure of the fault benchmarks: the app, the faults, and the expected results.
+"""The infrastructure of the stress tests: the app, the faults, and the expected results.
 
-A client reports its node and round to the stage, a socket of the benchmark, before and after it
+A client reports its node and round to the stage, a socket of the test, before and after it
 trains. The stage then causes the fault. So each fault happens at a known point of the run.
 """
 

@@ -1,7 +1,7 @@
 """The states of real members of a secure sum, and what a curious member can read from messages.
 
 Each member has a fixed secret, so that equal histories give equal states. States and messages are
-numbered, and each transition is computed once. ``benchmarks/secure_states.py`` searches them.
+numbered, and each transition is computed once. ``tests/stress/secure_states.py`` searches them.
 """
 
 from __future__ import annotations

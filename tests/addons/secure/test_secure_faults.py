@@ -1,4 +1,4 @@
-"""Deaths and lost calls give no wrong sum; benchmarks/secure_faults.py has all steps."""
+"""Deaths and lost calls give no wrong sum; tests/stress/secure_faults.py has all steps."""
 
 from unittest.mock import patch
 

@@ -35,12 +35,12 @@ from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.sections.secure_sums import Secure
 from flwr_gossip.strategies import serverless
-from secure_states import Privacy, Progress, RetriesAfterRelease, RetriesInPairs
+from stress.secure_states import Privacy, Progress, RetriesAfterRelease, RetriesInPairs
 from support.apps import initial, play, quadratic_app, to_vector
 from support.secure_members import Violation
 from support.secure_sites import fedavg
 
-# ----- the search over all states; benchmarks/secure_states.py has the larger ones
+# ----- the search over all states; tests/stress/secure_states.py has the larger ones
 
 
 @pytest.mark.slow

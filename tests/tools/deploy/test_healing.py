@@ -1,4 +1,4 @@
-"""The rules by which a deployment heals itself; ``benchmarks/self_healing.py`` tries a real one."""
+"""The rules of a deployment's self-healing; ``tests/stress/self_healing.py`` tries a real one."""
 
 import os
 import signal

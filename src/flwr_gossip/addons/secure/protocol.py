@@ -45,7 +45,7 @@ review.
 - The paper covers one sum of numbers in a known range. The first sum, which finds that range, and
   the rule of one group for each model are ours.
 
-``benchmarks/secure_states.py`` searches the states of this class for a breach of these promises.
+``tests/stress/secure_states.py`` searches the states of this class for a breach of these promises.
 """
 
 from __future__ import annotations

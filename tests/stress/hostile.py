@@ -22,7 +22,7 @@ The stranger succeeds by opening 5,000 valid connections, and by accepting no an
 attacks only slow the run down: a member that claims forever to wait for others, and a middleman
 that withholds some of the data.
 
-    python benchmarks/hostile.py [--seeds N] [--only TEXT]
+    python tests/stress/hostile.py [--seeds N] [--only TEXT]
 """
 
 from __future__ import annotations

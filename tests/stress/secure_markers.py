@@ -16,7 +16,7 @@ on the same SuperNodes. The sides, and where a site's marker may be:
 
 tests/addons/secure/test_what_sites_show.py looks into each message that a peer gets during a run.
 
-    python benchmarks/secure_markers.py [--sites 8] [--closed 3] [--sides masked dropping]
+    python tests/stress/secure_markers.py [--sites 8] [--closed 3] [--sides masked dropping]
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from harness.local_processes import free_port, processes_of, program_path, read,
 from support.local_flower import SuperLink, Value, run_app, superlink, supernode
 from support.local_servers import READY_S, environment
 
-APP = Path(__file__).parent / "common" / "secure_app"
+APP = Path(__file__).resolve().parents[2] / "benchmarks" / "common" / "secure_app"
 PARAMETERS, ROUNDS = 200_000, 3
 SIDES = ("secure", "masked", "dropping", "plain")
 """In this order, since the markers of one side may outlast the next."""

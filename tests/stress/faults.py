@@ -15,7 +15,7 @@ The delay is the median time by which a run took longer than the median run with
 ``--silent`` repeats each run without Flower's error replies for machines that are down, as from
 Flower 1.43 on. The last column is then the ratio of the median times, without replies to with them.
 
-    python benchmarks/faults.py [--seeds N] [--only TEXT] [--jobs J] [--silent]
+    python tests/stress/faults.py [--seeds N] [--only TEXT] [--jobs J] [--silent]
 """
 
 from __future__ import annotations

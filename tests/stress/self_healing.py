@@ -1,6 +1,6 @@
 """Kill or freeze each process under ``coordinator`` and ``join``, and let nobody help.
 
-    python benchmarks/self_healing.py [--jobs 3] [CASE ...]
+    python tests/stress/self_healing.py [--jobs 3] [CASE ...]
 
 Each case gets a coordinator and two sites on loopback, with a tiny numpy app. The fault strikes
 while both sites train round 3. The case passes if that run finishes, and the next one gives the

@@ -1,6 +1,6 @@
 """Deploy with one command on each machine, as a user who is not root, from a wheel.
 
-    sudo python benchmarks/one_command.py [--resnet]
+    sudo python tests/stress/one_command.py [--resnet]
 
 A coordinator and four sites run in network namespaces: two open ones, one behind a NAT and one
 behind an HTTP proxy. The app is that of ``flwr-gossip new`` with Teleportation. The script checks:
@@ -38,7 +38,7 @@ from support.commands import ONLINE, READY, READY_S, Operator, place_site, wait_
 from support.machines import NoNamespaces, as_script, machines
 from support.sites import PEER_PORT, RELAY_PORT
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 NOBODY = 65534
 KINDS = {"paris": "open", "berlin": "open", "oslo": "nat", "lima": "proxy"}
 LONG = ("--run-config", "num-server-rounds=60 pause=1.0")

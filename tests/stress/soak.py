@@ -11,7 +11,7 @@ equal that of the dense reference with the same models missing.
 At the same time, the machines take part in other runs, one after another, as a ring with a seventh
 member. This member is hostile: it answers each request in one of the ways of ``hostile.py``.
 
-    python benchmarks/soak.py [--rounds N] [--every M] [--seed S]
+    python tests/stress/soak.py [--rounds N] [--every M] [--seed S]
 """
 
 from __future__ import annotations

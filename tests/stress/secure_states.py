@@ -1,6 +1,6 @@
 """Search all states of a secure sum, with the real ``Member`` class, for a breach of its promises.
 
-    python benchmarks/secure_states.py [NUMBER ...]
+    python tests/stress/secure_states.py [NUMBER ...]
 
 In a search for **privacy**, each message may or may not reach each reader, and each client may die
 at any step, also between writing its ledger and sending. The orchestrator may give each node any

@@ -16,7 +16,8 @@ peers, half of them before the peer has acted on them.
 The command fails if sites get different models, if a model is not the weighted mean of a group, if
 it has a dropped reply, if one death costs a round, or if lost calls cost one round in a hundred.
 
-    python benchmarks/secure_faults.py [--modes masked] [--rounds 300] [--lost 0.01] [--only calls]
+    python tests/stress/secure_faults.py [--modes masked] [--rounds 300] [--lost 0.01]
+        [--only calls]
 """
 
 from __future__ import annotations
