@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from .bridge.choice import adapt as _adapt
 from .gossip import Gossip
 from .results import GossipResult, SearchResult, Trial
 from .saving import save_result
@@ -15,9 +14,6 @@ from .teleportation import Teleportation
 
 if TYPE_CHECKING:
     from flwr_gossip.addons.serverless.function import serverless
-
-# The adapter for ``strategy=`` imports Gossip and Teleportation, so they cannot import it.
-_Decentralized._adapter = staticmethod(_adapt)
 
 __all__ = [
     "Gossip",
@@ -30,6 +26,16 @@ __all__ = [
     "save_result",
     "serverless",
 ]
+
+
+def _adapt(planner: _Decentralized, strategy: Any) -> Any:
+    from .bridge.choice import adapt
+
+    return adapt(planner, strategy)
+
+
+# The bridge imports Gossip and Teleportation, so neither they nor their assembly can import it.
+_Decentralized._adapter = staticmethod(_adapt)
 
 
 def __getattr__(name: str) -> object:
