@@ -29,7 +29,7 @@ __all__ = [
 
 
 def _adapt(planner: _Decentralized, strategy: Any) -> Any:
-    from .bridge.choice import adapt
+    from flwr_gossip.addons.bridge.choice import adapt
 
     return adapt(planner, strategy)
 

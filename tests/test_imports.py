@@ -125,7 +125,7 @@ def test_no_import_statement_names_an_internal_of_flower() -> None:
 @pytest.mark.slow
 def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
     # num_active="sampled" draws its seed from the generator with which Flower samples.
-    seed = {"flwr_gossip.strategies.bridge.wrapped_strategy": ["random.getrandbits(31)"]}
+    seed = {"flwr_gossip.addons.bridge.wrapped_strategy": ["random.getrandbits(31)"]}
     assert found_in_files(lambda source, *_: unsafe(source)) == seed
 
 

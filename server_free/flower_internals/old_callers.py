@@ -1,6 +1,6 @@
 """Adapters for the loops that call a strategy of Flower's old API: ``Server``, ``DefaultWorkflow``.
 
-``strategies/bridge/old_api.py`` needs the calling loop's grid, config and history, and a callback
+``addons/bridge/old_api.py`` needs the calling loop's grid, config and history, and a callback
 when the loop ends. Flower passes none of these to a strategy, so the loop is found on the call
 stack. An adapter's ``owner`` is the object that identifies the run.
 """

@@ -11,11 +11,11 @@ from functools import partial, reduce
 import numpy as np
 from flwr.app import Array
 
+from flwr_gossip.addons.bridge.arrays.patches import sealed_lists_in_numpy
+from flwr_gossip.addons.bridge.arrays.sealed import TrainedModels
+from flwr_gossip.addons.bridge.arrays.sums import SumOfReplies
+from flwr_gossip.addons.bridge.refusals import Refusals
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.strategies.bridge.arrays.patches import sealed_lists_in_numpy
-from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels
-from flwr_gossip.strategies.bridge.arrays.sums import SumOfReplies
-from flwr_gossip.strategies.bridge.refusals import Refusals
 
 NODES = 3
 NAMES = ["a", "b", "c", "box[0]", "box[1]"]

@@ -32,7 +32,7 @@ from support.local_servers import ONE_PORT
 
 MODULES = sorted({place for places in lookup.PLACES.values() for place in places})
 CLIENT_APP = sys.modules[ClientApp.__module__]
-OLD_API = "flwr_gossip.strategies.bridge.old_api"
+OLD_API = "flwr_gossip.addons.bridge.old_api"
 
 
 @pytest.fixture(autouse=True)

@@ -224,7 +224,7 @@ LINES = [
 
 @pytest.mark.parametrize(("make", "weighting", "topology", "average_every"), LINES)
 def test_each_line_gets_its_weights_graph_and_averages(make, weighting, topology, average_every):
-    from flwr_gossip.strategies.bridge.strategy_info import Setting
+    from flwr_gossip.addons.bridge.strategy_info import Setting
 
     strategy = make()
     if hasattr(strategy, "_new_run"):

@@ -16,7 +16,7 @@ from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
-from ..bridge.test_reply_forms import NODES, QUIET, app_of, final, grid_of
+from ...addons.bridge.test_reply_forms import NODES, QUIET, app_of, final, grid_of
 
 pytestmark = pytest.mark.usefixtures("early_parts")
 

@@ -29,7 +29,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import over_grpc
 
-from ..bridge.test_reply_forms import (
+from ...addons.bridge.test_reply_forms import (
     NODES,
     QUIET,
     RUNTIMES,

@@ -9,12 +9,12 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Gossip, Mixer, Teleportation
+from flwr_gossip.addons.bridge.strategy_info import Setting, StrategyInfo
 from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.peers.client.fetch import TrafficMeter
 from flwr_gossip.strategies import TeleportationSearch
-from flwr_gossip.strategies.bridge.strategy_info import Setting, StrategyInfo
 
 from .test_average_every import (
     AVERAGE,

@@ -7,6 +7,7 @@ import pytest
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_gossip.addons.simulated_time import deliveries
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import shared_mean
 from flwr_gossip.clients.exchange.fetcher import Fetcher
@@ -16,7 +17,6 @@ from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.runs.verdict import Verdict, with_shares
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from flwr_gossip.strategies.runtimes.simulated_time import deliveries
 from support import reference
 from support.apps import Crash, CrashingApp, play
 

@@ -1,6 +1,6 @@
 """``serverless``: runs a user's Flower strategy, while the nodes do the averaging.
 
-:mod:`...strategies.bridge` intercepts the strategy's messages, and :mod:`.server` turns them into
+:mod:`..bridge` intercepts the strategy's messages, and :mod:`.server` turns them into
 orders, unless a plan fixes all rounds in advance.
 
 The nodes do what the strategy does. If it

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Unpack
 
+from flwr_gossip.addons.bridge.choice import facade_for
 from flwr_gossip.server_free.topologies import Topology
-from flwr_gossip.strategies.bridge.choice import facade_for
 from flwr_gossip.strategies.settings import Options
 
 

@@ -53,9 +53,9 @@ _ALWAYS = (
     "flwr_gossip.addons.privacy.server.ledger",
     "flwr_gossip.addons.secure.client.open_mean",
     "flwr_gossip.server_free.peers.in_process_peer",
-    "flwr_gossip.strategies.bridge.old_api",
-    "flwr_gossip.strategies.runtimes.simulated_time.run_clock",
-    "flwr_gossip.strategies.runtimes.simulated_time.runtimes",
+    "flwr_gossip.addons.bridge.old_api",
+    "flwr_gossip.addons.simulated_time.run_clock",
+    "flwr_gossip.addons.simulated_time.runtimes",
 )
 """Modules that are imported lazily, which every trial would otherwise do again."""
 

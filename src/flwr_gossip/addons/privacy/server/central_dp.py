@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from logging import INFO, WARNING
 from typing import Any
 
+from flwr_gossip.addons.bridge.strategy_info import StrategyInfo, is_central_dp
 from flwr_gossip.addons.secure.noise import DELTA
 from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.errors import PlanError
@@ -19,7 +20,6 @@ from flwr_gossip.server_free.options.needs_server import NOT_EXTENDED
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.validation import check_number
-from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo, is_central_dp
 from flwr_gossip.strategies.settings import Options, Settings
 
 

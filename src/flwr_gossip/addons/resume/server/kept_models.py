@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from flwr_gossip.addons.bridge.arrays.deferred import Deferred, is_unread
+from flwr_gossip.addons.bridge.arrays.sums import SumOfReplies
 from flwr_gossip.addons.resume.own_state.values import Untouched
-from flwr_gossip.strategies.bridge.arrays.deferred import Deferred, is_unread
-from flwr_gossip.strategies.bridge.arrays.sums import SumOfReplies
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,12 +18,12 @@ from typing import Any
 
 from flwr.app import RecordDict
 
+from flwr_gossip.addons.bridge.arrays.sealed import TrainedModels, Weights
+from flwr_gossip.addons.bridge.refusals import Refusals
+from flwr_gossip.addons.bridge.rounds import Reply, Rounds, Sent
+from flwr_gossip.addons.bridge.strategy_info import StrategyInfo
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.sections.secure_sums import SUM_SKIPPED
-from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights
-from flwr_gossip.strategies.bridge.refusals import Refusals
-from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent
-from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 from .conduct import offence_in

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from logging import INFO
 
+from flwr_gossip.addons.bridge.refusals import Refusals
+from flwr_gossip.addons.bridge.rounds import Sent
+from flwr_gossip.addons.bridge.strategy_info import StrategyInfo
 from flwr_gossip.server_free.plans import VACANT, batches_of, num_first_nodes
 from flwr_gossip.server_free.schedules import Batches, batch_size, batches_text, warn_of_waiting
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.strategies.bridge.refusals import Refusals
-from flwr_gossip.strategies.bridge.rounds import Sent
-from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 
 _WHY = "Comparing secure sums over changing sets of nodes can reveal single nodes."

@@ -17,6 +17,11 @@ from weakref import WeakSet, WeakValueDictionary
 
 from flwr.app import ArrayRecord, RecordDict
 
+from flwr_gossip.addons.bridge.arrays.deferred import is_unread
+from flwr_gossip.addons.bridge.arrays.sealed import TrainedModels, Weights, shares_of
+from flwr_gossip.addons.bridge.project_strategy import ProjectStrategy
+from flwr_gossip.addons.bridge.refusals import Refusals
+from flwr_gossip.addons.bridge.rounds import Reply, Rounds, Sent, records_of
 from flwr_gossip.addons.secure.server.conduct import unequal
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.weighting import is_examples
@@ -24,11 +29,6 @@ from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import ModelError, PeerError
 from flwr_gossip.server_free.flower_internals import metrics_of, record_with
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
-from flwr_gossip.strategies.bridge.arrays.deferred import is_unread
-from flwr_gossip.strategies.bridge.arrays.sealed import TrainedModels, Weights, shares_of
-from flwr_gossip.strategies.bridge.project_strategy import ProjectStrategy
-from flwr_gossip.strategies.bridge.refusals import Refusals
-from flwr_gossip.strategies.bridge.rounds import Reply, Rounds, Sent, records_of
 from flwr_gossip.strategies.loop.evaluating import Evaluated, add_evaluation
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop

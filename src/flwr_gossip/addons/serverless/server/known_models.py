@@ -12,10 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from flwr_gossip.server_free.errors import ModelError
-from flwr_gossip.server_free.flower_internals import content_of
-from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
-from flwr_gossip.strategies.bridge.arrays.deferred import (
+from flwr_gossip.addons.bridge.arrays.deferred import (
     Deferred,
     content_in,
     deferred,
@@ -23,6 +20,9 @@ from flwr_gossip.strategies.bridge.arrays.deferred import (
     is_unread,
     record_of,
 )
+from flwr_gossip.server_free.errors import ModelError
+from flwr_gossip.server_free.flower_internals import content_of
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.values.initial import InitialModel
 
 from .model_store import ModelRef, ModelStore

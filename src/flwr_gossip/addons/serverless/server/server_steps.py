@@ -23,6 +23,10 @@ from weakref import WeakSet
 
 import numpy as np
 
+from flwr_gossip.addons.bridge.arrays.deferred import deferred, is_unread
+from flwr_gossip.addons.bridge.arrays.patches import own_methods
+from flwr_gossip.addons.bridge.refusals import Refusals
+from flwr_gossip.addons.bridge.strategy_info import StrategyInfo
 from flwr_gossip.server_free.algorithms import Algorithm
 from flwr_gossip.server_free.algorithms.server_optimizers import (
     FedAdagrad,
@@ -34,10 +38,6 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import old, to_record
 from flwr_gossip.server_free.plans import holders
-from flwr_gossip.strategies.bridge.arrays.deferred import deferred, is_unread
-from flwr_gossip.strategies.bridge.arrays.patches import own_methods
-from flwr_gossip.strategies.bridge.refusals import Refusals
-from flwr_gossip.strategies.bridge.strategy_info import StrategyInfo
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.order import Task

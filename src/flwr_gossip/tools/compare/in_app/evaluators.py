@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 from flwr.app import ConfigRecord, Message, RecordDict
 
+from flwr_gossip.addons.bridge.message_api import takes_flowers_arguments
+from flwr_gossip.addons.bridge.strategy_info import unwrapped
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import (
@@ -26,8 +28,6 @@ from flwr_gossip.server_free.flower_internals import (
     to_record,
 )
 from flwr_gossip.server_free.support.aggregation import aggregate
-from flwr_gossip.strategies.bridge.message_api import takes_flowers_arguments
-from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 
 PANEL_SIZE = 24
 

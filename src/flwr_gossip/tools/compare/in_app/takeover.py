@@ -15,12 +15,12 @@ from unittest.mock import patch
 
 from flwr.serverapp.strategy import FedAvg, Strategy
 
+from flwr_gossip.addons.bridge.facade import Facade
+from flwr_gossip.addons.bridge.message_api import MessageApiStrategy, start_arguments
+from flwr_gossip.addons.bridge.strategy_info import unwrapped
 from flwr_gossip.server_free.errors import FlowerVersionError
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.support.patching import wrapped
-from flwr_gossip.strategies.bridge.facade import Facade
-from flwr_gossip.strategies.bridge.message_api import MessageApiStrategy, start_arguments
-from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 from flwr_gossip.strategies.strategy import Decentralized
 
 _START_PARAMETERS = [*signature(Strategy.start).parameters][1:]

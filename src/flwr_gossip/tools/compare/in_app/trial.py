@@ -19,6 +19,7 @@ from flwr.app import Message, MessageType, RecordDict
 from flwr.clientapp import ClientApp
 from safetensors.numpy import load_file
 
+from flwr_gossip.addons.bridge.strategy_info import unwrapped
 from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.weighting import EQUAL
 from flwr_gossip.server_free.errors import NoRoundFits, PlanError
@@ -30,7 +31,6 @@ from flwr_gossip.server_free.simulation.baselines.timing import timing_of
 from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.support.generators import global_generators
-from flwr_gossip.strategies.bridge.strategy_info import unwrapped
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.tools.compare.values import Trial, TrialResult
 from flwr_gossip.tools.report import read_all

@@ -10,9 +10,9 @@ from flwr.app import Array, ConfigRecord, MetricRecord
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from flwr_gossip import Gossip, serverless
+from flwr_gossip.addons.bridge.flower_loop_run import FlowerLoopRun
+from flwr_gossip.addons.bridge.planned_rounds import PlannedMeans
 from flwr_gossip.server_free.errors import PeerError, PlanError
-from flwr_gossip.strategies.bridge.flower_loop_run import FlowerLoopRun
-from flwr_gossip.strategies.bridge.planned_rounds import PlannedMeans
 from support.apps import initial, play, quadratic_app
 from support.scripted_nodes import play_with_changed
 from support.subclasses import TrainingTwice

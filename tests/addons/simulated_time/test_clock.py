@@ -15,6 +15,7 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
+from flwr_gossip.addons.simulated_time import run_clock
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.server_free.plans import VACANT, Plan
@@ -33,7 +34,6 @@ from flwr_gossip.strategies import (
     TeleportationSearch,
     serverless,
 )
-from flwr_gossip.strategies.runtimes.simulated_time import run_clock
 from support.apps import (
     SIZE,
     Calls,

@@ -7,11 +7,11 @@ from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server.strategy.aggregate import aggregate
 from flwr.serverapp.strategy.strategy_utils import aggregate_arrayrecords
 
+from flwr_gossip.addons.bridge.arrays.patches import sealed_arrays_in_flower
+from flwr_gossip.addons.bridge.arrays.sealed import SealedRecord, TrainedModels
+from flwr_gossip.addons.bridge.arrays.sums import SumOfReplies
+from flwr_gossip.addons.bridge.refusals import Refusals
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.strategies.bridge.arrays.patches import sealed_arrays_in_flower
-from flwr_gossip.strategies.bridge.arrays.sealed import SealedRecord, TrainedModels
-from flwr_gossip.strategies.bridge.arrays.sums import SumOfReplies
-from flwr_gossip.strategies.bridge.refusals import Refusals
 
 SHAPE = (3, 3)
 

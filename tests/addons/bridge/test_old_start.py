@@ -12,10 +12,10 @@ from flwr.common import ndarrays_to_parameters
 from flwr.server.strategy import FedAvg
 
 from flwr_gossip import Gossip, InProcessGrid, Teleportation, gossip_mod, serverless
+from flwr_gossip.addons.bridge import old_api
+from flwr_gossip.addons.bridge.flower_loop_run import FlowerLoopRun
+from flwr_gossip.addons.bridge.rounds import Reply
 from flwr_gossip.server_free.errors import PlanError, RosterError
-from flwr_gossip.strategies.bridge import old_api
-from flwr_gossip.strategies.bridge.flower_loop_run import FlowerLoopRun
-from flwr_gossip.strategies.bridge.rounds import Reply
 from flwr_gossip.strategies.loop.start_arguments import StartArguments
 
 NAMED = ArrayRecord({f"w{index}": Array(np.full(1, float(index))) for index in range(12)})

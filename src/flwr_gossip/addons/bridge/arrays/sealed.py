@@ -17,9 +17,9 @@ from weakref import WeakValueDictionary
 import numpy as np
 from flwr.app import Array, ArrayRecord
 
+from flwr_gossip.addons.bridge.refusals import READS, Refusals
 from flwr_gossip.server_free.flower_internals import from_record, record_with
 from flwr_gossip.server_free.messages import ReplyForm
-from flwr_gossip.strategies.bridge.refusals import READS, Refusals
 
 from .deferred import record_of
 
