@@ -132,11 +132,10 @@ def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
 @pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     sources = {module_name(path): (ROOT / path).read_text() for path in FILES}
-    # Add-ons, tools and the clock build on the core, so these import one only if it is asked for.
-    lazy = re.compile(r"(?m)^( +)from (flwr_gossip\.(addons|tools)|\.runtimes\.simulated_time).*")
-    for side in ("flwr_gossip.strategies", "flwr_gossip.clients"):
-        for name in (side, f"{side}.assembly"):
-            sources[name] = lazy.sub(r"\1pass", sources[name])
+    # Each import of the core runs this __init__, which loads an add-on only if it is asked for.
+    lazy = re.compile(r"(?m)^( +)from flwr_gossip\.(addons|tools).*")
+    for name in ("flwr_gossip.strategies", "flwr_gossip.clients"):
+        sources[name] = lazy.sub(r"\1pass", sources[name])
     assert find_cycle(sources) == set()
 
 

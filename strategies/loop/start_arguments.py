@@ -1,12 +1,14 @@
 """Bundles the arguments of ``strategy.start`` for the ServerApp's loop.
 
 One call of ``start`` can make several runs, such as the baseline of ``compare``, which share these
-arguments. :class:`Resuming` is the interface through which they resume from a checkpoint.
+arguments. :class:`RunKind` says how they differ, and :class:`Resuming` is the interface through
+which they resume from a checkpoint.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,22 +20,25 @@ from flwr.serverapp.strategy import Result
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
+from flwr_gossip.strategies.nodes.arrivals import Growth
 from flwr_gossip.strategies.nodes.connections import Connections
 from flwr_gossip.strategies.nodes.joining import FailedJoins, absent_sites, assemble
 from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.planning.mean_model import is_between_averages
 from flwr_gossip.strategies.records.recording import Recording
 from flwr_gossip.strategies.records.run_log import RunLog
 from flwr_gossip.strategies.results import GossipResult
 from flwr_gossip.strategies.runtimes.deployment import lease_known_nodes
 from flwr_gossip.strategies.settings import DEFAULT_JOIN_S, Settings
 from flwr_gossip.strategies.values.initial import InitialModel
+from flwr_gossip.strategies.values.order import Policy
 from flwr_gossip.strategies.values.outcome import Change
 from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState
 
-from .contract import SegmentStrategy
+from .contract import SegmentStrategy, overrides, reads_evaluations
 from .evaluating import EvaluateFn
-from .training_run import Checkpointer
+from .training_run import Checkpointer, TrainingRun
 
 ShouldStop = Callable[[int, Result], bool]
 OnRound = Callable[[int, GossipResult], object]
@@ -114,6 +119,35 @@ class Resuming:
         return Checkpointer()
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunKind:
+    """How a run of a search, a comparison or ``serverless`` differs from an ordinary run."""
+
+    result: GossipResult | None = None
+    """The result to add to, instead of a new one."""
+    has_common_model: bool = True
+    """False if the slots' models are unrelated, as in a search, so that their mean is of no use."""
+    is_alone: bool = False
+    """True if the nodes train alone for a comparison."""
+    counts_idle: bool = True
+    """True if the metrics include the older models of idle nodes."""
+    follows_search: bool = False
+    """True if the nodes have trained in a search before, which the privacy count omits."""
+    asks_for_sketches: bool = True
+    orders_models: bool = False
+    """True if the ServerApp, and not the plan, directs which models are trained and averaged."""
+    waits_for_arrivals: bool = False
+    """True if a project's strategy gets each node that it asks for, as in Flower."""
+    min_nodes: int = 0
+    has_optimizer: bool = False
+    masks_by_default: bool = False
+    """True for ``serverless``, which masks the updates unless the user's choices rule that out."""
+    growth: Growth | None = None
+    """How new nodes join; None if the run only measures or compares the nodes that it has."""
+    absent_sites: tuple[str, ...] = ()
+    """The sites that did not join in time for round 1."""
+
+
 @dataclass(frozen=True, slots=True)
 class StartArguments:
     """The arguments of ``start``, with the recording, the log and the checkpoint of the run.
@@ -137,6 +171,11 @@ class StartArguments:
     log: RunLog
     check_options: Callable[..., object]
     resuming: Resuming
+    open_run: Callable[
+        [SegmentStrategy, Roster, Plan, StartArguments, Policy, RunKind],
+        AbstractContextManager[TrainingRun],
+    ]
+    """The assembly's :func:`.open_run`, for the add-ons and tools, which must not import it."""
     warned: set[str] = field(default_factory=set)
     train_by_round: Callable[[int], ConfigRecord] | None = None
     """Returns the config of a round, in place of ``train``."""
@@ -169,3 +208,27 @@ class StartArguments:
         count = plan.num_nodes - len(plan.joined)
         absent = absent_sites(roster.members[:count])
         return absent if absent and self.can_begin_with and self.can_begin_with(count) else ()
+
+
+def default_policy(strategy: SegmentStrategy, plan: Plan, arguments: StartArguments) -> Policy:
+    """Return the policy with the longest segments that the user's code allows."""
+    by_round = overrides(strategy, "configure_train") or arguments.train_by_round is not None
+    by_round = by_round or strategy._own_rounds is not None
+    needs_metrics = (
+        arguments.should_stop is not None
+        or strategy.settings.secure  # the evaluators of an order sum their metrics together
+        or plan.average_every is not None  # idle nodes evaluate the mean too
+        or overrides(strategy, "configure_evaluate")
+        # The next config may depend on the metrics of the evaluation.
+        or (by_round and (reads_evaluations(strategy) or arguments.on_round is not None))
+    )
+    is_between = is_between_averages(plan, arguments.evaluate_every)
+    return Policy(
+        length=strategy.settings.rounds_per_message,
+        by_round=by_round,
+        evaluate_every=arguments.evaluate_every,
+        pauses=needs_metrics or arguments.evaluate_fn is not None,
+        waits_for_metrics=needs_metrics,
+        fetches_mean=arguments.evaluate_fn is not None or is_between,
+        evaluates_mean=is_between,
+    )

@@ -27,10 +27,10 @@ from flwr_gossip.server_free.flower_internals import EmptyRounds, QuietRounds
 from flwr_gossip.server_free.plans import VACANT
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.support.logs import format_count, log, size_text, warn_once
-from flwr_gossip.strategies.assembly import RunKind, open_run
 from flwr_gossip.strategies.control.grid import Hooks, intercepting
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.loop.segments import SegmentLoop
+from flwr_gossip.strategies.loop.start_arguments import RunKind
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.planning.resting import refilled
 from flwr_gossip.strategies.results import GossipResult
@@ -136,7 +136,7 @@ class FlowerLoopRun:
             follows_search=strategy.searches,
         )
         enter = self._run_stack.enter_context
-        run = self.run = enter(open_run(strategy, roster, plan, arguments, policy, kind))
+        run = self.run = enter(arguments.open_run(strategy, roster, plan, arguments, policy, kind))
         self.result, self.round = run.state.result, run.state.last
         if strategy.settings.secure:
             self._secure[False] = self._secure_sampling(evaluating=False)

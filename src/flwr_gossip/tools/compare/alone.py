@@ -19,11 +19,15 @@ from flwr_gossip.server_free.runs.rows import Metrics
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.topologies import from_spec
-from flwr_gossip.strategies.assembly import RunKind, default_policy, open_run
 from flwr_gossip.strategies.loop.contract import SegmentStrategy
 from flwr_gossip.strategies.loop.evaluating import evaluate_at_nodes
 from flwr_gossip.strategies.loop.segments import run_segments
-from flwr_gossip.strategies.loop.start_arguments import Resuming, StartArguments
+from flwr_gossip.strategies.loop.start_arguments import (
+    Resuming,
+    RunKind,
+    StartArguments,
+    default_policy,
+)
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.records.recording import Recording
 from flwr_gossip.strategies.records.run_log import RunLog
@@ -125,7 +129,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
     )
     with (
         closing(alone_args.recording),
-        open_run(strategy, together.roster, plan, alone_args, policy, kind) as run,
+        arguments.open_run(strategy, together.roster, plan, alone_args, policy, kind) as run,
         run.stoppable() as is_stop_requested,
     ):
         run_segments(strategy, run, alone_args, policy, is_stop_requested=is_stop_requested)

@@ -53,7 +53,7 @@ from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.server_free.support.logs import log, node_list, sanitize, warn_once
 from flwr_gossip.server_free.support.names import node_name
-from flwr_gossip.strategies.assembly import RunKind
+from flwr_gossip.strategies.loop.start_arguments import RunKind
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.nodes.replies import Reported
 from flwr_gossip.strategies.nodes.roster import Roster
