@@ -132,10 +132,14 @@ def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
 @pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     sources = {module_name(path): (ROOT / path).read_text() for path in FILES}
-    # Each import of the core runs this __init__, which loads an add-on only if it is asked for.
+    sides = ("flwr_gossip.strategies", "flwr_gossip.clients")
+    # An add-on that imports a part of the core also runs these __init__, which import all of it.
+    assert find_cycle(sources | dict.fromkeys(sides, "")) == set()
+    # That is harmless, as long as the core imports add-ons and tools only inside functions.
     lazy = re.compile(r"(?m)^( +)from flwr_gossip\.(addons|tools).*")
-    for name in ("flwr_gossip.strategies", "flwr_gossip.clients"):
-        sources[name] = lazy.sub(r"\1pass", sources[name])
+    for side in sides:
+        for name in (side, f"{side}.assembly"):
+            sources[name] = lazy.sub(r"\1pass", sources[name])
     assert find_cycle(sources) == set()
 
 

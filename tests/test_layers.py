@@ -9,7 +9,7 @@ import pytest
 
 from support.source_tree import ROOT
 
-PROGRAM = """
+PLAIN_RUNS = """
 import sys
 import numpy as np
 import flwr_gossip
@@ -28,7 +28,9 @@ for strategy in (Gossip("ring"), Teleportation(2, "ring")):
     expected = dense(result.plan, to_vector(initial("float64")), local_update, 3).mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
     assert result.traffic.bytes_between_clients > 0
+"""
 
+BRIDGED_RUNS = """
 from flwr.server.strategy import FedAvg
 from support.flower_projects import INITIAL, Project
 
@@ -46,7 +48,9 @@ for strategy in (Gossip("ring"), Teleportation(2, "ring"), around):
     expected = dense(result.plan, flat(INITIAL), train, 3).mean(axis=0)
     np.testing.assert_allclose(flat(arrays), expected, atol=1e-12)
     assert history.losses_distributed and result.traffic.bytes_between_clients > 0
+"""
 
+LIST_ADDONS = """
 unused = ("shared_mean", "simulated_link", "users_mixer", "flwr_gossip.tools", "server_free.theory")
 loaded = [name for name in sys.modules if name.endswith(unused)]
 assert not loaded, loaded
@@ -56,21 +60,28 @@ print(*sorted(addons))
 """
 
 
-def loaded_addons(tmp_path, deleted):
+def loaded_addons(tmp_path, deleted, runs):
     package = tmp_path / "flwr_gossip"
     shutil.copytree(ROOT / "src" / "flwr_gossip", package, ignore=lambda *_: deleted)
     path = os.pathsep.join(map(str, [tmp_path, ROOT / "tests"]))
-    command = [sys.executable, "-c", PROGRAM, str(package)]
+    command = [sys.executable, "-c", runs + LIST_ADDONS, str(package)]
     variables = os.environ | {"PYTHONPATH": path}
     return subprocess.check_output(command, env=variables, cwd=tmp_path, text=True, timeout=600)
 
 
 @pytest.mark.slow
 def test_gossip_and_teleportation_train_over_real_peers_without_add_ons_and_tools(tmp_path):
-    assert loaded_addons(tmp_path, ["addons", "tools"]).split() == []
+    assert loaded_addons(tmp_path, ["addons", "tools"], PLAIN_RUNS).split() == []
+
+
+@pytest.mark.slow
+def test_flowers_old_server_and_a_projects_strategy_need_only_the_bridge(tmp_path):
+    addons = {file.parent.name for file in ROOT.glob("src/flwr_gossip/addons/*/__init__.py")}
+    deleted = [*addons - {"bridge"}, "tools"]
+    assert loaded_addons(tmp_path, deleted, PLAIN_RUNS + BRIDGED_RUNS).split() == ["bridge"]
 
 
 @pytest.mark.slow
 def test_a_plain_run_loads_only_the_count_of_privacy(tmp_path):
     # It must see each training, and counts the shared noise of secure sums too.
-    assert loaded_addons(tmp_path, []).split() == ["privacy", "secure"]
+    assert loaded_addons(tmp_path, [], PLAIN_RUNS).split() == ["privacy", "secure"]

@@ -50,8 +50,11 @@ def test_the_strategies_that_version_0_14_has_pickled_are_refused(tmp_path):
     unpack(ARCHIVE, tmp_path, "strategies.pickle")
     stored = pickle.loads((tmp_path / "strategies.pickle").read_bytes())  # noqa: S301
     assert {"gossip", "teleportation", "serverless", "gossip-of-strategy"} <= stored.keys()
-    for content in stored.values():
-        with pytest.raises(PlanError, match=r"0\.14 or earlier.* Create the strategy anew"):
+    for name, content in stored.items():
+        error, text = PlanError, r"0\.14 or earlier.* Create the strategy anew"
+        if name.endswith(("serverless", "of-strategy")):  # their class has moved to the add-ons
+            error, text = ModuleNotFoundError, r"strategies\.bridge"
+        with pytest.raises(error, match=text):
             pickle.loads(content)  # noqa: S301
 
 

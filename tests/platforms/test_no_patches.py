@@ -34,6 +34,7 @@ from support.flower_state import changes, snapshot
 from support.source_tree import ROOT, module_name, source_files
 
 MAIN = [
+    "flwr_gossip.addons.bridge.choice",
     "flwr_gossip.clients.mod",
     "flwr_gossip.server_free.simulation.app_folder",
     "flwr_gossip.strategies",
