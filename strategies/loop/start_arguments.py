@@ -209,26 +209,25 @@ class StartArguments:
         absent = absent_sites(roster.members[:count])
         return absent if absent and self.can_begin_with and self.can_begin_with(count) else ()
 
-
-def default_policy(strategy: SegmentStrategy, plan: Plan, arguments: StartArguments) -> Policy:
-    """Return the policy with the longest segments that the user's code allows."""
-    by_round = overrides(strategy, "configure_train") or arguments.train_by_round is not None
-    by_round = by_round or strategy._own_rounds is not None
-    needs_metrics = (
-        arguments.should_stop is not None
-        or strategy.settings.secure  # the evaluators of an order sum their metrics together
-        or plan.average_every is not None  # idle nodes evaluate the mean too
-        or overrides(strategy, "configure_evaluate")
-        # The next config may depend on the metrics of the evaluation.
-        or (by_round and (reads_evaluations(strategy) or arguments.on_round is not None))
-    )
-    is_between = is_between_averages(plan, arguments.evaluate_every)
-    return Policy(
-        length=strategy.settings.rounds_per_message,
-        by_round=by_round,
-        evaluate_every=arguments.evaluate_every,
-        pauses=needs_metrics or arguments.evaluate_fn is not None,
-        waits_for_metrics=needs_metrics,
-        fetches_mean=arguments.evaluate_fn is not None or is_between,
-        evaluates_mean=is_between,
-    )
+    def default_policy(self, strategy: SegmentStrategy, plan: Plan) -> Policy:
+        """Return the policy with the longest segments that the user's code allows."""
+        by_round = overrides(strategy, "configure_train") or self.train_by_round is not None
+        by_round = by_round or strategy._own_rounds is not None
+        needs_metrics = (
+            self.should_stop is not None
+            or strategy.settings.secure  # the evaluators of an order sum their metrics together
+            or plan.average_every is not None  # idle nodes evaluate the mean too
+            or overrides(strategy, "configure_evaluate")
+            # The next config may depend on the metrics of the evaluation.
+            or (by_round and (reads_evaluations(strategy) or self.on_round is not None))
+        )
+        is_between = is_between_averages(plan, self.evaluate_every)
+        return Policy(
+            length=strategy.settings.rounds_per_message,
+            by_round=by_round,
+            evaluate_every=self.evaluate_every,
+            pauses=needs_metrics or self.evaluate_fn is not None,
+            waits_for_metrics=needs_metrics,
+            fetches_mean=self.evaluate_fn is not None or is_between,
+            evaluates_mean=is_between,
+        )

@@ -22,12 +22,7 @@ from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies.loop.contract import SegmentStrategy
 from flwr_gossip.strategies.loop.evaluating import evaluate_at_nodes
 from flwr_gossip.strategies.loop.segments import run_segments
-from flwr_gossip.strategies.loop.start_arguments import (
-    Resuming,
-    RunKind,
-    StartArguments,
-    default_policy,
-)
+from flwr_gossip.strategies.loop.start_arguments import Resuming, RunKind, StartArguments
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.records.recording import Recording
 from flwr_gossip.strategies.records.run_log import RunLog
@@ -120,7 +115,7 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
         log=RunLog(plan.num_rounds),
         resuming=Resuming(),
     )
-    policy = default_policy(strategy, plan, alone_args)
+    policy = alone_args.default_policy(strategy, plan)
     kind = RunKind(
         has_common_model=False,  # the models stay where they are
         is_alone=True,

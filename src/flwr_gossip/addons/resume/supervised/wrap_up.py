@@ -20,12 +20,7 @@ from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.runs.reader import RunConfig
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.strategies.loop.contract import SegmentStrategy, description_of
-from flwr_gossip.strategies.loop.start_arguments import (
-    Resuming,
-    RunKind,
-    StartArguments,
-    default_policy,
-)
+from flwr_gossip.strategies.loop.start_arguments import Resuming, RunKind, StartArguments
 from flwr_gossip.strategies.nodes.joining import Member
 from flwr_gossip.strategies.records.recording import Recording, config_of
 from flwr_gossip.strategies.records.run_log import RunLog
@@ -86,7 +81,7 @@ def _release_sites(
     )
     roster = arguments.roster(grid, settings)
     plan = replace(saved.state.plan, num_rounds=saved.state.last)
-    policy = default_policy(strategy, plan, arguments)
+    policy = arguments.default_policy(strategy, plan)
     with arguments.open_run(strategy, roster, plan, arguments, policy, RunKind()):
         pass
 
