@@ -196,7 +196,7 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-OTHER_PAGES = ["CHANGELOG.md", "UPGRADING.md", "benchmarks/README.md", "tests/security_claims.md"]
+OTHER_PAGES = ["CHANGELOG.md", "benchmarks/README.md", "tests/security_claims.md"]
 
 
 @pytest.mark.slow
@@ -244,14 +244,6 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
         )
     )
     return site
-
-
-@pytest.mark.slow
-def test_the_site_has_the_old_upgrade_steps(site: Path) -> None:
-    (link,) = re.findall(
-        r'href="([./]*UPGRADING[^"]*)', (site / "reference/upgrading.html").read_text()
-    )
-    assert (site / "reference" / link).read_text() == (ROOT / "UPGRADING.md").read_text()
 
 
 @pytest.mark.slow

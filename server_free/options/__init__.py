@@ -2,7 +2,7 @@
 
 ``TABLE`` maps each option to rules that refuse it, ignore it or warn about it. Strategies call
 :func:`refuse` as soon as they know their options, and :func:`check_run` once the runtime is known.
-An option is applied wherever its row has no rule. docs/reference/compatibility.md has the common
+An option is applied wherever its row has no rule. docs/reference/options.md has the common
 conflicts, so the message of a rule is often its only explanation.
 """
 

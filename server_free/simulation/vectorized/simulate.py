@@ -111,7 +111,7 @@ def simulate(
     strategy : Gossip, Teleportation, another object with ``plan``, or Plan
         Decides which nodes are active and which slots exchange models. Each of its options that has
         no effect here gets a warning, ``max_epsilon`` for example; see
-        docs/reference/compatibility.md.
+        docs/reference/options.md.
     num_rounds : int
         Rounds T, 0 or more.
     learning_rate : float or callable
