@@ -125,16 +125,19 @@ def test_no_import_statement_names_an_internal_of_flower() -> None:
 @pytest.mark.slow
 def test_no_module_has_an_assert_unpickles_or_shares_random_state() -> None:
     # num_active="sampled" draws its seed from the generator with which Flower samples.
-    seed = {"flwr_gossip.strategies.bridge.wrapped_strategy": ["random.getrandbits(31)"]}
+    seed = {"flwr_gossip.addons.bridge.wrapped_strategy": ["random.getrandbits(31)"]}
     assert found_in_files(lambda source, *_: unsafe(source)) == seed
 
 
 @pytest.mark.slow
 def test_no_modules_import_each_other_in_a_cycle() -> None:
     sources = {module_name(path): (ROOT / path).read_text() for path in FILES}
-    # Add-ons, tools and the clock build on the core, so these import one only if it is asked for.
-    lazy = re.compile(r"(?m)^( +)from (flwr_gossip\.(addons|tools)|\.runtimes\.simulated_time).*")
-    for side in ("flwr_gossip.strategies", "flwr_gossip.clients"):
+    sides = ("flwr_gossip.strategies", "flwr_gossip.clients")
+    # An add-on that imports a part of the core also runs these __init__, which import all of it.
+    assert find_cycle(sources | dict.fromkeys(sides, "")) == set()
+    # That is harmless, as long as the core imports add-ons and tools only inside functions.
+    lazy = re.compile(r"(?m)^( +)from flwr_gossip\.(addons|tools).*")
+    for side in sides:
         for name in (side, f"{side}.assembly"):
             sources[name] = lazy.sub(r"\1pass", sources[name])
     assert find_cycle(sources) == set()
