@@ -18,12 +18,12 @@ lease ends
   outage, a new lease follows. A node whose pause has just ended waits 20 s for another call.
 
 The leases of converted ``start_client`` scripts, whose state is in their processes, end only with
-the run or after a failure.
+the run or after a failure. After ``flwr stop`` or an abort, :mod:`.stopping` may end all earlier.
+With a checkpoint, leases that were slow to start are extended, to at most an hour, if all peers are
+reached and store their sites' state, and the SuperLink has no other run.
 
-After ``flwr stop`` or an abort, :mod:`.stopping` may end all leases earlier.
-
-A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
-each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
+A node finishes its message unless its run is gone. The app's ``lifespan`` is entered once per
+lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
 Without a checkpoint, ``Context.state`` and private layers are then as they were when the crashed
 lease began, and the log says so.
 
