@@ -125,7 +125,7 @@ def test_an_installation_after_the_code_is_too_late(tmp_path: Path) -> None:
 def test_a_page_runs_and_prints_what_it_shows(page: Path, tmp_path: Path) -> None:
     if page == DEPLOYS:
         require_nginx()
-    if page.name == "privacy.md" and Version(version("flwr")) < Version("1.39"):
+    if page.name == "security.md" and Version(version("flwr")) < Version("1.39"):
         pytest.skip("the page needs Flower 1.39")
     if page not in DOCS and page != ROOT / "README.md":  # their commands are for a clone
         shutil.copytree(ROOT / "examples", tmp_path / "examples")
@@ -168,7 +168,7 @@ def test_the_targets_of_make_exist() -> None:
 
 
 def test_the_table_of_pairs_is_the_one_logged() -> None:
-    blocks = blocks_of(ROOT / "docs/troubleshooting.md")
+    blocks = blocks_of(ROOT / "docs/failures.md")
     (table,) = (block.code for block in blocks if "pairs cannot" in block.code)
     closed = "nobody listens on port 9400 of 10.0.0.4"
     wrong = "wrong host name: its certificate is not for 10.0.0.3"

@@ -132,11 +132,11 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "central differential privacy": (
         lambda: run(app_of(mods=[gossip_mod, fixedclipping_mod])),
-        r"uses central differential privacy.*FixedClipping.*docs/privacy\.md",
+        r"uses central differential privacy.*FixedClipping.*docs/security\.md",
     ),
     "central differential privacy, its mod first": (
         lambda: run(app_of(mods=[adaptiveclipping_mod, gossip_mod])),
-        r"uses central differential privacy.*FixedClipping.*docs/privacy\.md",
+        r"uses central differential privacy.*FixedClipping.*docs/security\.md",
     ),
     "XGBoost": (
         lambda: run(app_of(), arrays=ArrayRecord([np.frombuffer(b"", np.uint8)])),

@@ -25,8 +25,7 @@ from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.support import logs
 
 ROOT = Path(__file__).parent.parent
-PAGES = ("security.md", "reference/security-model.md")
-SETUP, PRIVACY = ((ROOT / "docs" / page).read_text() for page in PAGES)
+GUIDE = (ROOT / "docs" / "security.md").read_text()
 CLAIMS = (ROOT / "tests" / "security_claims.md").read_text()
 
 
@@ -47,7 +46,7 @@ def rows(page: str, title: str) -> list[list[str]]:
 
 @pytest.mark.slow
 def test_the_commands_make_certificates_that_a_peer_takes(tmp_path: Path) -> None:
-    section = SETUP.split("\n### Certificates\n")[1].split("\n##")[0]
+    section = GUIDE.split("\n### Certificates\n")[1].split("\n##")[0]
     for block in re.findall(r"```sh\n(.*?)```", section, flags=re.DOTALL):
         subprocess.run(["sh", "-e", "-c", block], cwd=tmp_path, check=True, capture_output=True)
     files = TlsFiles(*(str(tmp_path / name) for name in ("lima.pem", "lima.key", "peers.pem")))
@@ -94,7 +93,7 @@ def test_the_limits_are_those_of_the_code() -> None:
     assert f"after every {tokens.REMEMBERED_NONCES:,} nonces" in CLAIMS
 
 
-@pytest.mark.parametrize("row", rows(PRIVACY, "epsilon of a round"), ids=" ".join)
+@pytest.mark.parametrize("row", rows(GUIDE, "epsilon of a round"), ids=" ".join)
 def test_the_epsilon_of_many_rounds(row: list[str]) -> None:
     epsilon, rounds, counted, exact = map(float, row)
     delta = 1e-5

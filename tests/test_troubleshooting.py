@@ -12,13 +12,13 @@ import pytest
 
 from support.source_tree import ROOT
 
-PAGE = (ROOT / "docs" / "troubleshooting.md").read_text()
+SECTION = (ROOT / "docs" / "failures.md").read_text().split("\n## Troubleshooting\n")[1]
 ENTRY = re.compile(r"^- (Flower's )?(`[^`]+`(?:, `[^`]+`)*)", re.MULTILINE)
 
 
 def quoted(by_flower: bool) -> list[str]:
-    """Return the error texts with which the entries of the page begin."""
-    entries = [texts for flower, texts in ENTRY.findall(PAGE) if bool(flower) == by_flower]
+    """Return the error texts with which the entries of the section begin."""
+    entries = [texts for flower, texts in ENTRY.findall(SECTION) if bool(flower) == by_flower]
     return [text for texts in entries for text in re.findall(r"`([^`]+)`", texts)]
 
 
@@ -45,10 +45,10 @@ def is_printed(text: str, *folders: Path) -> bool:
 
 
 def test_each_entry_begins_with_an_error_text() -> None:
-    entries = re.findall(r"^- .*", PAGE, re.MULTILINE)
+    entries = re.findall(r"^- .*", SECTION, re.MULTILINE)
     others = [entry for entry in entries if not ENTRY.match(entry)]
-    assert len(entries) > 30
-    assert [entry.partition(",")[0] for entry in others] == ["- HTTP status 401"]
+    assert len(entries) > 10
+    assert [entry.partition(":")[0] for entry in others] == ["- HTTP status 401"]
 
 
 @pytest.mark.slow

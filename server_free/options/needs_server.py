@@ -20,7 +20,7 @@ INSTEAD = (
 _SECURE = (
     "Write serverless(strategy, secure=True) in the ServerApp, with DefaultWorkflow() if it has a "
     "workflow, and gossip_mod in place of secaggplus_mod or secagg_mod in ClientApp(mods=[...]); "
-    "see docs/secure-aggregation.md."
+    "see docs/security.md."
 )
 SECAGG_WORKFLOW = f"Flower's secure aggregation needs a server, but ours does not. {_SECURE}"
 _SECAGG_MOD = (
@@ -37,7 +37,7 @@ NOT_EXTENDED = (
 
 _FIXED = (
     "Use serverless(DifferentialPrivacyServerSideFixedClipping(FedAvg(...), ...)), in which the "
-    "sites clip their updates and share the noise; see docs/privacy.md."
+    "sites clip their updates and share the noise; see docs/security.md."
 )
 
 _ADVICE = {
@@ -63,7 +63,7 @@ CLIPPING_MOD = "fixedclipping_mod"
 _CLIPPING_MOD = (
     "The ClientApp uses central differential privacy, but its fixedclipping_mod gets no clipping "
     "norm. Write serverless(DifferentialPrivacyClientSideFixedClipping(FedAvg(...), ...)), and "
-    "with the Message API @app.train(mods=[fixedclipping_mod]); see docs/privacy.md."
+    "with the Message API @app.train(mods=[fixedclipping_mod]); see docs/security.md."
 )
 _ADAPTIVE_MOD = (
     "The ClientApp uses central differential privacy with adaptive clipping, which needs a server. "

@@ -129,7 +129,7 @@ def test_a_renewed_certificate_leaves_the_registered_key_as_it_is(tmp_path: Path
 def test_the_manual_states_how_far_flower_lets_clocks_differ() -> None:
     from flwr.common.constant import SYSTEM_TIME_TOLERANCE, TIMESTAMP_TOLERANCE
 
-    page = " ".join((DOCS / "troubleshooting.md").read_text().split())
+    page = " ".join((DOCS / "failures.md").read_text().split())
     assert f" {SYSTEM_TIME_TOLERANCE} seconds ahead" in page
     assert f" {SYSTEM_TIME_TOLERANCE + TIMESTAMP_TOLERANCE} seconds behind" in page
 

@@ -1,4 +1,4 @@
-"""Secure aggregation without a server; docs/secure-aggregation.md says what it protects.
+"""Secure aggregation without a server; docs/security.md says what it protects.
 
 A strategy gets the mean number of examples in each reply, rounded up or down so that the total is
 right. If it has code of its own, two of these counts differ slightly more. That shows whether it

@@ -43,7 +43,7 @@ _NOTE_LINES = 4  # the other lines that count are eleven at most
 _SECURE = (
     "Secure aggregation needs three or more nodes in each round, and on real machines peers with "
     "TLS, not --insecure. A site insists on it with gossip-min-group=3 or more in its node-config. "
-    "See docs/secure-aggregation.md."
+    "See docs/security.md."
 )
 
 
