@@ -11,7 +11,7 @@ The loss is the mean over the workers' models at the end, on the first 2,000 tra
 learning rate is searched in steps of half an octave, downhill from the best one of a similar graph.
 
 It takes up to an hour on two cores. Each training is saved at once, and the same command goes on
-after an interruption, so delete the .jsonl file in ``--out`` to train anew. docs/experiments.md has
+after an interruption, so delete the .jsonl file in ``--out`` to train anew. docs/benchmarks.md has
 the results.
 """
 

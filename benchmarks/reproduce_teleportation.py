@@ -37,7 +37,7 @@ A star means that some runs had not reached the target after twice the computed 
 just below the target, and a single run may stay above it. The problem favours exact averages: with
 enough nodes, one step with a learning rate of 1 solves it.
 
-**Networks.** ``common/lenet.py`` has the set-up, and docs/experiments.md the results.
+**Networks.** ``common/lenet.py`` has the set-up, and docs/benchmarks.md the results.
 
 **Clocks.** 32 nodes train an MLP with 128 hidden units, with three seeds. A local update is one
 step of SGD with 16 examples. Each method gets the best of the learning rates 0.25, 0.5, 1, 2 and 4,

@@ -155,7 +155,7 @@ def test_a_page_gets_no_name_that_it_does_not_define(tmp_path: Path) -> None:
 
 
 def test_the_comparison_of_four_methods_has_at_most_30_lines() -> None:
-    blocks = blocks_of(ROOT / "docs/experiments.md")
+    blocks = blocks_of(ROOT / "docs/topologies.md")
     (code,) = (block.code for block in blocks if "plot_histories(" in block.code)
     assert len(code.splitlines()) <= 30
 
@@ -180,7 +180,7 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
 
 
 def test_the_topologies_are_those_that_exist() -> None:
-    text = (ROOT / "docs/reference/topologies.md").read_text()
+    text = (ROOT / "docs/reference/algorithms.md").read_text()
     listed = re.findall(r"^\| `([a-zA-Z:,=-]+)` \|", text, flags=re.MULTILINE)
     assert sorted(listed) == sorted(topologies.SPECS)
 

@@ -58,7 +58,7 @@ def _advice(error: Exception, content: RecordDict, argument: str, source: str) -
     if isinstance(error, TypeError) and "unsupported ScalarType BFloat16" in str(error):
         return (
             ": numpy and Flower's ArrayRecord have no bfloat16. Convert such tensors with "
-            '.float(); see "Models in bfloat16" in docs/reference/arrays.md.'
+            '.float(); see "Models in bfloat16" in docs/reference/algorithms.md.'
         )
     if not isinstance(error, KeyError) or not error.args:
         return ""

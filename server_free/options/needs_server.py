@@ -10,7 +10,7 @@ import re
 
 _MIXER = (
     "For a median or another rule at each node, use Gossip(mixer=..., strategy=FedAvg(...)); see "
-    "docs/own-rules.md. With any of these options, sites see each other's models."
+    "docs/topologies.md. With any of these options, sites see each other's models."
 )
 INSTEAD = (
     "Keep the server, or use serverless(FedAvg(...)), in which robust=1 tolerates poisoned models, "

@@ -92,7 +92,7 @@ _MIN_REPEATED_S = 10.0
 _REPEATED = (
     "Repeating global averages took %.0f %% of the run's time, since models were lost while the "
     'nodes computed them. If devices often go offline, use Gossip("one-peer-exponential") or '
-    "Teleportation.for_devices(), with few evaluations; see docs/edge-devices.md."
+    "Teleportation.for_devices(), with few evaluations; see docs/simulate.md."
 )
 _COST_OF_MEAN = (
     "The nodes compute the global model for each evaluation, also after a round of gossip. That "
