@@ -140,7 +140,7 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "XGBoost": (
         lambda: run(app_of(), arrays=ArrayRecord([np.frombuffer(b"", np.uint8)])),
-        r"has only bytes .*XGBoost.*cannot be averaged.*docs/when-to-use\.md",
+        r"has only bytes .*XGBoost.*cannot be averaged.*docs/how-it-works\.md",
     ),
     # Peers and versions.
     "peer not started": (

@@ -36,8 +36,8 @@ def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.Monk
         if MISSING not in failed.text and "CI" not in os.environ:
             pytest.skip("uv reaches no package index")
         assert MISSING in failed.text
-        page = " ".join((ROOT / "docs" / "reference" / "conversion.md").read_text().split())
-        assert MISSING in page, "docs/reference/conversion.md does not explain this error"
+        page = " ".join((ROOT / "docs" / "convert.md").read_text().split())
+        assert MISSING in page, "docs/convert.md does not explain this error"
         advice, lines, *_ = simulate(app).split("\n\n")
         assert advice.endswith(f"Add this to {app / 'pyproject.toml'}:")
         with (app / "pyproject.toml").open("a") as file:

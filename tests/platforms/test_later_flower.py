@@ -100,7 +100,7 @@ def test_a_command_names_an_untested_flower_once(command, version, count, monkey
     assert "is untested" not in result.stdout
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/install.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md"])
 def test_no_install_command_can_downgrade_flower(page):
     commands = [line for line in (ROOT / page).read_text().splitlines() if "pip install" in line]
     assert commands

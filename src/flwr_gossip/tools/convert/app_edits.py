@@ -22,12 +22,12 @@ from .source.project_code import Code, is_none
 _NO_STRATEGY = (
     "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
     "only averages the nodes' models, write serverless(FedAvg()).start(grid, initial_arrays, "
-    "num_rounds) instead; see docs/serverless.md."
+    "num_rounds) instead; see docs/convert.md."
 )
 _OWN_LOOP = (
     "The ServerApp sends its own messages here, and starts no strategy of Flower. If these rounds "
     "only compute the weighted mean of the nodes' models, replace them with "
-    "serverless(FedAvg()).start(grid, initial_arrays, num_rounds); see docs/serverless.md. "
+    "serverless(FedAvg()).start(grid, initial_arrays, num_rounds); see docs/convert.md. "
     "Any other use of the models needs the server."
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
