@@ -1,6 +1,6 @@
 """The :class:`Averaging` interface through which a client publishes and mixes, and its value types.
 
-:class:`.Exchange` calls the run's implementation, such as whole-model gossip or an all-reduce.
+:class:`.Exchange` calls the run's implementation, such as whole-model gossip or a secure sum.
 """
 
 from __future__ import annotations

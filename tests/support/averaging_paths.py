@@ -22,7 +22,7 @@ from flwr.clientapp.typing import Mod
 
 from flwr_gossip import Mixer
 from flwr_gossip.addons.secure.client.group_mean import GroupMean
-from flwr_gossip.addons.secure.client.masked_exchange import MaskedFrom, OrderedMean
+from flwr_gossip.addons.secure.client.masked_exchange import OrderedMean
 from flwr_gossip.addons.secure.client.open_mean import OpenMean
 from flwr_gossip.addons.secure.client.unmasked_mean import UnmaskedMean
 from flwr_gossip.clients import gossip_mod
@@ -140,7 +140,7 @@ VECTORIZED = frozenset(path for path in PATHS if path.averaging is None)
 MASKED_PATHS = (
     Path("OpenMean", OpenMean, "complete", 4),
     Path("OpenMean, directed", OpenMean, "complete", 4, is_directed=True),
-    Path("MaskedFrom", MaskedFrom, "complete", 4, _PATIENT, has_peers=True),
+    Path("GroupMean, masked", GroupMean, "complete", 4, _PATIENT, has_peers=True),
     Path("OrderedMean", OrderedMean, "complete", 4, has_peers=True, is_directed=True),
 )
 """The paths of ``serverless`` under its default masks. Their peers need TLS."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 from flwr.app import RecordDict
 from msgspec.structs import replace
@@ -30,7 +29,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.messages import HAS_FAILED, OTHER_MODELS, Replacement
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
-from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId, Traffic
+from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Plan, Source, holders
 from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
@@ -148,28 +147,6 @@ class OrderedMean(Averaging):
         self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
     ) -> Outgoing:
         return Outgoing([Publication(ModelId(round, slot, self._node), h, ())], metadata, h, {})
-
-
-class MaskedFrom(NamedTuple):
-    """An :class:`.Averaging` for a training whose rounds before ``first`` had no masks."""
-
-    first: int
-    earlier: Averaging
-    masked: Averaging
-
-    def publish(
-        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
-    ) -> SentModel:
-        """Publish a model, which is always one of a masked round."""
-        return self.masked.publish(slot, round, h, private, metadata)
-
-    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
-        """Return the mixed model in the way in which the models of ``round`` were published."""
-        return (self.masked if round >= self.first else self.earlier).average(slot, round, scope)
-
-    def logical_traffic(self, traffic: Traffic) -> Traffic:
-        """Return ``traffic`` with the corrections of the earlier rounds."""
-        return self.earlier.logical_traffic(traffic)
 
 
 def left_out(peer_client: PeerClient, id: ModelId, has_failed: bool) -> Missing:
