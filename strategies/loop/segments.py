@@ -32,6 +32,7 @@ from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_shared, occupied_slots
 from flwr_gossip.strategies.planning.partitioning import next_cutting
+from flwr_gossip.strategies.planning.renewal import Renewal
 from flwr_gossip.strategies.planning.resting import warn_of_resting, with_only
 from flwr_gossip.strategies.records.provenance import Provenance, lacks_examples
 from flwr_gossip.strategies.results import METRICS
@@ -278,9 +279,11 @@ class SegmentLoop:
         run = self.run
         order, is_adopted = run.checkpointer.identified(order, records)
         run.apply(ProgressChange(order=order))
-        renewal = run.planner.scheduler.renewal(
-            order, run.roster.live, self.policy, run.spec.min_nodes, run.state.plan.has_idle_nodes
-        )
+        renewal = None
+        if times_s := run.planner.scheduler.renewal_s(self.policy):
+            renewal = Renewal.of(
+                order, run.roster.live, times_s, run.spec.min_nodes, run.state.plan.has_idle_nodes
+            )
         answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
         try:
             check_connections(run)  # each node's first order brings the results of its probes

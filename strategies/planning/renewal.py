@@ -1,8 +1,7 @@
 """Decides when the ServerApp ends a running segment to replace its standing order.
 
 A *standing order* has spare rounds, so that the nodes can go on training if the ServerApp fails.
-:mod:`.scheduler` creates a :class:`Renewal` for the order, and the main loop polls it as rounds
-end.
+The main loop creates a :class:`Renewal` for each such order, and polls it as rounds end.
 
 Teleportation resamples from the online sites once the sites that have left, or are waiting to join,
 have missed ``num_active`` local updates.
@@ -43,6 +42,21 @@ class Renewal:
     _gone: Set[int] = frozenset()
     _missed: Set[int] = frozenset()  # the holders of missing models
 
+    @classmethod
+    def of(
+        cls,
+        order: SegmentOrder,
+        live: Set[int],
+        times_s: tuple[float, float],
+        needed: int = 0,
+        has_idle_nodes: bool = False,
+    ) -> Renewal:
+        """Begin to track an order; ``times_s`` has ``min_s`` and ``longest_s``."""
+        recipients = frozenset(order.tasks.keys() & live)
+        if len(live) < needed:  # the run goes on below its minimum, so no segment ends for that
+            needed = 0
+        return cls(order, recipients, *times_s, needed, len(live) * has_idle_nodes)
+
     @property
     def lets_in(self) -> bool:
         """True if a node that wants to enter ends the segment."""
@@ -73,5 +87,6 @@ class Renewal:
         """Return whether an early end would reach all nodes that still train with the others.
 
         A node that only the ServerApp has lost would miss it, and train on by an outdated plan.
+        So the order stays until that changes, or until its rounds are used up.
         """
         return self.recipients <= live | self._missed

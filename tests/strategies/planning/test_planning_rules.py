@@ -28,7 +28,6 @@ from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_common, is_reusable
 from flwr_gossip.strategies.planning.partitioning import next_cutting
 from flwr_gossip.strategies.planning.renewal import Renewal
-from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.runtimes.deployment import _may_lease_ahead
 from flwr_gossip.strategies.values.initial import InitialModel
@@ -234,9 +233,8 @@ def test_no_order_is_replaced_during_an_outage(has_outage):
 
 @pytest.mark.parametrize(("least", "needed"), [(2, 2), (3, 0)])
 def test_no_segment_ends_for_a_minimum_that_it_began_without(least, needed):
-    scheduler = Mock(_target_s=60, _amortizing_s=0, _longest_s=600)
     order = SegmentOrder(first=1, last=9, tasks={})
-    assert SegmentScheduler.renewal(scheduler, order, {0, 1}, Mock(), least).needed == needed
+    assert Renewal.of(order, {0, 1}, (60, 300), least).needed == needed
 
 
 def test_an_evaluation_that_is_repeated_with_all_arrays_expects_their_digest(monkeypatch):

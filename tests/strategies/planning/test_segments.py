@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies.planning.renewal import Renewal
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.values.order import Policy, SegmentOrder
 from support.apps import Crash, play, quadratic_app
@@ -165,8 +166,8 @@ def test_a_standing_order_is_due_after_half_of_its_rounds_or_five_minutes(
     reached: int, elapsed_s: float, pauses: bool, is_due: bool
 ) -> None:
     order = SegmentOrder(first=1, last=1000, tasks={}, pauses=pauses)
-    renewal = SegmentScheduler(10**6, 3600.0).renewal(order, set(), STANDING)
-    assert renewal and renewal.is_due(reached, elapsed_s) == is_due
+    times_s = SegmentScheduler(10**6, 3600.0).renewal_s(STANDING)
+    assert times_s and Renewal.of(order, set(), times_s).is_due(reached, elapsed_s) == is_due
 
 
 @given(
