@@ -23,14 +23,14 @@ from msgspec import structs
 from flwr_gossip.server_free.algorithms.registry import warn_of_bias
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable, RunStopped
 from flwr_gossip.server_free.messages import FROM_SCRATCH, MIXER_FAILED
-from flwr_gossip.server_free.plans import holders
+from flwr_gossip.server_free.plans import holders, occupied_slots
 from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
-from flwr_gossip.strategies.planning.mean_model import is_shared, occupied_slots
+from flwr_gossip.strategies.planning.mean_model import is_shared
 from flwr_gossip.strategies.planning.partitioning import next_cutting
 from flwr_gossip.strategies.planning.renewal import Renewal
 from flwr_gossip.strategies.planning.resting import warn_of_resting, with_only

@@ -55,11 +55,7 @@ from flwr_gossip.server_free.support.logs import (
 )
 from flwr_gossip.server_free.support.names import current_names, naming
 from flwr_gossip.server_free.support.shells import shell_line
-from flwr_gossip.strategies.planning.mean_model import (
-    evaluates_global_model,
-    is_between_averages,
-    is_shared,
-)
+from flwr_gossip.strategies.planning.mean_model import is_between_averages, is_shared
 from flwr_gossip.strategies.results import GossipResult, SearchResult, lateness, storable
 from flwr_gossip.strategies.values.order import Policy
 from flwr_gossip.strategies.values.outcome import (
@@ -174,7 +170,7 @@ class RunLog:
         self, case: str, spec: RunSpec, plan: Plan, policy: Policy, nodes_evaluate: bool
     ) -> None:
         """Log the ``case`` of the defaults, how the nodes count, and which models they evaluate."""
-        is_global = evaluates_global_model(spec, plan, policy)
+        is_global = _evaluates_global_model(spec, plan, policy)
         if spec.as_sent and is_global and not case:  # the project's strategy decides on both
             return
         is_weighted = spec.settings.weighting == EXAMPLES
@@ -392,6 +388,13 @@ class RunLog:
         self._repeated_s += clock.repeated_s or 0.0
         for round, simulated in clock.rounds.items():
             self._simulated[round] = simulated.seconds, simulated.bytes_between_clients
+
+
+def _evaluates_global_model(spec: RunSpec, plan: Plan, policy: Policy) -> bool:
+    """Return whether the nodes evaluate the global model in all evaluations, and not their own."""
+    if policy.evaluates_mean or plan.average_every or spec.orders_models:
+        return True
+    return plan.is_complete and plan._is_linear and not spec.settings.max_staleness
 
 
 def _log_failures(failures: Mapping[int, list[str]]) -> None:

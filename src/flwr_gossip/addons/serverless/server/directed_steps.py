@@ -32,14 +32,13 @@ from flwr_gossip.server_free.messages import (
     ReplyForm,
 )
 from flwr_gossip.server_free.peers.types import FAILED
-from flwr_gossip.server_free.plans import VACANT, with_turn
+from flwr_gossip.server_free.plans import VACANT, occupied_slots, with_turn
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.server_free.sections.secure_sums import NOT_TRAINED
 from flwr_gossip.strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
 from flwr_gossip.strategies.nodes.messenger import Answers
-from flwr_gossip.strategies.planning.mean_model import occupied_slots
 from flwr_gossip.strategies.records.chronicle import absences
 from flwr_gossip.strategies.values.order import (
     EvaluationOrder,
