@@ -19,11 +19,13 @@ from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from math import isclose
 
+from msgspec.structs import replace
+
 from flwr_gossip.addons.late_sites.early_cutoff import catch_up
 from flwr_gossip.server_free.arrays.roles import Role
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWorking
-from flwr_gossip.server_free.sections.model_orders import Update
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes, Update
 from flwr_gossip.server_free.support.logs import format_list, log, node_list, warn_once
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes.messenger import Answers
@@ -103,6 +105,13 @@ class Attendance:
             if update
         )
         return catch_up(delay / sum(weights.values()))
+
+    def with_stand_ins(self, mean: ModelAtNodes, start: ModelAtNodes | None) -> ModelAtNodes:
+        """Return ``mean`` with the stale updates, which the nodes add to the round's ``start``."""
+        if not self.stand_ins:
+            return mean
+        factor = self.catch_up(mean.weights)
+        return replace(mean, stand_ins=self.stand_ins, start=start, catch_up=factor)
 
     def outcome(self, averaged: Collection[int]) -> Outcome:
         """Return the outcome of the round, whose last mean has the ``averaged`` slots."""

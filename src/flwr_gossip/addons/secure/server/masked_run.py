@@ -1,16 +1,20 @@
-"""Records at the ServerApp the sums that sites have lost under the default masks."""
+"""Records at the ServerApp the sums and trainings that sites have lost under the default masks."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from logging import WARNING
 
+from flwr_gossip.server_free.messages import HAS_FAILED, OTHER_MODELS, OVERDUE, MissingModel
+from flwr_gossip.server_free.peers.types import FAILED
+from flwr_gossip.server_free.sections.secure_sums import NOT_TRAINED
 from flwr_gossip.server_free.support.logs import log, node_list
 from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.results import SecureSum
 from flwr_gossip.strategies.seams import AddOn
 from flwr_gossip.strategies.values.order import Order
-from flwr_gossip.strategies.values.outcome import Outcome, SecureChange
+from flwr_gossip.strategies.values.outcome import MixingChange, Outcome, SecureChange
 from flwr_gossip.strategies.values.state import RunState
 
 from .sums import reword, sums_in
@@ -28,6 +32,20 @@ class MaskedRun(AddOn):
                 reason = reword(nodes[0], by_node[nodes[0]].skipped)
                 outcome.append(lost_sum(state, round, nodes, reason))
         return outcome
+
+
+def failed_trainings(
+    roster: Roster, round: int, nodes: Sequence[int], trained: Collection[int], overdue: set[int]
+) -> MixingChange:
+    """Report the slots that are not ``trained``, since no member of a masked sum asks for them."""
+    missing = []
+    for slot, node in enumerate(nodes):
+        if slot not in trained:
+            cause = OVERDUE if node in overdue else HAS_FAILED
+            reason = f"node {node} {NOT_TRAINED}: {cause}"
+            entry = MissingModel(round, slot, node, node, slot, FAILED, reason, OTHER_MODELS)
+            missing.append(roster.with_holder_reason(entry))
+    return MixingChange(missing_models=tuple(missing))
 
 
 def lost_sum(state: RunState, round: int, nodes: Collection[int], reason: str) -> SecureChange:

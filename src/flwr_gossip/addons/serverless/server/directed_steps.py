@@ -1,19 +1,23 @@
-"""The steps of a server-directed round, in which the ServerApp orders training and evaluation.
+"""Sends the orders of a round that the ServerApp directs, while the models stay at the nodes.
 
-``serverless`` and Gossip with ``wait_for`` call these steps. The models stay at the nodes, and a
-:class:`.ModelStore` tracks them. A mean is only a recipe until an order needs it. Then the round's
-trainers (*averagers*) compute it, or a single node does, and ``keepers`` store copies.
+The loops of ``serverless`` and of Gossip with ``wait_for`` call :class:`DirectedSteps`. In each
+round, they call ``train``, then ``end_training``, then ``mean`` and ``evaluate`` as often as they
+like, and ``end_round``. They call ``finish`` once, when the last round is trained and evaluated.
 
-With ``wait_for``, an order closes once enough nodes have replied. The others are ``late`` for it,
-and ``busy`` while they are still ``training`` or evaluating any order. A straggler's last update
-(trained minus starting model) may *stand in* for its model: the nodes add it to the round's
-``start`` model. ``catch_up`` falls below 1 to damp that if long delays could make it diverge. A
-round's *attendance* lists who replied and who was late.
+A *slot* numbers one training of a round. Callers name a model by a :class:`.ModelRef`, a handle
+from ``store``, which knows the nodes that have it. A mean is only a recipe until an order needs it.
+So each order takes three calls to the store: ``make_ready`` has the model computed or uploaded,
+``order`` tells the nodes where to get it, and ``add_answers`` notes who has it afterwards. If the
+order's own nodes can compute a mean, ``make_ready`` only returns them, as its *averagers*.
+
+With ``wait_for``, an order has a *cutoff*: it closes once enough nodes have replied. The others are
+*late*, and stay *busy* until they have finished. An earlier update of a late node may *stand in*
+for its model in the mean. :class:`.LateSites` decides all that, and this module passes it on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -21,20 +25,13 @@ from flwr.app import ConfigRecord, RecordDict
 from msgspec import structs
 
 from flwr_gossip.addons.late_sites.server.late_sites import Attendance, LateSites
+from flwr_gossip.addons.secure.server.masked_run import failed_trainings
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.messages import (
-    HAS_FAILED,
-    OTHER_MODELS,
-    OVERDUE,
-    MissingModel,
-    ReplyForm,
-)
-from flwr_gossip.server_free.peers.types import FAILED
+from flwr_gossip.server_free.messages import ReplyForm
 from flwr_gossip.server_free.plans import VACANT, occupied_slots, with_turn
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
-from flwr_gossip.server_free.sections.secure_sums import NOT_TRAINED
 from flwr_gossip.strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
@@ -49,7 +46,6 @@ from flwr_gossip.strategies.values.order import (
 )
 from flwr_gossip.strategies.values.outcome import (
     Contributions,
-    MixingChange,
     ModelChange,
     ModelOrderChange,
     NewEvents,
@@ -70,6 +66,7 @@ class Cohort:
     slots: Mapping[int, int]
     """Node -> the slot that it trains. An evaluation needs only the nodes."""
     records: UserRecords
+    """The user's config and other records, which go with the order."""
 
 
 class TrainedReply(NamedTuple):
@@ -109,7 +106,7 @@ class DirectedSteps:
         self.store = ModelStore(loop.run, name)
         self._late = LateSites(loop.run, reuses)
         self._attendance: Attendance | None = None  # of the latest round, if it could close early
-        self._start: ModelAtNodes | None = None
+        self._start: ModelAtNodes | None = None  # the model that the nodes trained in that round
         self._averaged: frozenset[int] = frozenset()  # the slots in the round's latest mean
 
     @property
@@ -123,18 +120,22 @@ class DirectedSteps:
         return self.closes_early and self._late.reuses
 
     def train(self, round: int, nodes: Sequence[int], cohorts: Sequence[Cohort]) -> RoundReplies:
-        """Have the cohorts train, one after another; ``nodes`` has the node of each slot."""
+        """Have the cohorts train, one after another; ``nodes`` has the node of each slot.
+
+        Afterwards ``round`` is the run's last round, even without cohorts. The replies have no
+        arrays: the trained models stay at the nodes, where :meth:`mean` can refer to them.
+        """
         run, store = self._run, self.store
+        # Nodes can average within their order to train only if all of them begin it at once.
         is_one_order = len(cohorts) == 1 and self._late.working.busy.isdisjoint(nodes)
-        # Ensure that nodes have each cohort's model, unless its averagers can compute it within the
-        # order to train. Only then does `fused` list them. True means "for training".
-        fused = [store.make_ready(c.model, nodes if is_one_order else (), True) for c in cohorts]
+        candidates = nodes if is_one_order else ()
+        by_cohort = [store.make_ready(c.model, candidates, trains=True) for c in cohorts]
         run.apply(ProgressChange(plan=with_turn(run.state.plan, round, nodes)))
         order = run.planner.next_order(run.spec, run.state, self._loop.policy)
         self._attendance, self._averaged = None, frozenset()
         trained: dict[int, TrainedReply] = {}
         silent = Silent(set(), set())
-        for cohort, averagers in zip(cohorts, fused, strict=True):
+        for cohort, averagers in zip(cohorts, by_cohort, strict=True):
             answers = self._train_cohort(order, cohort, averagers, nodes)
             # These may include trainings that began in an earlier round.
             ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
@@ -149,23 +150,25 @@ class DirectedSteps:
             store.add_round(round, averagers, frozenset(silent.overdue))
             store.add_start(round, {slot: c.model for c in cohorts for slot in c.slots.values()})
             if run.spec.is_masked and run.runtime.deployed:
-                self._add_missing(round, nodes, trained.keys(), silent)
-        else:
+                run.apply(failed_trainings(run.roster, round, nodes, trained, silent.overdue))
+        else:  # an order to nobody, so that the round is counted
             self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
         if silent.unawaited and self.closes_early:
             self._late.announce(round, silent.unawaited)
         return RoundReplies(dict(sorted(trained.items())), silent)
 
     def end_training(self) -> None:
-        """Notify the run's records that the metrics are complete; raise if the run cannot go on."""
+        """Close the training after the caller has added metrics; raise if the run cannot go on."""
         self._loop.check_nodes()
         self._loop.end_training()
         self._loop.check_exchange()
 
     def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
-        """Describe the mean of the latest round's replies with ``weights`` by slot.
+        """Return the recipe for the mean of the latest round's replies, with ``weights`` by slot.
 
-        Returns None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
+        No order is sent, but the run records the weights. ``names`` names the mean's arrays. The
+        result is None if updates are reused and the weights are not proportional to the examples,
+        since those of late nodes are then unknown.
         """
         attendance, requested = self._attendance, {slot: float(w) for slot, w in weights.items()}
         all_weights = attendance.completed(requested) if attendance else requested
@@ -174,25 +177,20 @@ class DirectedSteps:
         self._averaged = frozenset(all_weights)
         self._run.apply(NodeChange(contributions=(Contributions(weights={round: all_weights}),)))
         mean = ModelAtNodes(round=round, weights=all_weights, names=names)
-        if attendance and attendance.stand_ins:
-            return structs.replace(
-                mean,
-                stand_ins=attendance.stand_ins,
-                start=self._start,
-                catch_up=attendance.catch_up(all_weights),
-            )
-        return mean
+        return attendance.with_stand_ins(mean, self._start) if attendance else mean
 
     def evaluate(self, cohort: Cohort) -> tuple[Evaluated, Silent]:
-        """Have a cohort evaluate. Return its results, and the nodes without a reply."""
+        """Have a cohort evaluate. Return its results, and the nodes without a reply.
+
+        If the order has a cutoff, busy nodes are not asked. The caller records the metrics.
+        """
         run, store = self._run, self.store
         cutoff = self._late.for_evaluation()
         busy = self._late.working.busy if cutoff else frozenset()
         nodes = self._free_first([node for node in cohort.slots if node not in busy])
-        # False means "not for training". The `sender` also returns the model to the ServerApp.
-        model = store.order(
-            cohort.model, nodes, False, store.make_ready(cohort.model, nodes, False)
-        )
+        averagers = store.make_ready(cohort.model, nodes, trains=False)
+        model = store.order(cohort.model, nodes, trains=False, averagers=averagers)
+        # If the strategy is likely to read the model, this node returns it with its reply.
         sender = store.sender_of(cohort.model, nodes)
         model = store.with_sender(model, sender)
         tasks = {node: EvaluationTask(slot=0, collect=node == sender) for node in nodes}
@@ -207,17 +205,17 @@ class DirectedSteps:
         return evaluated, silent
 
     def end_round(self) -> None:
-        """Record which stale updates this round has used, and which later rounds may use."""
+        """Record which updates have stood in for late nodes, and which may in later rounds."""
         attendance, self._attendance = self._attendance, None
         if attendance:
             self._run.apply(*attendance.outcome(self._averaged))
 
     def make_resumable(self, ref: ModelRef) -> None:
-        """Make this the model from which a resumed run continues."""
+        """Make this the model from which a resumed run continues; call before a checkpoint."""
         self._run.apply(ModelOrderChange(current=self.store.for_resume(ref)))
 
     def serve(self, ref: ModelRef) -> None:
-        """Fetch a model, and make it the result after the last round so far."""
+        """Fetch a model to the ServerApp, and make it the run's result so far."""
         record, initial, state = self.store.record(ref), self._run.spec.initial, self._run.state
         if self.store.is_initial(ref):  # its shapes need not be those of the run
             digest = content_digest(initial.layout.arranged(from_record(initial.shared)))
@@ -234,13 +232,14 @@ class DirectedSteps:
         self._run.apply(ModelChange(served=served))
 
     def finish(self, ref: ModelRef) -> None:
-        """Fetch the final model, and let the nodes save it."""
+        """Make this model the run's result, let the sites save it, and record which lack it."""
         run, roster = self._run, self._run.roster
-        readmit(run)
+        readmit(run)  # nodes that have returned get the model too
         self.serve(ref)
         self._loop.check_exchange()
         # Not earlier: the peers must not treat a late node as absent while its update is read.
         self._check_late()
+        # A node has diverged if lost transfers have left it with another average.
         unsaved = self._save_at_nodes(ref) | self.store.diverged(ref)
         self._check_late()  # a late site has saved only after its training has ended
         self._late.finish()
@@ -255,7 +254,8 @@ class DirectedSteps:
             return set()
         # Sites that are absent now get it later from any node that has taken part in this order.
         nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
-        model = self.store.order(ref, nodes, False, self.store.make_ready(ref, nodes, False))
+        averagers = self.store.make_ready(ref, nodes, trains=False)
+        model = self.store.order(ref, nodes, trains=False, averagers=averagers)
         tasks = dict.fromkeys(nodes, EvaluationTask(slot=0, evaluate=False))
         # Copies may differ in counters and last bits, so all sites save the ServerApp's copy.
         if run.runtime.deployed and (sender := self.store.sent_by(ref)) in tasks:
@@ -274,6 +274,7 @@ class DirectedSteps:
         return savers - {n for n, r in run.answers.reports.items() if not r.report.failure}
 
     def _check_late(self) -> None:
+        """Record the late nodes that have failed or timed out by now, without waiting for any."""
         run = self._run
         if late := run.carrier.messenger.late:
             late.check()
@@ -288,10 +289,11 @@ class DirectedSteps:
         averagers: tuple[int, ...],
         slot_nodes: Sequence[int],
     ) -> Answers:
+        """Send ``order`` to the cohort's nodes, except those that still train for an older one."""
         store, late = self.store, self._late
         cutoff = late.for_training(cohort.slots, store.is_initial(cohort.model))
         nodes = [node for node in cohort.slots if node not in late.working.training]
-        model = store.order(cohort.model, self._free_first(nodes), True, averagers)
+        model = store.order(cohort.model, self._free_first(nodes), trains=True, averagers=averagers)
         # Each peer has two buffers ("places") for updates, so a new one spares the one being read.
         buffers = late.take_buffers(nodes) if cutoff else {}
         model = structs.replace(model, update_places=buffers)
@@ -309,25 +311,13 @@ class DirectedSteps:
             self._start = store.as_start(cohort.model)
         return answers
 
-    def _add_missing(
-        self, round: int, nodes: Sequence[int], trained: Collection[int], silent: Silent
-    ) -> None:
-        """Record the failed trainings, which the members of a masked sum never ask for."""
-        missing = []
-        for slot, node in enumerate(nodes):
-            if slot not in trained:
-                cause = OVERDUE if node in silent.overdue else HAS_FAILED
-                reason = f"node {node} {NOT_TRAINED}: {cause}"
-                entry = MissingModel(round, slot, node, node, slot, FAILED, reason, OTHER_MODELS)
-                missing.append(self._run.roster.with_holder_reason(entry))
-        self._run.apply(MixingChange(missing_models=tuple(missing)))
-
     def _free_first(self, nodes: Sequence[int]) -> list[int]:
         """Sort busy nodes last in the broadcast tree, so that they need not forward a model."""
         busy = self._late.working.busy
         return sorted(nodes, key=busy.__contains__)
 
     def _note_working(self, answers: Answers) -> None:
+        """Remember the nodes that are still busy, so that later orders do not rely on them."""
         self._late.add(answers.working)
         self.store.avoid(answers.working.busy)
 
