@@ -132,8 +132,8 @@ class SegmentEnd:
 class Change(msgspec.Struct, frozen=True):
     """An update to one subject of a run. Most fields mirror :class:`.GossipResult`.
 
-    A field's default determines how it is applied. A tuple is appended, a dict is merged by key,
-    and any other value replaces the previous one, unless it is None.
+    A field's default, not its type, says how it is applied. With ``()``, a value is appended; with
+    ``{}``, it is merged by key; otherwise it replaces the previous one, unless it is None.
     """
 
 

@@ -84,7 +84,7 @@ class AskLease(Struct, frozen=True):
 
 
 class AskWho(Struct, frozen=True):
-    """Probe a node with a join request. A reply shows that the lease ``number`` is over.
+    """Probe a node with a join request. Its own reply shows that the lease ``number`` is over.
 
     Flower delivers a message at most once. If the connection breaks just then, or the machine
     restarts later, no reply comes although the SuperNode is online. A SuperNode handles its
