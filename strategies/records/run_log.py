@@ -253,6 +253,11 @@ class RunLog:
     def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
         """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
         with naming(self._names):
+            # A project's strategy may evaluate its last round only after a stop has ended the loop.
+            newest = max(result.evaluate_metrics_clientapp, default=0)
+            if self._last_row and newest > self._last:
+                self._add_rows(newest)
+                self._flush_simulated_rows()
             self._log_result(result, folders)
 
     def _log_result(self, result: GossipResult, folders: Iterable[Path]) -> None:

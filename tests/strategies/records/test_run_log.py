@@ -17,10 +17,15 @@ from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.log_table import metric_cells
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.topologies import ring
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.records import recorder, run_log
+from flwr_gossip.strategies.results import GossipResult
+from flwr_gossip.strategies.values.outcome import MetricChange, ProgressChange
 from support.apps import Crash, play, quadratic_app
 from support.flower_projects import Project
 from support.report_pages import page_of
@@ -85,6 +90,18 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
     assert any(re.fullmatch(r"Finished in .*, with accuracy 87\.6%\.", m) for m in log.messages)
     assert re.match(r"To see more: flwr-gossip report /.*gossip", log.messages[-1])
     assert result.evaluate_metrics_clientapp.keys() == {5, 10, 15, 20}
+
+
+def test_an_evaluation_after_a_stop_gets_its_row_and_the_last_line(log) -> None:
+    losses = {round: MetricRecord({"loss": 1 / round}) for round in (1, 2)}
+    stopped = run_log.RunLog(5)
+    stopped.begin(Plan(ring(3), AllActive(3), 5), [], shows_evaluations=True)
+    stopped.add(MetricChange(evaluate_metrics={1: losses[1]}))
+    stopped.add(ProgressChange(last=2, is_trained=True, last_complete=1))
+    stopped.add(MetricChange(evaluate_metrics={2: losses[2]}))
+    stopped.end(GossipResult(evaluate_metrics_clientapp=losses), [])
+    assert [row.split()[:2] for row in table(log)[1:]] == [["1/5", "1.00"], ["2/5", "0.500"]]
+    assert "with loss 0.500." in log.text
 
 
 def test_the_times_are_those_of_the_run_folder(
