@@ -1,4 +1,4 @@
-"""The immutable specification of a run, which the ServerApp builds before the first order.
+"""A run's frozen specification; :class:`.TrainingRun` swaps in a copy if a field changes.
 
 A *training* spans a run and all its resumes, and its id identifies the models at the peers. Each
 *run* is one attempt at it, with a new key. What changes from round to round is in ``RunState``.
