@@ -83,10 +83,18 @@ def test_each_mean_is_computed_once(fraction_evaluate, carrier):
     assert 4 + 3 <= ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 3 + 1
 
 
-@pytest.mark.parametrize(("reads", "orders", "sent"), [((1, 2, 3, 4, 5), 1, 5), ((2, 4), 3, 3)])
+@pytest.mark.parametrize(
+    ("reads", "secure", "orders", "sent"),
+    [
+        ((1, 2, 3, 4, 5), False, 1, 5),
+        ((1, 2, 3, 4, 5), None, 5, 5),  # masked parts come with the order that adds them up
+        ((2, 4), False, 3, 3),
+        ((2, 4), None, 3, 3),
+    ],
+)
 @pytest.mark.slow
 def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
-    reads, orders, sent, monkeypatch
+    reads, secure, orders, sent, monkeypatch
 ):
     def noting(self, order, *args, **kwargs):
         if any(task.collect for task in order.tasks.values()):
@@ -96,7 +104,7 @@ def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
     asked, carry_out = [], TrainingRun.carry_out
     monkeypatch.setattr(TrainingRun, "carry_out", noting)
     start = {"evaluate_fn": lambda round, arrays: read(round, arrays) if round in reads else None}
-    ours, theirs = both(FedAvg, start=start, num_nodes=3)
+    ours, theirs = both(FedAvg, start=start, num_nodes=3, options={"secure": secure})
     for round in reads:
         wanted = theirs.evaluate_metrics_serverapp[round]["first"]
         assert ours.evaluate_metrics_serverapp[round]["first"] == pytest.approx(wanted)
