@@ -29,9 +29,9 @@ __all__ = [
 
 
 def _adapt(planner: _Decentralized, strategy: Any) -> Any:
-    from flwr_gossip.addons.bridge.choice import adapt
+    import flwr_gossip.addons.bridge.choice as bridge
 
-    return adapt(planner, strategy)
+    return bridge.adapt(planner, strategy)
 
 
 # The bridge imports Gossip and Teleportation, so neither they nor their assembly can import it.

@@ -36,6 +36,7 @@ _COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?({_FURTHER_CELLS}))(#
 _REMARK = re.compile(rf'(?<=[^\s,;|])\s+(?!{ERROR_CELL.pattern})#[^"]*$|^%.*')
 _SHIFTED = re.compile(r"[-+.]?\d|inf|seed=")  # the start of a cell that a stray comma split off
 _TWO_NUMBERS = re.compile(r"([^\W\d]\S* +)?[\d.,]+ +[\d.,]+( .*)?")
+_TYPED_ROW = re.compile(r"\s*\d+\s*[\s,;|]\s*\d+\s*")  # two nodes, with any separator
 _LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
 _AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?")
@@ -203,6 +204,8 @@ class Table:
 
     def _cells(self, number: int, line: str, below: Iterator[tuple[int, str]]) -> list[str]:
         """Return the cells of the row that begins in this line; a quoted cell may go on below."""
+        if not self.header and self.indices and _TYPED_ROW.fullmatch(line):
+            return re.split(r"[\s,;|]+", line.strip())
         # Test for an open quote: an appended cell stays separate only if all quotes are closed.
         if '"' not in line or _split(f"{line}{self.separator}x", self.separator)[-1] == "x":
             return _split(line, self.separator)

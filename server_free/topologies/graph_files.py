@@ -205,7 +205,7 @@ def _title(rows: list[Row]) -> list[Row]:
     """Return the rows above the first edge, which may have text and the number of nodes."""
     for index, row in enumerate(rows):
         has_node = any(is_number(cell) or ERROR_CELL.fullmatch(cell) for cell in row.cells[:2])
-        if (has_node and any(row.cells[1:])) or re.match(r"\d+[\s,;|]+\d", row.cells[0]):
+        if has_node and any(row.cells[1:]):
             if index and len(rows[index - 1].cells) == len(row.cells) and any(row.cells[2:]):
                 cause = "it is unclear which columns have the nodes; name them source and target"
                 raise row.table.error(rows[index - 1].line, cause)

@@ -99,15 +99,16 @@ def test_a_report_is_readable_at_this_width(
 
 def test_the_switches_choose_the_chart(browser: Browser, report_of: Report) -> None:
     with browser.page(report_of("several"), 1280) as page:
-        assert page.value(VISIBLE)[0].startswith("accuracy against local updates.")
+        first = "accuracy of the global model against"
+        assert page.value(VISIBLE)[0].startswith(f"{first} local updates.")
         page.value("document.getElementById('bytes').click()")
-        assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")
+        assert page.value(VISIBLE)[0].startswith(f"{first} MB sent.")
         page.value("document.getElementById('m1').click()")
         (text,) = page.value(VISIBLE)
-        assert text.startswith("accuracy of the global model against MB sent.")
+        assert text.startswith("accuracy against MB sent.")
         page.value("document.getElementById('m1').focus()")
         page.press("ArrowLeft", 37)
-        assert page.value(VISIBLE)[0].startswith("accuracy against MB sent.")
+        assert page.value(VISIBLE)[0].startswith(f"{first} MB sent.")
 
 
 @pytest.mark.parametrize("dark", [False, True])
