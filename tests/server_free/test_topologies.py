@@ -258,7 +258,7 @@ def test_rows_and_columns_have_as_many_places_as_nodes(name: str) -> None:
     with pytest.raises(
         PlanError, match=f"{name}:0x3: rows must be an integer of at least 1, got 0"
     ):
-        from_spec(f"{name}:0x3", num_nodes=0)
+        from_spec(f"{name}:0x3", num_nodes=3)
 
 
 @pytest.mark.parametrize(
