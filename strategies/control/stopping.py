@@ -382,15 +382,20 @@ def stopping(folder: Path | None = None) -> Iterator[Stop]:
         yield outer
         return
     stop = Stop(folder)
-    token = _current.set(stop)
+    token, watcher = _current.set(stop), None
     try:
-        _start_thread(stop._watch)
+        watcher = _start_thread(stop._watch)
         yield stop
     finally:
         stop._has_ended.set()
         _current.reset(token)
+        # A daemon thread that frees a tensor while Python exits can abort the process.
+        if watcher and not (stop.is_aborted or stop.is_revoked):  # else it has to stay
+            watcher.join(1.0)
 
 
-def _start_thread(work: Callable[[], None]) -> None:
+def _start_thread(work: Callable[[], None]) -> threading.Thread:
     context = copy_context()
-    threading.Thread(target=context.run, args=[work], name="flwr-gossip-stop", daemon=True).start()
+    thread = threading.Thread(target=context.run, args=[work], name="flwr-gossip-stop", daemon=True)
+    thread.start()
+    return thread
