@@ -29,9 +29,9 @@ __all__ = [
 
 
 def _adapt(planner: _Decentralized, strategy: Any) -> Any:
-    import flwr_gossip.addons.bridge.choice as bridge
+    from flwr_gossip.addons.bridge.choice import adapt as _with_facade  # no public name
 
-    return bridge.adapt(planner, strategy)
+    return _with_facade(planner, strategy)
 
 
 # The bridge imports Gossip and Teleportation, so neither they nor their assembly can import it.
