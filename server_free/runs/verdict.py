@@ -42,11 +42,14 @@ FEW_ROUNDS = 3
 SHARE_TOLERANCE = 0.1
 """The tolerated relative deviation of a node's share of the training from its intended share."""
 SIMULATED_OUTAGE = re.compile(
-    r"^simulated: |(the node is offline|the nodes that have the model are offline"
-    r"|(message|reply) was lost|its client has not been at work for \S+ s)$"
+    r"^(node \d+((?!: ).)*: )*"  # our own introductions, such as "node 3 has not trained: "
+    r"(simulated: .*|the node is offline|the nodes that have the model are offline"
+    r"|(the message|its reply|the message or its reply) was lost"
+    r"|node \d+'s peer at \S+ is alive, but its client has not been at work for \S+ s)$"
 )
-"""Matches the reasons that a simulated network gives for a missing model or reply.
+"""Matches the whole of each reason that a simulated network gives for a missing model or reply.
 
+Run folders store only these texts. An app's error never matches, since it begins with its type.
 A simulated client that is not at work has not got its order, which is recorded with its own reason.
 """
 OUTAGES = "The simulated network had outages, as configured."

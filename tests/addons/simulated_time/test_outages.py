@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Gossip, Network, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.runs.verdict import OUTAGES
+from flwr_gossip.server_free.runs.verdict import OUTAGES, expects_outages
 from flwr_gossip.server_free.simulation import OnlineTrace
 from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.race import race_of
@@ -125,6 +125,14 @@ def test_a_real_failure_among_configured_outages_still_warns(tmp_path, caplog):
     assert "The training of node 2 never reached the final model." in warnings_in(caplog)[-1]
     (reading,) = read_all([tmp_path])
     assert str(reading.verdict) == str(result.verdict)
+
+
+@pytest.mark.parametrize("prefix", ["", "node 3 has not trained: ", "node 3's peer is missing: "])
+@pytest.mark.parametrize("text", ["the node is offline", "its reply was lost", "simulated: lost"])
+def test_only_the_networks_own_reasons_are_outages(prefix, text):
+    network = {"loss_probability": 0.1}
+    assert expects_outages(network, [prefix + text])
+    assert not expects_outages(network, [f"{prefix}OSError: {text}"])
 
 
 @pytest.mark.parametrize("online", [{}, {1: [(0, 2.5), (5, inf)]}])
