@@ -11,14 +11,20 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from flwr.app import RecordDict
+
 from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import content_bytes
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.messages.requests import SegmentRequest
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.rows import Metrics
-from flwr_gossip.strategies.nodes.large_records import warn_of_large_records
+from flwr_gossip.server_free.support.logs import size_text, warn_once
+from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.replies import Reported, records_by_round
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.planning.mean_model import is_reusable
 from flwr_gossip.strategies.records.chronicle import absences
@@ -39,6 +45,15 @@ from flwr_gossip.strategies.values.state import RunState
 
 from .agreement import check_one_mean, with_outvoted
 from .observed_arrays import ObservedArrays
+
+_MIN_RECORD_BYTES = 20_000
+"""Ordinary metrics may be larger than a very small model, but not larger than this."""
+
+_LARGE_RECORDS = (
+    "The train function of %s returns %s of metrics and other records, beside a model of %s. "
+    "These go to the server. If they hold the model or its update, the server still sees it, and "
+    "has as much traffic as before: return those numbers as the reply's arrays."
+)
 
 
 @dataclass(slots=True)
@@ -173,3 +188,27 @@ def _clipped(plan: Plan, totals: Counter[int], reports: dict[int, Report]) -> di
             num_read = Counter(source.node for round in rounds for source in plan.row(node, round))
             added += Counter(report.mixings.clipped) & num_read
     return {node: totals[node] + count for node, count in added.items()}
+
+
+def warn_of_large_records(answers: Answers, model_bytes: int, warned: set[str]) -> None:
+    """Warn once if a local update's records have half the size of the model or more.
+
+    They go to the server, so a model in them would defeat decentralized training.
+    """
+    limit = max(model_bytes // 2, _MIN_RECORD_BYTES)
+    if answers.bytes_through_server < limit * len(answers.reports):
+        return  # a run with thousands of nodes must not read each reply twice
+    for node, reported in answers.reports.items():
+        num_bytes = _max_record_bytes(reported, answers.replies[node].content)
+        if num_bytes >= limit:
+            sizes = size_text(num_bytes), size_text(model_bytes)
+            warn_once(warned, "large records", _LARGE_RECORDS, node_name(node), *sizes)
+            return
+
+
+def _max_record_bytes(reported: Reported, content: RecordDict) -> int:
+    try:
+        by_round = records_by_round(reported, content, evaluating=False)
+    except PlanError:  # it becomes a failure when the metrics are aggregated
+        return 0
+    return max(map(content_bytes, by_round.values()), default=0)

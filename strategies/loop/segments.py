@@ -29,10 +29,10 @@ from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_shared
 from flwr_gossip.strategies.planning.partitioning import next_cutting
-from flwr_gossip.strategies.planning.renewal import Renewal
 from flwr_gossip.strategies.planning.resting import warn_of_resting, with_only
 from flwr_gossip.strategies.records.provenance import Provenance, lacks_examples
 from flwr_gossip.strategies.results import METRICS

@@ -16,12 +16,18 @@ from logging import INFO
 from math import inf
 from statistics import median_low
 
+from flwr_gossip.server_free.messages import MAX_TEXT
 from flwr_gossip.server_free.messages.reports import Report
-from flwr_gossip.server_free.sites.invited import SlowestLink, note_status
-from flwr_gossip.server_free.support.logs import DEADLINE_ADVICE, node_list, time_text, warn_once
+from flwr_gossip.server_free.sites.invited import SlowestLink, note_error, note_status
+from flwr_gossip.server_free.support.logs import (
+    DEADLINE_ADVICE,
+    node_list,
+    sanitize,
+    time_text,
+    warn_once,
+)
 from flwr_gossip.server_free.support.names import node_name
 
-from .disks import DiskLog
 from .joining import Member
 
 _MIN_UPDATES, _MAX_UPDATES = 3, 10
@@ -36,6 +42,10 @@ _RELAYED = (
     "%s has fallen back to the relay: no direct connection from %s to its address %s. If that "
     "lasts, check its --advertise, and the firewalls on both sides."
 )
+_STORE = (
+    "its peer cannot write to its store, probably since the disk is full. The run goes on, but a "
+    "restart of that site would lose its models. Free some space there; its log names the folder"
+)
 
 
 @dataclass(slots=True)
@@ -44,7 +54,7 @@ class SiteHealth:
 
     slow: set[int] = field(default_factory=set)
     """The slow nodes, as of the latest :meth:`review`."""
-    disks: DiskLog = field(default_factory=DiskLog)
+    _failed_writes: dict[int, int] = field(default_factory=dict)  # node -> its peer's latest count
     _seconds: dict[int, dict[int, float]] = field(default_factory=dict)  # by node and round
     # reader -> holder -> relayed?
     _routes: dict[int, dict[int, bool]] = field(default_factory=dict)
@@ -67,6 +77,18 @@ class SiteHealth:
         seconds[report.rounds[-1]] = report.trainings.call_s
         self._seconds[node] = dict(sorted(seconds.items())[-_MAX_UPDATES:])
 
+    def check_disk(self, node: int, member: Member, report: Report) -> None:
+        """Warn if a report shows new failures to write to the store, or to save the final model."""
+        # The report has the peer's count before and after the order. A peer counts from its own
+        # start, so its first failures may belong to another run.
+        at_start, latest = report.disk.failed_writes
+        previous = self._failed_writes.get(node, at_start)
+        if latest != previous and latest > min(at_start, previous):
+            self._warn_of_disk(node, member, "store", _STORE)
+        self._failed_writes[node] = latest
+        if report.disk.about_saving:
+            self._warn_of_disk(node, member, "model", sanitize(report.disk.about_saving, MAX_TEXT))
+
     def review(self, members: Sequence[Member], at_once: bool = False) -> None:
         """Log new findings and update each site's status; rate-limited unless ``at_once``."""
         if time.monotonic() < self._next_review and not at_once:
@@ -78,10 +100,8 @@ class SiteHealth:
         slowest_link = self._slowest_link(members)
         for node, durations in self._seconds.items():
             member, name = members[node], node_name(node)
-            if (
-                len(durations) >= _MIN_UPDATES
-                and min(durations.values()) > 2 * others_s + _MARGIN_S
-            ):
+            is_slower = min(durations.values()) > 2 * others_s + _MARGIN_S
+            if is_slower and len(durations) >= _MIN_UPDATES:
                 self.slow.add(node)
                 times = time_text(median_s[node]), time_text(others_s)
                 warn_once(self._logged, f"slow {node}", _SLOW, name, *times, level=INFO)
@@ -92,6 +112,11 @@ class SiteHealth:
                 is_slow=node in self.slow,
                 slowest_link=slowest_link.get(node),
             )
+
+    def _warn_of_disk(self, node: int, member: Member, topic: str, text: str) -> None:
+        note_error(member.node_id, text)
+        name = node_name(node, member.identity)
+        warn_once(self._logged, f"{topic} {node}", "%s: %s.", name, text)
 
     def _slowest_link(self, members: Sequence[Member]) -> dict[int, SlowestLink]:
         """Return the slowest link under the node that reads over it, or nothing if all are fast."""

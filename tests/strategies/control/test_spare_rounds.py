@@ -16,7 +16,7 @@ from flwr_gossip.clients.lease import serving
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.planning.renewal import Renewal
+from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from support.apps import (

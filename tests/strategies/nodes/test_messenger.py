@@ -13,12 +13,12 @@ from flwr_gossip.server_free.connectivity.backoff import PATIENCE, Backoff
 from flwr_gossip.server_free.errors import NoNodesLeft, PeerUnreachable
 from flwr_gossip.server_free.messages import MissingModel, missing_to_table
 from flwr_gossip.server_free.reachability import Probed, Unreachable
+from flwr_gossip.strategies.loop.accounting import warn_of_large_records
 from flwr_gossip.strategies.loop.minimum import Minimum
 from flwr_gossip.strategies.loop.preparation import connect, readmit
 from flwr_gossip.strategies.nodes.arrivals import RosterChange
 from flwr_gossip.strategies.nodes.initial_broadcast import InitialBroadcast
 from flwr_gossip.strategies.nodes.interims import Interims
-from flwr_gossip.strategies.nodes.large_records import warn_of_large_records
 from flwr_gossip.strategies.nodes.messenger import Messenger
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 from flwr_gossip.strategies.nodes.relays import CHECK_S, Relays

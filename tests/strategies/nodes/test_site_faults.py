@@ -399,7 +399,7 @@ def test_a_full_disk_shows_while_the_sites_are_training(tmp_path, monkeypatch, c
             errors.update(noted)
 
     noted, errors = {}, {}
-    monkeypatch.setattr("flwr_gossip.strategies.nodes.disks.note_error", noted.__setitem__)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.health.note_error", noted.__setitem__)
     monkeypatch.setattr("flwr_gossip.clients.lease.reporter.DISK_S", 0.0)
     with PeerHost() as other, PeerHost(store=store.Store(tmp_path / "store")) as host:
         deployed(Gossip(rounds_per_message=9), [other, host], None, 5, before_train=before_train)

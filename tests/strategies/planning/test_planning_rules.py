@@ -24,10 +24,10 @@ from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.planning import early_end, planner
 from flwr_gossip.strategies.planning.codec_choice import CodecChoice
+from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_common, is_reusable
 from flwr_gossip.strategies.planning.partitioning import next_cutting
-from flwr_gossip.strategies.planning.renewal import Renewal
 from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.runtimes.deployment import _may_lease_ahead
 from flwr_gossip.strategies.values.initial import InitialModel

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.planning.renewal import Renewal
+from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 from flwr_gossip.strategies.values.order import Policy, SegmentOrder
 from support.apps import Crash, play, quadratic_app
