@@ -32,7 +32,7 @@ from .grid import Stopwatch
 from .lease_manager import LeaseManager
 from .machine.actions import LeaseSite, PackedMessage
 from .machine.lease_config import LeaseConfig
-from .stopping import Stop, current_stop
+from .stopping import current_stop
 
 _END_S = 10.0
 """Seconds for which the end of a run waits for the leases of idle nodes to end.
@@ -209,28 +209,25 @@ class Leases(Channel):
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
         stop = current_stop()  # runs in several threads share their leases
         with stop.waiting_for("the sites to start their ClientApps"):
-            self._wait_for_turn(stop)
-
-    def _wait_for_turn(self, stop: Stop) -> None:
-        wait_log = WaitLog()
-        while not self._manager.wait_for(lambda control: not control.is_starting, _POLL_S):
-            self._box.check()
-            stop.check()
-            with self.step() as control:
-                missing = control.missing()
-                suspects = control.worth_probing()
-            if self.is_in_outage:
-                wait_log.restart()
-                continue
-            names = format_list([site.name for site in missing.values()])
-            stop.still_waiting_for(f"{names} to start the ClientApp")
-            wait_log.update(
-                f"still waiting for {names} to start the ClientApp and receive the model (or to "
-                "finish another run's turn)"
-            )
-            down = _down_among(suspects, self._config.peer_timeout_s)
-            with self.step() as control:
-                control.begin_without(down)
+            wait_log = WaitLog()
+            while not self._manager.wait_for(lambda control: not control.is_starting, _POLL_S):
+                self._box.check()
+                stop.check()
+                with self.step() as control:
+                    missing = control.missing()
+                    suspects = control.worth_probing()
+                if self.is_in_outage:
+                    wait_log.restart()
+                    continue
+                names = format_list([site.name for site in missing.values()])
+                stop.still_waiting_for(f"{names} to start the ClientApp")
+                wait_log.update(
+                    f"still waiting for {names} to start the ClientApp and receive the model (or "
+                    "to finish another run's turn)"
+                )
+                down = _down_among(suspects, self._config.peer_timeout_s)
+                with self.step() as control:
+                    control.begin_without(down)
 
     def end(self) -> None:
         """End the leases. Only the project's own messages are still answered."""

@@ -59,9 +59,8 @@ def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
             metadata = messages[0].metadata
             tried.add(metadata.dst_node_id)
             if not (untried := set(grid.get_node_ids()) - tried):
-                names = format_list(
-                    [invited_name(id) or f"Flower node {id}" for id in sorted(tried)]
-                )
+                sites = [invited_name(id) or f"Flower node {id}" for id in sorted(tried)]
+                names = format_list(sites)
                 raise ModError(f"no site gives the first model, since each of {names} {REFUSES}.")
             messages = [Message(messages[0].content, min(untried), metadata.message_type)]
 

@@ -13,7 +13,6 @@ from functools import partial
 
 from flwr.app import RecordDict
 
-from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import content_bytes
 from flwr_gossip.server_free.messages import MissingModel
@@ -89,7 +88,9 @@ class Accounting:
             # Add to the earlier counts, since a round may have several orders.
             counts = {t: state.num_trained.get(t, 0) + new_counts[t] for t in rounds}
             outcome += [ProgressChange(last=answers.last), NodeChange(num_trained=counts)]
-        outcome.append(ModelChange(names=self._new_names(spec, state, reports)))
+        arrays = ObservedArrays(spec.signature, state.layout(spec), spec.settings, self.warned)
+        names = arrays.read(reports)
+        outcome.append(ModelChange(names=None if names == state.names else names))
         costs = CostChange(
             exchanged=state.exchanged(answers.bytes_fetched),
             reports=tuple(reports.items()),
@@ -123,14 +124,6 @@ class Accounting:
         for addon in self.addons:
             outcome += addon.read_discarded(order, answers)
         return outcome
-
-    def _new_names(
-        self, spec: RunSpec, state: RunState, reports: dict[int, Report]
-    ) -> Names | None:
-        """Return the layout's array names after these reports, or None if they are unchanged."""
-        arrays = ObservedArrays(spec.signature, state.layout(spec), spec.settings, self.warned)
-        names = arrays.read(reports)
-        return None if names == state.names else names
 
     def _new_missing(self, reported: Iterable[MissingModel]) -> tuple[MissingModel, ...]:
         unseen = []

@@ -7,7 +7,7 @@ random projections of the mixed models, it estimates the consensus distance.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
@@ -59,10 +59,6 @@ class Collected:
                 holder = node if averaged else None
                 mean_parts = reported.report.mixings.mean_parts
         return Collected(models, holder, offered, sketches, mean_parts)
-
-    def without_models(self) -> Collected:
-        """Return a copy without the models."""
-        return replace(self, models={})
 
     def distances(self, answers: Answers) -> dict[int, float]:
         """Return round -> consensus distance, for the rounds with sketches in ``answers``."""

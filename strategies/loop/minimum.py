@@ -108,12 +108,8 @@ class Minimum:
             if not run.follow_outage() and run.planner.arrivals.has_changes():
                 readmit(run)
             if not self._is_short():
-                log(
-                    INFO,
-                    "Round %d begins after %s.",
-                    round,
-                    time_text(time.monotonic() - started_at),
-                )
+                waited_s = time.monotonic() - started_at
+                log(INFO, "Round %d begins after %s.", round, time_text(waited_s))
                 break
             waiting.update(f"round {round} still waits for {minimum} nodes")
             time.sleep(_POLL_INTERVAL_S)

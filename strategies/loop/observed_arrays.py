@@ -35,34 +35,31 @@ from flwr_gossip.server_free.arrays.models import Signature
 from flwr_gossip.server_free.errors import ModelError, PlanError
 from flwr_gossip.server_free.messages import Finding
 from flwr_gossip.server_free.messages.reports import Report
-from flwr_gossip.server_free.support.logs import format_list, log, node_list
+from flwr_gossip.server_free.support.logs import format_list, log, node_list, warn_once
 from flwr_gossip.strategies.settings import Settings
 
-_KEPT_POSITIVE = (
-    "The algorithm would have taken numbers of these arrays to zero or below, and that step was "
-    "left out, since they begin like variances: {names}. For trained weights, write "
-    "roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
-)
-_UPDATE_KEPT_POSITIVE = (
-    "A late node's update would have taken numbers of these arrays to zero or below, and was left "
-    "out there, since they have had no negative number so far: {names}. For trained weights, write "
-    "roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
-)
-_MADE_NEGATIVE = (
-    "The step of the server optimizer has made numbers of these arrays negative, as it does with a "
-    "server: {names}. They look like variances, which would be invalid now. To only average such "
-    "an array, write roles={{{first!r}: 'statistics'}}; 'weights' ends this warning."
-)
-_PARTLY_PRUNED = (
-    "Only some nodes set certain weights of these arrays to zero: {names}. Overlap takes such a "
-    "zero for pruned, so these weights end closer to zero than with FedAvg. If that matters, leave "
-    "overlap out."
-)
 _FINDINGS: dict[Finding, str] = {
-    "kept positive": _KEPT_POSITIVE,
-    "update kept positive": _UPDATE_KEPT_POSITIVE,
-    "made negative": _MADE_NEGATIVE,
-    "partly pruned": _PARTLY_PRUNED,
+    "kept positive": (
+        "The algorithm would have taken numbers of these arrays to zero or below, and that step "
+        "was left out, since they begin like variances: {names}. For trained weights, write "
+        "roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
+    ),
+    "update kept positive": (
+        "A late node's update would have taken numbers of these arrays to zero or below, and was "
+        "left out there, since they have had no negative number so far: {names}. For trained "
+        "weights, write roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
+    ),
+    "made negative": (
+        "The step of the server optimizer has made numbers of these arrays negative, as it does "
+        "with a server: {names}. They look like variances, which would be invalid now. To only "
+        "average such an array, write roles={{{first!r}: 'statistics'}}; 'weights' ends this "
+        "warning."
+    ),
+    "partly pruned": (
+        "Only some nodes set certain weights of these arrays to zero: {names}. Overlap takes such "
+        "a zero for pruned, so these weights end closer to zero than with FedAvg. If that matters, "
+        "leave overlap out."
+    ),
 }
 
 
@@ -114,14 +111,13 @@ class ObservedArrays:
             for n, names in returned.items()
             if names != common and self._next_arrays(names) != expected
         ]
-        if outliers and "other arrays" not in self.warned:
-            self.warned.add("other arrays")
+        if outliers:
             text = (
                 "The training of %s returns other arrays than that of the other nodes. The run "
                 "follows the others. Return the same names in the same order at every node%s."
             )
             keep = ", or write unreturned='keep' to hand out all" if self.layout.drops else ""
-            log(WARNING, text, node_list(outliers), keep)
+            warn_once(self.warned, "other arrays", text, node_list(outliers), keep)
 
     def _next_arrays(self, returned: Names) -> set[tuple[str, str]]:
         """Return the names of the arrays that user code gets after a reply with these names."""

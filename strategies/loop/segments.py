@@ -254,20 +254,19 @@ class SegmentLoop:
         """Replan the round so that only the nodes that ``configure_train`` has addressed train."""
         run, old_plan = self.run, self.run.state.plan
         absent = set(old_plan.active(order.first)) - run.roster.live
+        waiting_policy = replace(self.policy, waits_for_metrics=True)
         plan = old_plan
         if run.spec.has_common_model:
             plan = with_only(old_plan, order.first, addressed | absent)
         if plan is not old_plan:
             if order.evaluated:  # evaluate first, since an omitted node gets no order in this round
                 mix_again(run, with_mean=False)
-                self.evaluate(replace(self.policy, waits_for_metrics=True))
+                self.evaluate(waiting_policy)
             run.apply(ProgressChange(plan=plan))
         run.apply(*run.runtime.time.follow(plan, order.first))
         if plan is old_plan:
             return order
-        return run.planner.next_order(
-            run.spec, run.state, replace(self.policy, waits_for_metrics=True)
-        )
+        return run.planner.next_order(run.spec, run.state, waiting_policy)
 
     def carry_out(
         self,
@@ -293,9 +292,8 @@ class SegmentLoop:
         self._count_failures(order, answers)
         self._minimum.check_segment(order.first, answers)
         if not is_adopted:  # replayed rounds take no time
-            run.planner.scheduler.record_duration(
-                answers.last - order.first + 1, answers.rounds_s, wall_s
-            )
+            num_rounds = answers.last - order.first + 1
+            run.planner.scheduler.record_duration(num_rounds, answers.rounds_s, wall_s)
         self._adapt(order.first, answers)
         if self._steering:
             run.apply(self._steering.statuses(answers))
@@ -405,11 +403,8 @@ class SegmentLoop:
             measured = run.runtime.time.measured(answers, run.codecs)
             run.apply(ModelChange(codecs=run.codecs.update(last + 1, measured)))
             if run.state.plan.algorithm.uses_speeds:
-                run.apply(
-                    ProgressChange(
-                        plan=run.runtime.time.with_speeds(run.state.plan, first, answers)
-                    )
-                )
+                plan = run.runtime.time.with_speeds(run.state.plan, first, answers)
+                run.apply(ProgressChange(plan=plan))
 
     def check_nodes(self) -> None:
         """Raise ``NoNodesLeft`` if no node can go on."""
@@ -419,9 +414,8 @@ class SegmentLoop:
             run.roster.give_up(by_first_failure=not retries.has_trained)
         if state.is_over and state.plan.topology.spec == "alone":
             # A node that has never trained must not present the initial arrays as its result.
-            run.roster.leave_out(
-                [node for node, backoff in state.failing.items() if backoff.since == 1]
-            )
+            untrained = [node for node, backoff in state.failing.items() if backoff.since == 1]
+            run.roster.leave_out(untrained)
         run.roster.check_alive()
         if state.is_over:
             self._check_trained()

@@ -148,7 +148,7 @@ class Steering:
         self, rows: Sequence[Weights], active: Sequence[int], round: int, where: str
     ) -> None:
         """Warn if the column sums differ; raise if the weights break weighting by examples."""
-        occupied = [slot for slot, node in enumerate(active) if node != VACANT]
+        occupied = occupied_slots_in(active)
         entries = [
             (slot, other, weight) for slot in occupied for other, weight in rows[slot].items()
         ]

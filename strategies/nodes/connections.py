@@ -92,10 +92,8 @@ class Connections:
 
     def never_connected(self, reader: int, holder: int) -> bool:
         """Return whether all probes of this pair have failed."""
-        return (reader, holder) in self._unreachable and (
-            reader,
-            holder,
-        ) not in self._ever_connected
+        pair = reader, holder
+        return pair in self._unreachable and pair not in self._ever_connected
 
     def num_unreachable(self) -> Counter[int]:
         """Return node -> the number of its pairs that cannot connect."""

@@ -67,9 +67,8 @@ def _describe_mismatch(groups: Mapping[frozenset[TensorSpec], list[int]]) -> str
     parts = []
     for specs, nodes in list(groups.items())[:_MAX_GROUPS]:
         differing = sorted(f"{sanitize(s.name)!r} {s.shape} {s.dtype}" for s in specs - common)
-        parts.append(
-            f"{node_list(nodes)}: {format_list(differing, 3) if differing else 'no further arrays'}"
-        )
+        arrays = format_list(differing, 3) if differing else "no further arrays"
+        parts.append(f"{node_list(nodes)}: {arrays}")
     if len(groups) > _MAX_GROUPS:
         parts.append("...")
     return (

@@ -167,11 +167,8 @@ class Interims:
         self._end_pause(node)
         rounds = []
         if report:
-            rounds = [
-                *report.rounds,
-                *report.secure_sums,
-                *(t + 1 for t in report.evaluations.evaluated),
-            ]
+            evaluated_in = [round + 1 for round in report.evaluations.evaluated]
+            rounds = [*report.rounds, *report.secure_sums, *evaluated_in]
         # If the reply has further rounds, keep the node, so that they do not end without its
         # metrics.
         if max(rounds, default=0) <= self._reached.get(node, 0):
@@ -190,10 +187,8 @@ class Interims:
             return None
         if self._plan.has_idle_nodes:  # idle nodes owed no reports so far
             self._seen_at |= dict.fromkeys(self._reached, time.monotonic())
-        rounds, model_rounds = (
-            range(first, self._last_ended + 1),
-            range(first - 1, self._last_ended),
-        )
+        rounds = range(first, self._last_ended + 1)
+        model_rounds = range(first - 1, self._last_ended)
         bytes_fetched = {}
         for round in rounds:
             self._taken_bytes += self._round_bytes.pop(round, 0)
@@ -239,9 +234,8 @@ class Interims:
     def _add_bytes(self, node: int, report: Report) -> None:
         """Count the node's new bytes; quick rounds that it reports together get equal shares."""
         turns = {*report.rounds, report.reached}
-        share, remainder = divmod(
-            report.traffic.bytes_fetched - self._bytes.get(node, 0), len(turns)
-        )
+        new_bytes = report.traffic.bytes_fetched - self._bytes.get(node, 0)
+        share, remainder = divmod(new_bytes, len(turns))
         self._round_bytes.update(dict.fromkeys(turns, share))
         self._round_bytes[report.reached] += remainder
         self._bytes[node] = report.traffic.bytes_fetched

@@ -35,18 +35,12 @@ class LinkSpeeds:
             if report.measured.fetches:
                 # A pair keeps its route while it is unused, as when neither of the two owns a part.
                 latest_routes = report.traffic.is_relayed
-                unused = (
-                    self._relayed.get(reader, frozenset()).difference(latest_routes)
-                    if latest_routes
-                    else ()
-                )
+                previous = self._relayed.get(reader, frozenset())
+                unused = previous.difference(latest_routes) if latest_routes else ()
                 self._relayed[reader] = frozenset(report.traffic.relayed).union(unused)
             for holder, rate in report.measured.peak_rates.items():
-                peaks = (
-                    self._relayed_peak_rates
-                    if holder in report.traffic.relayed
-                    else self._peak_rates
-                )
+                is_relayed = holder in report.traffic.relayed
+                peaks = self._relayed_peak_rates if is_relayed else self._peak_rates
                 peaks[holder] = max(peaks.get(holder, 0.0), rate)
         self.add_rates({reader: report.measured.rates for reader, report in reports.items()})
 

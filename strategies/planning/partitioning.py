@@ -48,9 +48,8 @@ def next_cutting(
             cutting = _without(cutting, spec, omitted_before.intersection(*omitted_sets))
     timed = replace(cutting, line_rate=bandwidth or cutting.line_rate)
     is_slower = (timed.line_rate or inf) < (cutting.line_rate or inf)
-    if (is_slower or len(cuttings) < _MAX_CUTTINGS_FOR_SPEEDUP) and _part_counts(
-        spec, timed
-    ) != _part_counts(spec, cutting):
+    may_change = is_slower or len(cuttings) < _MAX_CUTTINGS_FOR_SPEEDUP
+    if may_change and _part_counts(spec, timed) != _part_counts(spec, cutting):
         cutting = timed
     return {} if cutting == latest else {last + 1: cutting}
 

@@ -194,9 +194,8 @@ def _by_strategy(
     if lineup.has_trained.any() and not requested.any():  # the strategy has discarded the round
         return requested, requested
     replied = planned[lineup.has_trained].sum() or 1.0
-    return _normalized(arrived), np.where(
-        lineup.has_trained, replied * _normalized(requested), planned
-    )
+    intended = np.where(lineup.has_trained, replied * _normalized(requested), planned)
+    return _normalized(arrived), intended
 
 
 def _normalized(weights: Floats) -> Floats:
@@ -271,11 +270,8 @@ class _Trace:
         by_reader: dict[int, list[MissingModel]] = {}
         for entry in missing:
             is_used = readers[entry.reader_slot] == entry.reader and entry.used != OUTVOTED
-            if (
-                is_used
-                and self._mixed[entry.reader_slot]
-                and not entry.used.endswith(FOR_ALL_NODES)
-            ):
+            is_for_all = entry.used.endswith(FOR_ALL_NODES)
+            if is_used and self._mixed[entry.reader_slot] and not is_for_all:
                 by_reader.setdefault(entry.reader_slot, []).append(entry)
         return by_reader
 

@@ -34,11 +34,8 @@ def rounds_apart(plan: Plan, last: int, missing: Iterable[MissingModel]) -> int:
     for entry in missing:
         if entry.kind == "offline":
             absent[entry.round].add(blamed_node(entry))
-        if (
-            entry.kind in _NO_CONNECTION
-            and entry.reader != entry.holder
-            and 0 < entry.round <= last
-        ):
+        is_cut = entry.kind in _NO_CONNECTION and entry.reader != entry.holder
+        if is_cut and 0 < entry.round <= last:
             broken[entry.round].add((entry.reader, entry.holder))
     apart = {round for round in broken if _is_apart(plan, round, broken)}
     splits = cache(partial(is_split, plan.topology))

@@ -126,9 +126,8 @@ class SharedPeer(Runtime):
         return DeployedTraffic(spec, self._policy, scheduler, self.sequential, sizes)
 
     def _transferred(self, state: RunState, order: Order, answers: Answers) -> TransferredBytes:
-        return self._traffic.transferred_bytes(
-            state, order, answers, super()._transferred(state, order, answers)
-        )
+        simulated = super()._transferred(state, order, answers)
+        return self._traffic.transferred_bytes(state, order, answers, simulated)
 
     def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:
         if self._sums is None or answers.needs_restart:

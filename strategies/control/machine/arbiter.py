@@ -114,17 +114,15 @@ class Arbiter:
             actions.append(Log(WARNING, text))
             # Restart the clock of the remaining pauses, or a further split would end them at once.
             self._decided_at = now
-            dismissed |= dict.fromkeys(
-                outsiders, f"it has lost its connection to {node_list(side)}"
-            )
+            reason = f"it has lost its connection to {node_list(side)}"
+            dismissed |= dict.fromkeys(outsiders, reason)
         self._excluded |= dismissed
         leaving = order.live.intersection(self._excluded)
         if leaving.isdisjoint(order.awaited):
             actions += self._tell_to_go_on(order, order.live - leaving, pauses, side is not None)
         absent = {node: self._excluded[node] for node in sorted(leaving - order.awaited)}
-        return Ruling(
-            pauses, dismissed, absent, actions + self._announce_absences(now, order, detector)
-        )
+        actions += self._announce_absences(now, order, detector)
+        return Ruling(pauses, dismissed, absent, actions)
 
     def _standstill(
         self,

@@ -454,9 +454,8 @@ class Control:
             for id, lease in leases.items()
         }
         busy = {node_id for node_id, lease in leases.items() if lease.is_dismissed}
-        lost, outage_actions = self.detector.poll(
-            self.now, health._replace(connections=states), busy
-        )
+        health = health._replace(connections=states)
+        lost, outage_actions = self.detector.poll(self.now, health, busy)
         self._actions += outage_actions
         for node_id in lost.keys() & leases.keys():
             self.answer(leases[node_id].give_up(lost[node_id]))
@@ -570,9 +569,8 @@ class Control:
         if missing and self.detector.outage:
             return
         start_s = self._start_s(gate.awaited)
-        step = gate.step(
-            self.now - self.detector.stood_s(self.now), len(begun), len(missing), start_s
-        )
+        without_outages = self.now - self.detector.stood_s(self.now)
+        step = gate.step(without_outages, len(begun), len(missing), start_s)
         if step is GateStep.RELEASE:
             text = (
                 f"No ClientApp has started yet on {format_list(missing)}, which may work for "

@@ -181,11 +181,9 @@ class Presence:
 
     def surely_reachable_at(self, now: float) -> float:
         """Return a time at which its network still worked."""
-        return (
-            self.last_seen_at
-            if self.offline_at is not None
-            else max(self.last_seen_at, now - LATEST_S)
-        )
+        if self.offline_at is not None:
+            return self.last_seen_at
+        return max(self.last_seen_at, now - LATEST_S)
 
     def surely_silent_at(self, silence_s: float) -> float:
         """Return a time after which no node hit by the same network failure was heard."""

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import TeleportationSearch
 from flwr_gossip.strategies.loop.minimum import Minimum
 from flwr_gossip.strategies.loop.training_run import Checkpointer
-from flwr_gossip.strategies.results import mostly_clipped
+from flwr_gossip.strategies.results import GossipResult
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from support.apps import Calls, initial, play, quadratic_app, to_vector
 from support.message_fields import fields_of, set_fields
@@ -191,7 +191,8 @@ def test_no_single_node_supplies_the_model_of_a_robust_run():
 
 
 def test_only_a_node_that_was_mostly_clipped_is_an_outlier():
-    assert mostly_clipped({0: 2, 1: 3}, Gossip("ring").plan(4, 3), 3) == {1: (3, 4)}
+    result = GossipResult(clipped={0: 2, 1: 3})
+    assert result.outliers(Gossip("ring").plan(4, 3), 3) == {1: (3, 4)}
 
 
 def test_the_model_of_the_few_survivors_of_a_simulation_is_not_evaluated():

@@ -334,7 +334,7 @@ def test_nodes_that_have_evaluated_another_model_than_the_global_one_are_named(c
     reported = Mock(evaluate_records={}, **{"report.evaluations.lacks_mean": True})
     with scripted_nodes():
         reply = Message(RecordDict(), reply_to=Message(RecordDict(), 3, "evaluate"))
-        run.carry_out.return_value = Mock(reports={3: reported}, replies={3: reply})
+        run.carry_out.return_value = Answers(reports={3: reported}, replies={3: reply})
         evaluating.evaluate_at_nodes(run, Mock(round=2), Mock())
     assert "round 2 has not arrived, so node 3 evaluated" in caplog.text
 
