@@ -11,20 +11,24 @@ initial arrays, the run may restart from *placeholder* zeros.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import numpy as np
+from flwr.app import ArrayRecord
 from msgspec import Struct, structs
 
-from flwr_gossip.server_free.algorithms import State
+from flwr_gossip.server_free.algorithms import State, Tensors
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout
 from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import (
     HAS_FAILED,
     MIXER_FAILED,
     OTHER_SHAPES,
+    RECORD,
     SITS_OUT,
     Findings,
 )
@@ -33,15 +37,16 @@ from flwr_gossip.server_free.sections.secure_sums import NOTHING_TO_ADD, SUM_SKI
 
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
-from .local_arrays import keep_local, with_local
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
-from .seams import Addition, TrainingGroup
+from .seams import TrainingGroup
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_placeholder
-from .user.records import join, split
+from .user.records import join, record_of, split, state_key
 from .user.user_code import UserCode
 from .user.user_errors import mixer_fault
+
+_LOCAL_ROUND = "round"
 
 
 class Participant(Struct, frozen=True):
@@ -51,7 +56,6 @@ class Participant(Struct, frozen=True):
     code: UserCode
     trainer: LocalTrainer
     group: TrainingGroup | None = None
-    additions: Sequence[Addition] = ()
 
 
 class Observation(Struct, frozen=True):
@@ -62,11 +66,6 @@ class Observation(Struct, frozen=True):
     evaluation: EvaluationOutcome | None = None
     postponed: Model | None = None  # the model, if it is evaluated after the publication
     findings: Findings = frozenset()
-
-    @property
-    def seconds(self) -> float:
-        """The time of the evaluation, unless it was postponed."""
-        return self.evaluation.seconds if self.evaluation else 0.0
 
 
 class NoModel(NamedTuple):
@@ -87,7 +86,8 @@ class LocalStep(Struct, frozen=True):
     @property
     def other_s(self) -> float:
         """The time that does not belong to the local update."""
-        return self.observation.seconds + self.sum_s
+        evaluation = self.observation.evaluation  # None if it was postponed
+        return (evaluation.seconds if evaluation else 0.0) + self.sum_s
 
 
 @contextmanager
@@ -191,7 +191,7 @@ def train_mixed(
         del start  # the algorithm needs the memory
         h, findings = half_step(session.algorithm, trained, saved_state, training)
     if mixed.is_average:
-        keep_local(h, node.code, mixed.next_round)
+        _keep_local(h, node.code, mixed.next_round)
     h = structs.replace(h, metrics=training.shared, local={})
     return h, LocalStep(training, observation, findings)
 
@@ -213,7 +213,7 @@ def _start_of(
     if (masses := session.plan.masses(mixed.next_round)) is not None:
         state = replace(state, mass=float(masses[slot]))
     if mixed.is_average:  # else momentum would take the fallback to an older model for progress
-        state = with_local(state, node.code, mixed.next_round)
+        state = _with_local(state, node.code, mixed.next_round)
     model, saved_state, findings = session.algorithm.before_training(state)
     # Copy the dict, since the algorithm may have kept the same object.
     start = Start(mixed.next_round, layout, dict(model), extra_records, unchanged, placeholder)
@@ -222,6 +222,37 @@ def _start_of(
         saved_state,
         structs.replace(observation, findings=observation.findings | findings),
     )
+
+
+def _with_local(state: State, code: UserCode, round: int) -> State:
+    """Return ``state`` with this node's stored arrays, and their age in rounds as ``gap``.
+
+    These arrays (``State.local``) are never sent. They live in Flower's ``Context.state``, so
+    checkpoints include them.
+    """
+    record = record_of(code.ctxt.state, _local_key(code), ArrayRecord) if state.local else None
+    if record is None:
+        return state
+    header, stored = split(from_record(record), state.local)
+    local = {
+        name: Tensors({**initial, **stored.get(name, {})}) for name, initial in state.local.items()
+    }
+    return replace(state, local=local, gap=max(1, round - int(header[_LOCAL_ROUND])))
+
+
+def _keep_local(h: HalfStep, code: UserCode, round: int) -> None:
+    """Store ``h.local``, omitting the arrays of frozen weights to save memory."""
+    if not h.local:
+        return
+    unfrozen = {
+        key: {name: array for name, array in arrays.items() if name not in h.frozen}
+        for key, arrays in h.local.items()
+    }
+    code.ctxt.state[_local_key(code)] = to_record(join({_LOCAL_ROUND: np.array(round)}, unfrozen))
+
+
+def _local_key(code: UserCode) -> str:
+    return state_key(code.ctxt.state, f"{RECORD}.local", code.run.training)
 
 
 def _why_no_model(instructions: Instructions, start: Start, training: TrainingOutcome) -> str:

@@ -15,7 +15,7 @@ from flwr_gossip.server_free.arrays.mixing import Array, Mixture, RobustMixture
 from flwr_gossip.server_free.arrays.weighting import WeightedMixture
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.types import Missing, ModelId
-from flwr_gossip.server_free.plans import Source
+from flwr_gossip.server_free.plans import VACANT, Source
 
 from .fallback import NotArrived
 from .metadata import ModelMetadata, ReceivedMetadata
@@ -106,3 +106,11 @@ class Accumulator(Struct):
     def finish(self) -> dict[str, Array]:
         """Return the mixed model; can be called only once."""
         return self.mixture.finish()
+
+
+def common_sum(options: ExchangeOptions, in_parts: bool, is_periodic: bool) -> Accumulator:
+    """Return an empty sum without a local slot, so all models share the weight of missing ones."""
+    mixture = new_mixture(
+        options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
+    )
+    return Accumulator(mixture)

@@ -30,12 +30,12 @@ from flwr_gossip.server_free.compression.encoding import rounded_names
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.support.logs import sanitize
 
 from .fetcher import without_waiting
-from .model_parts import ModelParts, count_as_models
+from .model_parts import ModelParts
 from .omissions import sent_bytes
 
 _NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
@@ -67,7 +67,7 @@ class Bases:
 
     Lookups work with any codec, since "auto" may have switched codecs after an update was
     published. With ``is_initial``, this node's own base is the ``initial`` model. ``bytes_fetched``
-    counts the bases fetched from other nodes.
+    and ``transfers`` count the bases fetched from other nodes.
     """
 
     plan: Plan
@@ -78,8 +78,8 @@ class Bases:
     initial: Callable[[], Model] = dict
     is_initial: bool = False
     bytes_fetched: int = 0
+    transfers: Counter[int] = field(default_factory=Counter)  # by holder
     _initial_arrays: Model = field(default_factory=dict)
-    _transfers: Counter[int] = field(default_factory=Counter)  # by holder
     _start: Model | None = None
     _local: dict[ModelId, _Stored | None] = field(default_factory=dict)  # None if the peer lacks it
     _fetched: dict[int, _Stored] = field(default_factory=dict)  # the latest base for each part
@@ -163,10 +163,6 @@ class Bases:
                 return self._find(ModelId(round, slot, node, Kind.BASE), match[3]).base
         raise WireError(f"its base is {sanitize(name)!r}, which no node of round {round} can have")
 
-    def logical_traffic(self, traffic: Traffic) -> Traffic:
-        """Return ``traffic`` without counting the bases as further models."""
-        return count_as_models(traffic, self._transfers)
-
     def _initial(self, round: int, part_slot: int | None) -> Base:
         """Return the initial model as a base, or the part of it that ``part_slot`` names."""
         self._initial_arrays = self._initial_arrays or self.initial()
@@ -215,6 +211,6 @@ class Bases:
         if isinstance(arrays, Missing):
             return None
         if id.node != self.peer_client.context.node:
-            self._transfers[id.node] += 1
+            self.transfers[id.node] += 1
             self.bytes_fetched += sent_bytes(arrays)
         return _Stored(id, arrays, quick_digest(arrays))

@@ -37,33 +37,25 @@ from flwr_gossip.server_free.plans import Source, in_fetch_order
 from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import location_of
 
-from .averaging import Averaging, Mixed, MixingScope, SentModel
+from .averaging import Mixed, MixingScope
 from .fallback import NotArrived, missing_models, report_dead_nodes
 from .metadata import NOTHING_RECEIVED, ModelMetadata
 from .validator import ModelValidator, ValidModel, received_metadata_in
 from .whole_models import WholeModels
 
 
-@dataclass(frozen=True, slots=True)
-class CustomMixer(Averaging):
-    """An :class:`.Averaging` that calls a :class:`.Mixer`, and publishes like ``whole_models``."""
+@dataclass(slots=True, kw_only=True)
+class CustomMixer(WholeModels):
+    """Exchanges whole models, and calls a :class:`.Mixer` instead of adding them up."""
 
     spec: rules.MixerSpec
     code: UserCode
-    whole_models: WholeModels
     validator: ModelValidator
-
-    def publish(
-        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
-    ) -> SentModel:
-        """Publish the whole model."""
-        return self.whole_models.publish(slot, round, h, private, metadata)
 
     def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the mixer's result for the models that arrive, or a fallback if none arrives."""
-        whole_models = self.whole_models
-        sources = in_fetch_order(whole_models.plan.row(slot, round), slot)
-        answers = whole_models.fetcher.fetch_each([ModelId(round, s.slot, s.node) for s in sources])
+        sources = in_fetch_order(self.plan.row(slot, round), slot)
+        answers = self.fetcher.fetch_each([ModelId(round, s.slot, s.node) for s in sources])
         arrived: dict[Source, ValidModel] = {}
         missing: NotArrived = []
         received = NOTHING_RECEIVED
@@ -74,11 +66,11 @@ class CustomMixer(Averaging):
                 missing.append((source, usable))
             else:
                 arrived[source] = usable
-        report_dead_nodes(whole_models.peer_client, missing)
+        report_dead_nodes(self.peer_client, missing)
         is_average = bool(arrived)
         arrived = arrived or self._fetch_unmixed(missing, round)
         if not arrived:
-            return whole_models.fallback.replacement(slot, round, slot, missing, received)
+            return self.fallback.replacement(slot, round, slot, missing, received)
 
         nearest = next(iter(arrived.values()))  # the local model, unless it is missing
         error = None
@@ -94,11 +86,9 @@ class CustomMixer(Averaging):
             Replacement(OTHER_MODELS) if is_average else Replacement.untrained(nearest.id.slot)
         )
         return Mixed(
-            whole_models.add_slot_state(model, slot, round, local_model),
+            self.add_slot_state(model, slot, round, local_model),
             next_round=round + 1,
-            missing=missing_models(
-                missing, whole_models.peer_client.context.node, slot, substitute
-            ),
+            missing=missing_models(missing, self.peer_client.context.node, slot, substitute),
             is_average=is_average,
             received_metadata=received,
             metadata=ModelMetadata(metrics=nearest.metadata.metrics if error else {}),
@@ -111,7 +101,7 @@ class CustomMixer(Averaging):
         unmixed = {}
         for source, answer in missing:
             if answer.kind == FAILED and MIXER_FAILED in answer.reason:
-                untrained = self.whole_models.fetcher.untrained(source.slot, round)
+                untrained = self.fetcher.untrained(source.slot, round)
                 if untrained and self._require_metrics(untrained) is untrained:
                     unmixed[source] = untrained
         return unmixed

@@ -24,10 +24,10 @@ from flwr_gossip.server_free.arrays.models import Model, Signature
 from flwr_gossip.server_free.arrays.trees import MAX_SUBGROUP_SIZE, NOBODY, Subgroup
 from flwr_gossip.server_free.messages import ExchangeOptions, MeanParts, MeanTeam
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
-from flwr_gossip.server_free.plans import VACANT, Source
+from flwr_gossip.server_free.plans import Source
 
 from . import ties
-from .accumulator import Accumulator, mean_examples, new_mixture
+from .accumulator import Accumulator, common_sum, mean_examples
 from .frozen import equal_up_to_rounding
 from .metadata import ModelMetadata
 from .offers import Offers
@@ -195,12 +195,10 @@ class MeanSums:
         # After a masked mean, all slots have the same model, which must keep its bits.
         in_parts = bool(self.offers.num_parts or self.options.masks)
         is_periodic = self.offers.plan._averages(self.offers.round)
-        mixture = new_mixture(
-            self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
-        )
+        accumulator = common_sum(self.options, in_parts, is_periodic)
         id = ModelId(self.offers.round, 0, self._node, Kind.MEAN)
         return _SumAccumulator(
-            Accumulator(mixture), id, self.offers.validator.signature, len(self.mean_group.slots)
+            accumulator, id, self.offers.validator.signature, len(self.mean_group.slots)
         )
 
 

@@ -50,6 +50,10 @@ class ReduceGroup:
         """Return the member index of ``slot``, or of an adjacent slot if it is not in the group."""
         return min(bisect_left(self.slots, slot), len(self.slots) - 1)
 
+    def slots_in(self, subgroup: trees.Subgroup) -> tuple[int, ...]:
+        """Return the slots of a subgroup's members."""
+        return self.slots[subgroup.members.start : subgroup.members.stop]
+
     def owner(self, subgroup: trees.Subgroup, index: int) -> int:
         """Return the node that reduces part ``index`` in a subgroup, or ``VACANT``."""
         member = subgroup.owners[index]

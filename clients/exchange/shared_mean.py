@@ -24,17 +24,14 @@ from msgspec import Struct
 
 from flwr_gossip.server_free.arrays.mixing import Mixture, rotated_sums
 from flwr_gossip.server_free.arrays.models import Model, same_bits, signature_bytes
-from flwr_gossip.server_free.compression import Compressor
-from flwr_gossip.server_free.messages import MOST_READERS, Arrived, ExchangeOptions, Replacement
-from flwr_gossip.server_free.peers.client.connect import PeerClient
+from flwr_gossip.server_free.messages import MOST_READERS, Arrived, Replacement
 from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
-from flwr_gossip.server_free.plans import VACANT, Plan, Source
+from flwr_gossip.server_free.plans import VACANT, Source
 
-from .accumulator import Accumulator, new_mixture
-from .averaging import Mixed, MixingScope, SentModel
-from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
-from .fetcher import Fetcher
-from .metadata import NOTHING_RECEIVED, ModelMetadata, ReceivedMetadata
+from .accumulator import common_sum
+from .averaging import Mixed, MixingScope
+from .fallback import NotArrived, missing_models, report_dead_nodes
+from .metadata import NOTHING_RECEIVED, ReceivedMetadata
 from .omissions import sent_bytes
 from .validator import ValidModel
 from .whole_models import WholeModels
@@ -73,35 +70,22 @@ _latest: dict[Hashable, _Mean] = {}
 """The process's LRU cache of means. On a miss, each thread computes the mean, so none blocks."""
 
 
-@dataclass(slots=True)
-class SharedMean:
-    """An :class:`.Averaging` for one simulated node; other sums go to ``whole_models``."""
+@dataclass(slots=True, kw_only=True)
+class SharedMean(WholeModels):
+    """The averaging of one simulated node, which caches the sums over a complete graph."""
 
-    plan: Plan
-    peer_client: PeerClient
     timeouts: FetchTimeouts
-    options: ExchangeOptions
-    compressor: Compressor
-    fetcher: Fetcher
-    fallback: Fallback
-    whole_models: WholeModels
-    arrived: Arrived | None = None
-    mixes_anew: bool = False
+    arrived: Arrived | None
+    mixes_anew: bool
     _skipped_bytes: int = 0
     _skipped_fetches: int = 0
 
-    def publish(
-        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
-    ) -> SentModel:
-        """Publish the whole model."""
-        return self.whole_models.publish(slot, round, h, private, metadata)
-
     def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the same result as :meth:`.WholeModels.average`, except for rounding."""
-        summed = self.whole_models.summed_slot(slot, round)
+        summed = self.summed_slot(slot, round)
         size = len(self.plan.row(summed, round)) if self.plan._is_global(round) else 0
         if size < MIN_SLOTS or self._must_read_all():
-            return self.whole_models.sum_of(summed, round, reader_slot=slot)
+            return self.sum_of(summed, round, reader_slot=slot)
         context, active = self.peer_client.context, self.plan.active(round)
         arrived = self.arrived
         withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
@@ -111,7 +95,7 @@ class SharedMean:
         as_deployed = size <= MOST_READERS and not is_weighted
         # In rounds of `average_every`, real nodes add in slot order too.
         if mean is None and as_deployed and not self.plan._averages(round):
-            mixed = self.whole_models.sum_of(summed, round, reader_slot=slot)
+            mixed = self.sum_of(summed, round, reader_slot=slot)
             if self._can_add_for_all(mixed, size) and key not in _latest:
                 _cache(key, _PENDING, 1)
                 _cache(key, self._compute(summed, round, per_slot=True)[0], 1)
@@ -125,7 +109,7 @@ class SharedMean:
         model = mean.by_slot.get(summed, mean.model)
         reports_alone = mean.missing and as_deployed
         if reports_alone or not (model or (mean.all_failed and id.node != VACANT)):
-            return self.whole_models.sum_of(summed, round, reader_slot=slot)
+            return self.sum_of(summed, round, reader_slot=slot)
         local_model = self._fetch_local(id, mean)
         if mean.all_failed:
             # Each reader reports only its own slot, even if it mixes for another slot.
@@ -141,7 +125,7 @@ class SharedMean:
         mixture.add(VACANT, model, 1.0 - local_weight)
         replacement = Replacement.for_all_nodes(is_exact)
         return Mixed(
-            self.whole_models.add_slot_state(mixture.finish(), summed, round, local_model),
+            self.add_slot_state(mixture.finish(), summed, round, local_model),
             next_round=round + 1,
             missing=missing_models(missing, context.node, slot, replacement),
             received_metadata=received,
@@ -171,7 +155,7 @@ class SharedMean:
         depends_on_reader = self.compressor.needs_base or self.options.roles.growing
         if depends_on_reader or first.missing or first.received_metadata.missing:
             return False
-        return size * signature_bytes(self.whole_models.signature) <= _MAX_BYTES
+        return size * signature_bytes(self.publisher.parts.signature) <= _MAX_BYTES
 
     def _fetch_local(self, id: ModelId, mean: _Mean) -> ValidModel | None:
         """Fetch the local slot's model, and add the skipped fetches to the reported traffic."""
@@ -189,12 +173,8 @@ class SharedMean:
     ) -> tuple[_Mean, NotArrived, ReceivedMetadata]:
         """Fetch and add all models; also return what this node reports on behalf of all readers."""
         sources, old_traffic = self.plan.row(slot, round), self.peer_client.traffic
-        in_parts = self.compressor.needs_same_sums
-        is_periodic = self.plan._averages(round)
-        accumulator = Accumulator(
-            new_mixture(
-                self.options, VACANT, is_exact=True, in_parts=in_parts, is_periodic=is_periodic
-            )
+        accumulator = common_sum(
+            self.options, self.compressor.needs_same_sums, self.plan._averages(round)
         )
         sizes = {}
         names = set()  # of the arrays of each model

@@ -21,9 +21,9 @@ from msgspec import structs
 from flwr_gossip.clients.exchange import ties
 from flwr_gossip.clients.exchange.accumulator import (
     Accumulator,
+    common_sum,
     mean_examples,
     mean_late_share,
-    new_mixture,
 )
 from flwr_gossip.clients.exchange.fallback import report_dead_nodes
 from flwr_gossip.clients.exchange.fetcher import Fetcher
@@ -193,7 +193,7 @@ class PartReducer:
     def _sources(self, subgroup: Subgroup, index: int, attempt: Attempt) -> list[Source]:
         """Return the subgroup's models in this attempt, in the order of addition for a part."""
         active = self.parts.plan.active(self.reduce_group.round)
-        slots = self.reduce_group.slots[subgroup.members.start : subgroup.members.stop]
+        slots = self.reduce_group.slots_in(subgroup)
         sources = in_fetch_order(
             tuple(Source(slot, active[slot], 1.0 / len(slots)) for slot in slots),
             slots[index % len(slots)],
@@ -209,12 +209,8 @@ class PartReducer:
     ) -> ValidModel:
         """Add up one part of a subgroup's models, which are the next ``answers``."""
         group = self.reduce_group
-        part_slot, slots = (
-            group.slots[index],
-            group.slots[subgroup.members.start : subgroup.members.stop],
-        )
         inputs = self._new_inputs()
-        inputs.missing.update(attempt.without.intersection(slots))
+        inputs.missing.update(attempt.without.intersection(group.slots_in(subgroup)))
         not_arrived = []
         pairs: Iterable[tuple[Source, ValidModel | Missing]]
         pairs = zip(self._sources(subgroup, index, attempt), answers, strict=False)
@@ -229,7 +225,7 @@ class PartReducer:
                 continue
             self.transfers[source.node] += 1
             is_local = source.slot == self.slot
-            if is_local and part_slot == self.parts.counters_part(self.slot, group.round):
+            if is_local and group.slots[index] == self.parts.counters_part(self.slot, group.round):
                 self._counters = _without_floats(answer.model)
         report_dead_nodes(self.peer_client, not_arrived)
         return inputs.finish(
@@ -238,11 +234,8 @@ class PartReducer:
 
     def _new_inputs(self) -> _Inputs:
         is_periodic = self.parts.plan._averages(self.reduce_group.round)
-        # There is no local slot (VACANT), so all models share the weight of the missing ones.
-        mixture = new_mixture(
-            self.options, VACANT, is_exact=True, in_parts=True, is_periodic=is_periodic
-        )
-        return _Inputs(Accumulator(mixture), self.parts.signature, len(self.reduce_group.slots))
+        accumulator = common_sum(self.options, in_parts=True, is_periodic=is_periodic)
+        return _Inputs(accumulator, self.parts.signature, len(self.reduce_group.slots))
 
     def _includes_any(self, reduced: ValidModel, subgroup: Subgroup, slots: frozenset[int]) -> bool:
         """Return whether a sum over a subgroup includes the model of any of ``slots``."""
@@ -254,7 +247,7 @@ class PartReducer:
         if meta.missing_slots is None or (self.options.weighted_by and meta.examples is None):
             return False
         missing = set(meta.missing_slots)
-        slots = set(self.reduce_group.slots[subgroup.members.start : subgroup.members.stop])
+        slots = set(self.reduce_group.slots_in(subgroup))
         is_sorted = meta.missing_slots == tuple(sorted(missing))
         has_witnesses = 0 < len(meta.witnesses) <= _WITNESSES
         is_inside = missing <= slots and set(meta.witnesses) <= slots - missing
