@@ -2,27 +2,37 @@
 
 In the last segment, one node computes the mean. Usually the ServerApp then sends its digest and
 asks all nodes to save it. If the ServerApp stays silent, they save that mean unverified. If a site
-is offline, a marker file makes its peer fetch the model later.
+is offline, a marker file makes its peer fetch the model later. Once the run is over, the peer may
+delete its checkpointed models.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from logging import INFO, WARNING
 from pathlib import Path
 
-from flwr.app import RecordDict
-from msgspec.structs import replace
+from flwr.app import Context, RecordDict
+from msgspec import structs
 
-from flwr_gossip.server_free.arrays.models import Model, content_digest, short
+from flwr_gossip.server_free.arrays.models import Model, content_digest, short, with_metadata
 from flwr_gossip.server_free.errors import one_line
 from flwr_gossip.server_free.flower_internals import message_with
-from flwr_gossip.server_free.messages.reports import Report
+from flwr_gossip.server_free.messages.reports import EvaluationFacts, Report
 from flwr_gossip.server_free.messages.requests import EvaluationRequest, Request, SegmentRequest
-from flwr_gossip.server_free.peers.client.connect import PeerClient
-from flwr_gossip.server_free.peers.late_models import AwaitedModel, awaited_path
+from flwr_gossip.server_free.peers.client.connect import PeerClient, connect, describe
+from flwr_gossip.server_free.peers.late_models import (
+    RELEASE,
+    AwaitedModel,
+    awaited_path,
+    final_metadata,
+    release_id,
+)
+from flwr_gossip.server_free.peers.types import CLEARED, DROPPED, EXPIRING, RELEASED
 from flwr_gossip.server_free.runs.saved_models import (
     ModelInfo,
+    has_whole_model,
     save_model,
     scarcity_text,
     write_model,
@@ -30,9 +40,9 @@ from flwr_gossip.server_free.runs.saved_models import (
 from flwr_gossip.server_free.support.logs import log
 
 from .assembly import open_session
-from .lease import if_server_is_silent
+from .lease.serving import if_server_is_silent
 from .outcomes import Metrics, Work
-from .session import Session
+from .session import Session, context_of, local_peer_address
 from .user.user_code import UserCode
 
 
@@ -114,12 +124,12 @@ def provide_for_final_model(
     if work.fault or not progress.completed or progress.awaits_shapes:
         return
     save_request = EvaluationRequest(
-        run=replace(
-            request.run, layout=progress.layout, nodes=replace(request.run.nodes, voters=())
+        run=structs.replace(
+            request.run, layout=progress.layout, nodes=structs.replace(request.run.nodes, voters=())
         ),
         node=request.node,
         checkpoint=request.checkpoint,
-        routes=replace(request.routes, probe=[]),
+        routes=structs.replace(request.routes, probe=[]),
         round=request.last,
         slot=-1,
         holders=[request.save.mean_holder],
@@ -143,3 +153,46 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
     if mean is not None:  # else the reason has been logged
         # Without a digest, the local peer keeps polling for the model that the ServerApp signs.
         save_final_model(folder, mean, {}, request, code)
+
+
+def release_store(request: EvaluationRequest, ctxt: Context) -> Report:
+    """Forward the request's mark to the local peer, or report that the final model is missing.
+
+    ``EXPIRING`` lets the checkpointed models expire, ``RELEASED`` deletes all but the final model,
+    and ``CLEARED`` deletes that too. Records of privacy budgets and secure sums always stay. A site
+    that saves models keeps its store unless its final model is on disk.
+
+    The request may instead name earlier trainings, which the peer then marks as ``DROPPED``.
+    """
+    run, node, mark = request.run, request.node, request.checkpoint
+    peer = local_peer_address(request, ctxt)
+    if request.storage.dropped:
+        for training in request.storage.dropped:
+            context = replace(context_of(request), training=training, checkpoint=DROPPED)
+            connect(peer, replace(context, relays=None)).close()
+        return Report()
+    has_private = any(spec.shape == (0,) for spec in run.signature)  # they travel as empty arrays
+    if folder := describe(peer).save_models:
+        if not has_whole_model(Path(folder), node, run.training, request.round, request.digest):
+            warning = "gossip: the store keeps training %s, since its final model is not in %s."
+            log(WARNING, warning, run.training, folder)
+            return Report(evaluations=EvaluationFacts(lacks_mean=True))
+        # Without this marker file, the peer stops polling other peers for the final model.
+        awaited_path(Path(folder), run.training, node).unlink(missing_ok=True)
+    elif has_private or not request.digest:  # nobody else has this site's model
+        mark = EXPIRING
+    elif mark == CLEARED:  # keep the site's only copy of the final model
+        mark = RELEASED
+
+    # The peer acts on the mark as soon as a client connects with it.
+    context = replace(context_of(request), checkpoint=mark)
+    with connect(peer, context) as peer_client:
+        if mark == RELEASED:
+            # This empty model carries the ServerApp's signed release. The peers of absent nodes
+            # fetch it later, as proof that they may release their stores too.
+            metadata = final_metadata(RELEASE, request.round, request.final_signature)
+            peer_client.publish(release_id(node), with_metadata({}, **metadata), ())
+    # If the run has restarted under a new training id, clean up the abandoned one too.
+    if discarded := run.attempt.discarded:
+        connect(peer, replace(context, training=discarded, relays=None)).close()
+    return Report()

@@ -58,11 +58,6 @@ class Start(Struct, frozen=True):
     is_placeholder: bool = False  # placeholder for initial arrays that had other shapes
 
     @property
-    def may_change_shapes(self) -> bool:
-        """True if this round's replies decide the shapes of the run's model."""
-        return self.round == 1 and self.layout.follows_shapes
-
-    @property
     def may_restart(self) -> bool:
         """True if this round's replies decide the shapes or the dtypes of the run's model."""
         return self.round == 1 and self.layout.may_restart
@@ -161,7 +156,7 @@ class LocalTrainer(Struct, frozen=True):
         try:
             returned = code.adapter.arrays(reply.content, full_start, start.layout)
         except OtherShapes as error:
-            shapes = error.shapes if start.may_change_shapes else ()
+            shapes = error.shapes if start.round == 1 and start.layout.follows_shapes else ()
             return None, self._unfit(reply, start, str(error), TrainingOutcome(shapes=shapes))
         if wider := self._needed_dtypes(returned.wider, full_start, start):
             reason = f"its training {too_wide(wider)}"

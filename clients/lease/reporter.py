@@ -7,19 +7,16 @@ import threading
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from flwr.app import Metadata
 
 from flwr_gossip.clients.outcomes import RoundOutcome, Usage
 from flwr_gossip.clients.reports import interim_report
 from flwr_gossip.clients.seams import RoundSaver
+from flwr_gossip.clients.session import Session
 from flwr_gossip.server_free.messages.requests import SegmentRequest
 
 from .serving import count_round, has_lease, send_interim
-
-if TYPE_CHECKING:
-    from flwr_gossip.clients.session import Session
 
 INTERVAL_S, LONGEST_INTERVAL_S = 0.1, 1.0
 """Bounds of the minimum interval between reports, which is a tenth of the segment's time so far.

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from logging import WARNING
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from flwr.app import ConfigRecord, Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
@@ -41,20 +41,17 @@ _POLL_S = 0.5
 """Seconds between checks of how long the ServerApp has been silent."""
 
 
-class _Work(NamedTuple):
+@dataclass(slots=True)
+class _Work:
     inbox: OrderInbox
     number: int
     watch: RunWatch
+    if_silent: Callable[[], None] | None = None  # the callback of if_server_is_silent
+    paused_at: float = -math.inf  # the time of the latest expect_call
 
 
 _in_work: dict[str, _Work] = {}
 """Message id -> its lease and sequence number, for each lease message being handled."""
-
-_left_to_do: dict[str, Callable[[], None]] = {}
-"""Message id -> the callback of :func:`if_server_is_silent`, until that message is answered."""
-
-_paused_at: dict[str, float] = {}
-"""Message id -> the time of the latest :func:`expect_call`, until that message is answered."""
 
 
 def has_lease(metadata: Metadata) -> bool:
@@ -92,8 +89,8 @@ def received_notices(metadata: Metadata) -> list[bytes]:
 
 def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
     """Schedule ``work`` to run after the reply to a message, if the ServerApp then stays silent."""
-    if has_lease(metadata):
-        _left_to_do[metadata.message_id] = work
+    if entry := _in_work.get(metadata.message_id):
+        entry.if_silent = work
 
 
 def expect_call(metadata: Metadata) -> None:
@@ -103,8 +100,8 @@ def expect_call(metadata: Metadata) -> None:
     lease has been silent for the whole pause, and rejoining without a lease takes two Flower
     messages.
     """
-    if has_lease(metadata):
-        _paused_at[metadata.message_id] = time.monotonic()
+    if entry := _in_work.get(metadata.message_id):
+        entry.paused_at = time.monotonic()
 
 
 def is_hung_up(metadata: Metadata) -> bool:
@@ -121,12 +118,11 @@ def send_interim(metadata: Metadata, content: RecordDict) -> bool:
     entry = _in_work.get(metadata.message_id)
     if entry is None:
         return False
-    inbox, number, _ = entry
     pieces = pack(message_with(content, metadata))
     if 2 * sum(map(len, pieces)) > MAX_INTERIM_BYTES:  # the ServerApp might drop it
         return False
     try:
-        inbox.report(number, b"".join(pieces), is_final=False)
+        entry.inbox.report(entry.number, b"".join(pieces), is_final=False)
     except PeerError:  # too much is queued already
         return False
     return True
@@ -139,9 +135,8 @@ def serve_lease(
 
     The initial arrays are taken out of ``attached``, the content of the lease's own message.
     """
-    from flwr_gossip.server_free.peers.orders.inbox import (
-        OrderInbox,  # runs in one process need no gRPC
-    )
+    # Imported here, since runs in one process need no gRPC.
+    from flwr_gossip.server_free.peers.orders.inbox import OrderInbox
 
     info = describe(address, timeout_s=request.return_s)
     if (info.address, info.certificate) != (request.address, request.certificate):
@@ -242,9 +237,9 @@ class _Lease:
             with self._watch.working():
                 self._reply = b"".join(_reply_of(self.app, message, self.ctxt))
         finally:
-            del _in_work[message.metadata.message_id]
-            self._if_silent = _left_to_do.pop(message.metadata.message_id, None)
-            self._paused_at = _paused_at.pop(message.metadata.message_id, -math.inf)
+            work = _in_work.pop(message.metadata.message_id)
+            self._if_silent = work.if_silent
+            self._paused_at = work.paused_at
         self.inbox.report(number, self._reply)
         return True
 

@@ -18,8 +18,8 @@ from flwr_gossip.clients import (
     assembly,
     gossip_mod,
     initial_parts,
+    last_model,
     overlapping,
-    release,
 )
 from flwr_gossip.clients.exchange import ModelMetadata
 from flwr_gossip.clients.exchange.mean import MeanExchange
@@ -138,10 +138,10 @@ class Site:
 @pytest.fixture
 def site(tmp_path, monkeypatch):
     site = Site(tmp_path)
-    for module in (assembly, initial_parts, release):
+    for module in (assembly, initial_parts, last_model):
         monkeypatch.setattr(module, "connect", site.connect)
     for name in (
-        "release.describe",
+        "last_model.describe",
         "session.describe",
         "mod.describe_peer",
         "lease.serving.describe",
@@ -157,8 +157,6 @@ def inbox(monkeypatch):
     inbox.is_dismissed.return_value, inbox.notices.return_value = False, []
     work = serving._Work(inbox, 1, run_watch.RunWatch(inbox, 10))
     monkeypatch.setattr(serving, "_in_work", {METADATA.message_id: work})
-    monkeypatch.setattr(serving, "_left_to_do", {})
-    monkeypatch.setattr(serving, "_paused_at", {})
     return inbox
 
 
@@ -452,7 +450,7 @@ def test_without_the_server_a_site_saves_only_the_mean_of_a_majority(site, inbox
         )
     if fault == "restart":
         site.info.address = "site:2"
-    serving._left_to_do[METADATA.message_id]()
+    serving._in_work[METADATA.message_id].if_silent()
     assert site.saved() == ([] if fault else [DIGEST])
     assert awaited_path(site.folder, "t", 0).exists()
 
@@ -464,13 +462,13 @@ def test_a_stopped_segment_trains_no_further_round_and_has_no_final_model(site, 
 
     monkeypatch.setattr(Link, "begin", begin)
     assert not site.answer(segment(save=SAVE)).failure
-    assert (site.trained, serving._left_to_do) == ([8], {})
+    assert (site.trained, serving._in_work[METADATA.message_id].if_silent) == ([8], None)
 
 
 def test_a_site_that_has_not_trained_saves_no_model_by_itself(site, inbox):
     site.training = Mock(side_effect=ValueError("no data"))
     assert site.answer(segment(save=SAVE)).failed_rounds
-    assert not serving._left_to_do
+    assert not serving._in_work[METADATA.message_id].if_silent
 
 
 def test_a_store_is_released_only_when_the_final_model_is_on_disk(site):
@@ -512,7 +510,7 @@ def test_a_site_that_waits_for_other_shapes_saves_no_model_by_itself(site, inbox
     site.shelf[ModelId(8, 1, 1)] = model(4)
     run = structs.replace(RUN, layout=ArrayLayout(follows_shapes=True))
     assert not site.answer(segment(1, run, save=SAVE)).failure
-    assert not serving._left_to_do
+    assert not serving._in_work[METADATA.message_id].if_silent
 
 
 # ----- pauses and leases

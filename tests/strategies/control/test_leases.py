@@ -23,7 +23,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.lease import has_lease, send_interim
+from flwr_gossip.clients.lease.serving import has_lease, send_interim
 from flwr_gossip.server_free.errors import ModError, RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode, pack
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
