@@ -42,6 +42,7 @@ from common.learning_data import Dataset, by_dirichlet, load
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.arrays.models import Model, num_bytes
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS
 from flwr_gossip.server_free.compression import (
     Base,
     Codec,
@@ -136,7 +137,9 @@ def run(method: str, text: str, rate: float, rounds: int, noise: float, seed: in
         h: Matrix = z - np.float32(rate) * (z - targets + grains)
         seen = np.empty_like(h)
         for slot, coder in enumerate(coders):
-            message, model, _ = coder.encode(slot, t, {"w": h[slot]}, whole=False, base=INITIAL)
+            message, model, _ = coder.encode(
+                slot, t, {"w": h[slot]}, whole=False, handling=ALL_WEIGHTS, base=INITIAL
+            )
             seen[slot] = model["w"]
         z = (plan.topology.matrix(t) @ seen).astype(np.float32)
         if coders[0].feeds_back:

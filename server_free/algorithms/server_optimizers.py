@@ -47,14 +47,13 @@ from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import sqrt
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import numpy as np
-from numpy.typing import NDArray
+
+from flwr_gossip.server_free.arrays.roles import Array
 
 from .algorithm import START, Algorithm, State, Vector
-
-Array = NDArray[Any]
 
 
 class ServerOptimizer(Algorithm):

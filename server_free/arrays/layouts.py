@@ -11,19 +11,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 import numpy as np
-from numpy.typing import DTypeLike, NDArray
+from numpy.typing import DTypeLike
 
 from flwr_gossip.server_free.support.logs import format_list, sanitize
 
 from .models import SEPARATOR, Model, Signature, signature_bytes
-from .roles import checksum
+from .roles import Array, checksum
 from .serialization import DTYPES, MAX_DIMENSIONS
-
-Array = NDArray[Any]
 
 Names = tuple[tuple[str, str], ...]
 """For each array of a reply, in order: its name there, and the initial array that it replaces.

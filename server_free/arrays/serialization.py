@@ -175,12 +175,7 @@ def joined(chunks: Sequence[Chunk], start: int, stop: int) -> bytes:
     """Return the bytes of ``chunks[start:stop]``."""
     if isinstance(chunks, StoredChunks):
         return chunks.joined(start, stop)
-    selected = chunks[start:stop]
-    return (
-        bytes(selected[0].data)
-        if len(selected) == 1
-        else b"".join(chunk.data for chunk in selected)
-    )
+    return b"".join(chunk.data for chunk in chunks[start:stop])
 
 
 @dataclass(slots=True)

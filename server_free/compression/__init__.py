@@ -61,7 +61,6 @@ optimum.
 
 from __future__ import annotations
 
-from .block_int8 import BlockInt8
 from .codec import CODECS, Codec, choose_codec, coded_sizes, compressor_for
 from .compressor import Base, Compressor, Encoded, base_name
 from .direct import Direct
@@ -75,19 +74,15 @@ from .encoding import (
     decompress,
     is_compressed,
 )
-from .half import BFloat16, Float16
 from .quantizers import Quantizer, get_quantizer
 
 __all__ = [
     "CODECS",
-    "BFloat16",
     "Base",
-    "BlockInt8",
     "Codec",
     "Compressor",
     "Direct",
     "Encoded",
-    "Float16",
     "NoBase",
     "Quantizer",
     "as_decoded",

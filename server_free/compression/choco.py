@@ -32,7 +32,7 @@ from typing import ClassVar
 import numpy as np
 
 from flwr_gossip.server_free.arrays.models import Model, same_bits
-from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from flwr_gossip.server_free.arrays.roles import BY_NAME, Handling, Roles
 
 from .compressor import Base, Compressor, Encoded
 from .encoding import NoBase, compress, decompress, is_compressed
@@ -56,14 +56,7 @@ class Choco(Compressor):
     """Slot -> the round of its latest copy, and that copy."""
 
     def encode(
-        self,
-        slot: int,
-        round: int,
-        h: Model,
-        *,
-        whole: bool,
-        handling: Handling = ALL_WEIGHTS,
-        base: Base | None = None,
+        self, slot: int, round: int, h: Model, *, whole: bool, handling: Handling, base: Base | None
     ) -> Encoded:
         """Return the difference to the previous public copy, or the new copy if ``whole``.
 

@@ -19,7 +19,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -35,7 +34,7 @@ from flwr_gossip.server_free.arrays.models import (
     signature,
     with_metadata,
 )
-from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME, Array, Handling, Roles
 from flwr_gossip.server_free.arrays.serialization import MAX_DIMENSIONS
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.files import to_json
@@ -44,8 +43,6 @@ from flwr_gossip.server_free.support.rng import Words, random_words
 from .deflate import deflate, inflate
 from .half import WORD, pieces
 from .quantizers import Quantizer, get_quantizer
-
-Array = NDArray[Any]
 
 COMPRESSION = "compression"
 """Name of the metadata that describes how a model is compressed."""

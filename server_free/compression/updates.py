@@ -35,7 +35,7 @@ from functools import partial
 from typing import ClassVar
 
 from flwr_gossip.server_free.arrays.models import LazyModel, Model, same_bits, with_metadata
-from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Handling
+from flwr_gossip.server_free.arrays.roles import Handling
 
 from .compressor import BASE, INITIAL_BASE, Base, Compressor, Encoded
 from .encoding import coding_words, compress, decompress
@@ -49,14 +49,7 @@ class Updates(Compressor):
     needs_same_sums: ClassVar[bool] = True  # the sum is the next base
 
     def encode(
-        self,
-        slot: int,
-        round: int,
-        h: Model,
-        *,
-        whole: bool,
-        handling: Handling = ALL_WEIGHTS,
-        base: Base | None = None,
+        self, slot: int, round: int, h: Model, *, whole: bool, handling: Handling, base: Base | None
     ) -> Encoded:
         """Return the update. Arrays without a base are exact."""
         # The average of parts that were published with another codec is no update.

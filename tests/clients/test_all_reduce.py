@@ -19,6 +19,7 @@ from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS
 from flwr_gossip.server_free.arrays.serialization import Decoder
 from flwr_gossip.server_free.compression import Base, Codec, Direct
 from flwr_gossip.server_free.messages import ExchangeOptions
@@ -299,7 +300,12 @@ def test_a_part_without_floats_must_be_empty(codec: str) -> None:
     whole = models.signature({"n": np.zeros(9, np.int8)})
     coder = Direct(Codec(codec).quantizer)
     message = coder.encode(
-        1, 1, {"w": np.ones(9, np.float32)}, whole=True, base=Base("initial", {})
+        1,
+        1,
+        {"w": np.ones(9, np.float32)},
+        whole=True,
+        handling=ALL_WEIGHTS,
+        base=Base("initial", {}),
     ).message
     part = parts.Part(whole, count=3, index=1).signature()
     answer = ModelValidator(whole, coder).accept(ModelId(1, 1, 1), message, part)

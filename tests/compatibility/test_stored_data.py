@@ -18,7 +18,8 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free import simulation, topologies
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.arrays.serialization import encode
-from flwr_gossip.server_free.compression import Direct, Float16, codec
+from flwr_gossip.server_free.compression import Direct, codec
+from flwr_gossip.server_free.compression.half import Float16
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store

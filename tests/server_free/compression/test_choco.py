@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.arrays.mixing import mix
-from flwr_gossip.server_free.arrays.roles import BY_NAME
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME
 from flwr_gossip.server_free.compression import Base, Compressor, Direct, NoBase, get_quantizer
 from flwr_gossip.server_free.compression.choco import Choco, with_residual
 from flwr_gossip.server_free.topologies import Topology, from_spec
@@ -21,7 +21,8 @@ def gossip(
     h, zeros = start.copy(), Base("initial", {})
     for t in range(1, rounds + 1):
         written = [
-            c.encode(s, t, {"w": h[s]}, whole=False, base=zeros) for s, c in enumerate(coders)
+            c.encode(s, t, {"w": h[s]}, whole=False, handling=ALL_WEIGHTS, base=zeros)
+            for s, c in enumerate(coders)
         ]
         mixed = []
         for s, coder in enumerate(coders):
@@ -93,13 +94,13 @@ def test_a_difference_needs_the_previous_copy() -> None:
     zeros = {"w": np.zeros(SIZE)}
     writer, reader = (Choco(get_quantizer("bf16"), initial=lambda: zeros) for _ in range(2))
     models = [{"w": np.random.default_rng(t).normal(size=SIZE)} for t in range(5)]
-    one, copy, _ = writer.encode(3, 1, models[1], whole=False)
+    one, copy, _ = writer.encode(3, 1, models[1], whole=False, handling=ALL_WEIGHTS, base=None)
     np.testing.assert_array_equal(reader.decode(3, 1, one)["w"], copy["w"])
-    writer.encode(3, 2, models[2], whole=False)  # lost on the way
-    three, _, _ = writer.encode(3, 3, models[3], whole=False)
+    writer.encode(3, 2, models[2], whole=False, handling=ALL_WEIGHTS, base=None)  # lost on the way
+    three, _, _ = writer.encode(3, 3, models[3], whole=False, handling=ALL_WEIGHTS, base=None)
     with pytest.raises(NoBase, match=r"slot 3 in round 3, but its model of round 2 is missing"):
         reader.decode(3, 3, three)
-    four, copy, _ = writer.encode(3, 4, models[4], whole=True)
+    four, copy, _ = writer.encode(3, 4, models[4], whole=True, handling=ALL_WEIGHTS, base=None)
     np.testing.assert_array_equal(reader.decode(3, 4, four)["w"], copy["w"])
 
 
@@ -108,8 +109,8 @@ def test_a_whole_copy_equals_the_result_of_the_differences() -> None:
     whole, pieces = (Choco(get_quantizer("tapered-int8"), initial=lambda: zeros) for _ in range(2))
     for t in range(1, 6):
         model = {"w": np.random.default_rng(t).normal(size=SIZE)}
-        sent, copy, _ = whole.encode(0, t, model, whole=True)
-        _, other, _ = pieces.encode(0, t, model, whole=False)
+        sent, copy, _ = whole.encode(0, t, model, whole=True, handling=ALL_WEIGHTS, base=None)
+        _, other, _ = pieces.encode(0, t, model, whole=False, handling=ALL_WEIGHTS, base=None)
         assert sent is copy
         np.testing.assert_array_equal(copy["w"], other["w"])
         assert not np.array_equal(copy["w"], model["w"])
@@ -118,7 +119,11 @@ def test_a_whole_copy_equals_the_result_of_the_differences() -> None:
 def test_a_slot_without_a_copy_starts_again_with_its_exact_model() -> None:
     copies = Choco(get_quantizer("tapered-int8"), initial=lambda: {"w": np.zeros(SIZE)})
     model = {"w": np.random.default_rng(0).normal(size=SIZE)}
-    assert copies.encode(0, 5, model, whole=False) == (model, model, model)
+    assert copies.encode(0, 5, model, whole=False, handling=ALL_WEIGHTS, base=None) == (
+        model,
+        model,
+        model,
+    )
 
 
 def test_integers_are_those_of_the_own_model() -> None:

@@ -13,6 +13,7 @@ from hypothesis.extra import numpy as hnp
 
 from flwr_gossip.server_free.arrays import serialization as codecs
 from flwr_gossip.server_free.arrays.models import Model, num_bytes, signature, with_metadata
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS
 from flwr_gossip.server_free.compression import (
     Base,
     Direct,
@@ -108,7 +109,11 @@ def test_too_large_numbers_are_refused() -> None:
 
 def test_plain_models_pass_through() -> None:
     model = {"w": np.ones(3)}
-    assert Direct().encode(0, 1, model, whole=False) == (model, model, {})
+    assert Direct().encode(0, 1, model, whole=False, handling=ALL_WEIGHTS, base=None) == (
+        model,
+        model,
+        {},
+    )
     assert Direct().decode(0, 1, model) is model
 
 
@@ -117,9 +122,9 @@ def test_rounding_depends_on_seed_round_and_slot_only() -> None:
 
     def message(seed: int, slot: int, round: int) -> bytes:
         coder = Direct(get_quantizer("bf16"), seed)
-        return coder.encode(slot, round, model, whole=True, base=Base("initial", {}))[0][
-            "w"
-        ].tobytes()
+        return coder.encode(
+            slot, round, model, whole=True, handling=ALL_WEIGHTS, base=Base("initial", {})
+        )[0]["w"].tobytes()
 
     assert message(1, 2, 3) == message(1, 2, 3)
     assert len({message(1, 2, 3), message(0, 2, 3), message(1, 0, 3), message(1, 2, 0)}) == 4
@@ -223,7 +228,7 @@ def test_many_models_at_once_are_rounded_like_single_ones(name: str, dtype: str)
         model = {key: rows[slot] for key, rows in tensors.items()}
         seen = (
             Direct(quantizer, 5)
-            .encode(slot, 2, model, whole=True, base=Base("initial", initial))
+            .encode(slot, 2, model, whole=True, handling=ALL_WEIGHTS, base=Base("initial", initial))
             .decoded
         )
         for key, rows in together.items():

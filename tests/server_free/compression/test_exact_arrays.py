@@ -5,7 +5,7 @@ import zlib
 import numpy as np
 import pytest
 
-from flwr_gossip.server_free.arrays.roles import Handling
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, Handling
 from flwr_gossip.server_free.arrays.serialization import MAX_DIMENSIONS
 from flwr_gossip.server_free.compression import (
     Base,
@@ -89,7 +89,7 @@ def test_only_choco_rounds_arrays_of_up_to_64_numbers(codec, scale):
     model = {"small": numbers[:64].reshape(8, 8), "large": numbers, "one": np.array(scale / 3)}
     zeros = {name: np.zeros_like(one) for name, one in model.items()}
     encoded = compressor_for(Codec(codec), 0, lambda: zeros).encode(
-        0, 1, model, whole=False, base=Base("initial", zeros)
+        0, 1, model, whole=False, handling=ALL_WEIGHTS, base=Base("initial", zeros)
     )
     exact = {name for name in model if np.array_equal(encoded.decoded[name], model[name])}
     assert exact == (set() if codec.startswith("choco") else {"small", "one"})
@@ -112,7 +112,7 @@ def test_only_choco_rounds_arrays_of_up_to_64_numbers(codec, scale):
 )
 def test_an_array_is_rounded_itself_if_the_initial_one_is_of_no_use(codec, initial, h):
     compressor, base = compressor_for(Codec(codec), 0, dict), Base("initial", {"w": initial})
-    message = compressor.encode(0, 1, {"w": h}, whole=True, base=base).message
+    message = compressor.encode(0, 1, {"w": h}, whole=True, handling=ALL_WEIGHTS, base=base).message
     assert message["w"].nbytes == h.nbytes / 2
     np.testing.assert_allclose(compressor.decode(0, 1, message, base)["w"], h, rtol=0.008)
 
@@ -120,5 +120,7 @@ def test_an_array_is_rounded_itself_if_the_initial_one_is_of_no_use(codec, initi
 def test_a_change_beyond_the_range_of_fp16_arrives():
     initial, change = 1e7 * OLD, 1e5 * NEW
     compressor, base = compressor_for(Codec("fp16"), 0, dict), Base("initial", {"w": initial})
-    decoded = compressor.encode(0, 1, {"w": initial + change}, whole=True, base=base).decoded
+    decoded = compressor.encode(
+        0, 1, {"w": initial + change}, whole=True, handling=ALL_WEIGHTS, base=base
+    ).decoded
     np.testing.assert_allclose(decoded["w"] - initial, change, rtol=0.008, atol=4)

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS
 from flwr_gossip.server_free.compression import Base, Codec, Direct
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import (
@@ -160,7 +161,9 @@ def test_compressed_models_are_mixed_and_sent(codec: str, count: int, size: int)
         h = z - RATE * (z - targets)
         base = Base("initial", {"x": x0}) if round < ROUNDS else None  # the last round is exact
         seen = [
-            compressor.encode(i, round, {"x": h[i]}, whole=True, base=base)[1]["x"]
+            compressor.encode(
+                i, round, {"x": h[i]}, whole=True, handling=ALL_WEIGHTS, base=base
+            ).decoded["x"]
             for i in range(N)
         ]
         z = weights(plan, round) @ np.array(seen)
