@@ -6,6 +6,6 @@ calls each peer to send orders and get reports. Calls between machines go throug
 there is no direct route. Nobody calls the ServerApp.
 
 Another transport needs both sides: a class with the methods of ``PeerClient``
-(``client/interface.py``), created in ``client/connect.py``, and a host based on
-``server/base_host.py``.
+(``client/interface.py``), created in ``client/connect.py``, and a host that serves a ``Mailbox``
+(``server/mailbox.py``).
 """

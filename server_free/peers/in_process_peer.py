@@ -25,10 +25,10 @@ from flwr_gossip.server_free.support.versions import plugin_version
 from .auth import fingerprint
 from .client.deadlines import FetchDeadline
 from .client.interface import NO_DESTINATIONS, Destinations, PeerClient
-from .server.base_host import BaseHost
 from .server.mailbox import DEFAULT_MAX_BYTES, Attachment, Mailbox
 from .server.store import Store
 from .types import (
+    INITIAL,
     WIRE_VERSION,
     Answer,
     FetchTimeouts,
@@ -59,7 +59,7 @@ def new_address() -> str:
     return f"memory:{uuid.uuid4().hex}"
 
 
-class InProcessPeer(BaseHost):
+class InProcessPeer:
     """A peer host that only this process can reach.
 
     Parameters
@@ -82,7 +82,7 @@ class InProcessPeer(BaseHost):
         mailbox: Mailbox | None = None,
         address: str | None = None,
     ) -> None:
-        super().__init__(mailbox or Mailbox(max_bytes, LIMIT_HINT, store))
+        self.mailbox = mailbox or Mailbox(max_bytes, LIMIT_HINT, store)
         self.address = self.local_address = address or new_address()
 
     @property
@@ -115,13 +115,24 @@ class InProcessPeer(BaseHost):
         self.mailbox.wake_all()
         self.mailbox.trainings.disk.close()
 
+    def open(self, training: str, key: bytes, resumed: int = 0, run_no: int = 0) -> None:
+        """Register ``training`` with the key of its run; see :meth:`.Mailbox.open`."""
+        self.mailbox.open(training, key, resumed=resumed, run_no=run_no)
+
+    def put_initial(self, training: str, model: Model) -> None:
+        """Store ``model`` as the initial arrays of a registered training."""
+        self.mailbox.put(training, INITIAL, SharedModel.of(model))
+
     def pin(self, training: str, ids: Collection[ModelId]) -> None:
         """Retain these models until the next call, as a simulated network delivers old ones too."""
         with self.mailbox.trainings.lock:
             self.mailbox.trainings.state(training).pin(ids)
 
-    def _to_buffer(self, model: Model) -> SharedModel:
-        return SharedModel.of(model)
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *exception: object) -> None:
+        self.stop()
 
 
 def find_host(address: str) -> InProcessPeer:

@@ -132,5 +132,5 @@ def test_git_takes_no_invitation(project, patterns):
 def test_a_store_in_the_project_is_hidden(project):
     before = taken()
     with PeerOptions(listen="127.0.0.1:0", store="store").host() as host:
-        host.open("training", b"k" * 32)
+        host.mailbox.open("training", b"k" * 32)
     assert Path("store/own-key.pem").exists() and taken() == before

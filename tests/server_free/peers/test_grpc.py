@@ -577,7 +577,7 @@ def test_a_request_cannot_be_replayed_after_a_restart() -> None:
     told = []
     for _ in range(2):
         with PeerHost() as host, grpc.insecure_channel(host.address) as channel:
-            host.open("t", KEY)
+            host.mailbox.open("t", KEY)
             host.mailbox.put("t", FIRST, encode(MODEL))
             told.append(request_of(host))
             [first, *_] = ask(Asking(channel), told[0])
@@ -646,7 +646,7 @@ def test_a_token_is_bound_to_the_model_and_the_training(
     request = request_of(host)
     request.id.round = 2
     assert refusal(stub, request)[0] == grpc.StatusCode.PERMISSION_DENIED
-    host.open("u", KEY)
+    host.mailbox.open("u", KEY)
     request = request_of(host, training="u")
     assert refusal(stub, request)[0] == grpc.StatusCode.PERMISSION_DENIED
 
@@ -673,7 +673,7 @@ def test_the_key_of_another_training_reads_nothing(
     host: PeerHost, stub: Asking, publish: Callable[..., None]
 ) -> None:
     publish(FIRST, MODEL)
-    host.open("u", b"u" * 32)
+    host.mailbox.open("u", b"u" * 32)
     stranger = member(1, host.address, key=b"u" * 32)
     request = frames.fetch_request(stranger, FIRST, silence_s=1)
     with pytest.raises(grpc.RpcError) as caught:
@@ -720,10 +720,10 @@ def test_the_number_of_waiting_strangers_is_limited(
 
 
 def test_a_new_key_ends_the_access_of_admitted_readers(host: PeerHost, stub: Asking) -> None:
-    host.open("t", KEY)
+    host.mailbox.open("t", KEY)
     call = stub.Fetch(request_of(host), timeout=WAIT_S)
     assert frame_of(next(call)) == "not_ready"
-    host.open("t", b"n" * 32, run_no=1)
+    host.mailbox.open("t", b"n" * 32, run_no=1)
     host.mailbox.put("t", FIRST, encode(MODEL))
     assert {frame_of(next(call)) for _ in range(4)} == {"not_ready"}
     call.cancel()
@@ -756,7 +756,7 @@ def test_the_network_server_is_read_only(host: PeerHost) -> None:
 def test_invalid_requests_to_the_local_server_are_refused(host: PeerHost) -> None:
     with grpc.insecure_channel(host.local_address) as channel:
         local = LocalPeerStub(channel)
-        host.open("t", KEY)
+        host.mailbox.open("t", KEY)
 
         tensors = encode(MODEL).tensors
         header = frames.publish_header(member(0, "a:1"), FIRST, tensors, 4000, {}, [1])

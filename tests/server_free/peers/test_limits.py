@@ -84,7 +84,7 @@ def test_a_reader_that_accepts_no_data_is_cut_off(
 ) -> None:
     monkeypatch.setattr(network_service, "WRITE_TIMEOUT_S", 5.0)
     host = start()
-    host.open("t", KEY)
+    host.mailbox.open("t", KEY)
     host.mailbox.put("t", FIRST, encode({"w": np.zeros(10_000_000, np.float32)}))
     with grpc.insecure_channel(host.address, options=frames.CHANNEL_OPTIONS) as channel:
         fetch = raw_fetch(channel)
@@ -169,7 +169,7 @@ def test_the_number_of_connections_is_limited(
             stack.enter_context(dial(host, PREFACE)).recv(1)
         extra = stack.enter_context(dial(host))
         assert is_closed(extra)
-    host.open("t", KEY)
+    host.mailbox.open("t", KEY)
     host.mailbox.put("t", FIRST, encode({"w": np.ones(3)}))
     with connect(host.local_address, member(host)) as link:  # closed connections no longer count
         assert not isinstance(link.fetch([FIRST], FetchTimeouts(WAIT_S, 5, 5))[0], type(None))
@@ -274,7 +274,7 @@ def test_a_stranger_learns_nothing_about_the_models_of_a_peer(
             health = health_pb2_grpc.HealthStub(channel)
             status = health.Check(health_pb2.HealthCheckRequest(), timeout=WAIT_S)
             answers.append(status.SerializeToString())
-            host.open("secret-training", KEY)
+            host.mailbox.open("secret-training", KEY)
             host.mailbox.put("secret-training", FIRST, encode({"secret.weight": np.ones(3)}))
             host.mailbox.report_missing("secret-training", "s", {7: "secret reason"})
     assert answers[:2] == answers[2:]

@@ -10,9 +10,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Missing, ModelId, RunContext
 from support.attacks.members import BEHAVIOURS, HostilePeer
 
 pytestmark = pytest.mark.usefixtures("running_clock")
@@ -29,8 +30,8 @@ def start(request: pytest.FixtureRequest) -> Iterator[Start]:
         liar = HostilePeer(BEHAVIOURS[request.param], first=1)
         hosts = [stack.enter_context(host) for host in (liar, PeerHost(), PeerHost(), PeerHost())]
         addresses = tuple(host.address for host in hosts)
-        liar.open("t", KEY)
-        liar.put_initial("t", MODEL)
+        liar.mailbox.open("t", KEY)
+        liar.mailbox.put("t", INITIAL, encode(MODEL))
 
         def start(node: int) -> PeerClient:
             context = RunContext("t", KEY, node, "s", addresses, first=1, last=4)

@@ -112,7 +112,7 @@ def test_fetches_without_a_model(host: PeerHost, log: pytest.LogCaptureFixture) 
 
 def test_the_number_of_labels_is_bounded(host: PeerHost) -> None:
     for number in range(MAX_TRAININGS + 5):
-        host.open(f"training-{number:02}", b"k" * 32)
+        host.mailbox.open(f"training-{number:02}", b"k" * 32)
     rounds = [name for name in scraped(host) if name.startswith("round{")]
     assert len(rounds) == MAX_TRAININGS
     assert f'round{{training="training-{MAX_TRAININGS + 4}"}}' in rounds

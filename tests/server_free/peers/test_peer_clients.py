@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.arrays.models import signature
+from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers.client.connect import connect, describe
 from flwr_gossip.server_free.peers.types import (
@@ -128,7 +129,7 @@ def test_answers_come_in_the_order_of_the_wants(make_ring: Callable[..., Any]) -
 def test_own_and_initial_models_come_from_the_own_peer(make_ring: Callable[..., Any]) -> None:
     ring = make_ring(2)
     link = ring.link(0)
-    ring.hosts[0].put_initial("t", model(9))
+    ring.hosts[0].mailbox.put("t", INITIAL, encode(model(9)))
     link.publish(at(1, 0), model(1), readers=[])
     answers = link.fetch([INITIAL, at(1, 0)], PATIENT)
     assert [answer["w"][0] for answer in answers] == [9, 1]

@@ -165,7 +165,7 @@ def test_no_client_certificate(
 
 def test_another_key_of_the_run(stack: ExitStack) -> None:
     other = stack.enter_context(PeerHost())
-    other.open("t", KEY)
+    other.mailbox.open("t", KEY)
     stack.enter_context(_tokens_of(b"x" * 32))
     (found,) = probe(stack, None, other.address)
     assert (found.kind, found.reason) == ("token", "the token is not valid for this run")

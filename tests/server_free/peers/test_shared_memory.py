@@ -186,7 +186,7 @@ def test_a_model_too_large_for_the_peer_is_not_even_written(base: Path) -> None:
 
 
 def test_a_client_that_ends_half_way_leaves_nothing(host: PeerHost, base: Path) -> None:
-    host.open("t", KEY)
+    host.mailbox.open("t", KEY)
     model, context = encode(BIG), RunContext("t", KEY, 0, "s", (host.address,))
     headers = [
         frames.publish_header(context, id, model.tensors, model.nbytes, {}, [1])

@@ -337,8 +337,8 @@ def test_the_initial_and_the_newest_models_are_loaded_first(tmp_path: Path) -> N
 @pytest.mark.parametrize("host", [PeerHost, InProcessPeer])
 def test_two_hosts_on_one_store(tmp_path: Path, host: type[PeerHost] | type[InProcessPeer]) -> None:
     with host(store=Store(tmp_path)) as first:
-        first.open("t", KEY)
-        first.put_initial("t", ARRAYS)
+        first.mailbox.open("t", KEY)
+        first.mailbox.put("t", INITIAL, encode(ARRAYS))
         says = (
             f"{tmp_path} is in use by process {os.getpid()}. Every peer needs a folder of its own"
         )
