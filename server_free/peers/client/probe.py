@@ -45,24 +45,17 @@ NOT_INTRODUCED = "not-introduced"
 """The diagnosis of a peer that has the pinned key, but no member list with our certificate yet."""
 
 
-def diagnose(
-    address: str, tls: TlsFiles | None, timeout_s: float, pin: str = "", via: Target | None = None
-) -> tuple[str, str]:
+def diagnose(target: Target, tls: TlsFiles | None, timeout_s: float) -> tuple[str, str]:
     """Try the steps of a connection one by one; return the kind and reason of the first failure.
 
     Parameters
     ----------
-    address : str
-        ``host:port`` of the peer.
+    target : Target
+        The peer and the route to it. For a tunnel, the address is not even looked up.
     tls : TlsFiles | None
         The certificates of this side, None for plain text.
     timeout_s : float
         The limit for each step that waits for the network.
-    pin : str (default: "")
-        The peer's pinned certificate, if this side has a self-made key.
-    via : Target, optional
-        If it has a gateway (the local peer's proxy for relay tunnels), connect through that; the
-        address is then not even looked up.
 
     Returns
     -------
@@ -71,24 +64,19 @@ def diagnose(
         self-made keys ``NOT_INTRODUCED``.
     """
     try:
-        endpoint = parse_host_port(address, "address")
+        endpoint = parse_host_port(target.address, "address")
     except ValueError as error:
         return "no-such-name", str(error)
-    tunnel = via if via and via.gateway else None
     try:
-        if tunnel is None:
+        if not target.gateway:
             socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
     except (socket.gaierror, UnicodeError) as error:
         detail = getattr(error, "strerror", None) or str(error)
         return "no-such-name", f"the name {endpoint.host!r} does not resolve: {detail}"
     try:
-        with (
-            _open_tunnel(tunnel, timeout_s)
-            if tunnel
-            else _open_socket(endpoint, timeout_s) as connection
-        ):
+        with _open_socket(target, endpoint, timeout_s) as connection:
             if tls is not None and tls.self_made:
-                return _check_pin(connection, tls, pin)
+                return _check_pin(connection, tls, target.pin)
             return _check_protocol(connection, endpoint, tls)
     except ConnectionRefusedError:
         return "refused", f"nobody listens on port {endpoint.port} of {endpoint.host}"
@@ -100,13 +88,10 @@ def diagnose(
         return "no-route", f"{endpoint.host} cannot be reached: {error.strerror or error}"
 
 
-def _open_socket(endpoint: HostPort, timeout_s: float) -> socket.socket:
-    connection = socket.create_connection((endpoint.host, endpoint.port), timeout=timeout_s)
-    connection.settimeout(timeout_s)
-    return connection
-
-
-def _open_tunnel(target: Target, timeout_s: float) -> socket.socket:
+def _open_socket(target: Target, endpoint: HostPort, timeout_s: float) -> socket.socket:
+    """Connect to ``endpoint``, or through a tunnel if ``target`` has a gateway."""
+    if not target.gateway:
+        return socket.create_connection((endpoint.host, endpoint.port), timeout=timeout_s)
     gateway = urlsplit(target.gateway)
     login = b64encode(f"{gateway.username}:{gateway.password}".encode()).decode()
     name, _ = gateway_channel(target.gateway, target.node)
@@ -220,13 +205,13 @@ async def awaits_members(error: grpc.aio.AioRpcError, target: Target, tls: TlsFi
     """
     if tls is None or not tls.self_made or error.code() != grpc.StatusCode.UNAVAILABLE:
         return False
-    kind, _ = await asyncio.to_thread(diagnose, target.address, tls, DIAGNOSE_S, target.pin, target)
+    kind, _ = await asyncio.to_thread(diagnose, target, tls, DIAGNOSE_S)
     return kind == NOT_INTRODUCED
 
 
 @dataclass(frozen=True, slots=True)
 class Prober:
-    """Probes other peers on behalf of one client.
+    """Probes another peer on behalf of one client.
 
     Parameters
     ----------
@@ -236,14 +221,14 @@ class Prober:
         The local peer's certificates, None for plain text.
     timeout_s : float
         How long a peer may take to answer.
-    via : Target, optional
-        The route of the channel, which a diagnosis takes too.
+    target : Target
+        The peer and the route of the channel, which a diagnosis takes too.
     """
 
     context: RunContext
     tls_files: TlsFiles | None
     timeout_s: float
-    via: Target | None = None
+    target: Target
 
     async def probe(self, channel: Any, node: int) -> Unreachable | None:
         """Return why the peer of ``node`` cannot be reached, None if it can.
@@ -260,7 +245,7 @@ class Prober:
                 )
                 break
             except grpc.aio.AioRpcError as error:
-                kind, reason, persists = await self._explain(node, error)
+                kind, reason, persists = await self._explain(error)
                 if kind == NOT_INTRODUCED:  # like a peer at which the run is not registered yet
                     return None
                 is_late = time.monotonic() - started_at > self.timeout_s
@@ -280,17 +265,13 @@ class Prober:
             node, reply.kind if reply.kind in KINDS else "failed", reply.reason
         )
 
-    async def _explain(self, node: int, error: grpc.aio.AioRpcError) -> tuple[str, str, bool]:
+    async def _explain(self, error: grpc.aio.AioRpcError) -> tuple[str, str, bool]:
         """Return the kind and reason of a failed call, and whether the cause persists."""
         code, details = error.code(), error.details() or ""
         if code == grpc.StatusCode.UNIMPLEMENTED:
             older = "it runs an older flwr-gossip, which knows no probes"
             return "version", f"{older}; upgrade it to {plugin_version()}", True
-        address = self.context.address_of(node)
-        pin = self.context.members.certificate_of(node)
-        kind, reason = await asyncio.to_thread(
-            diagnose, address, self.tls_files, DIAGNOSE_S, pin, self.via
-        )
+        kind, reason = await asyncio.to_thread(diagnose, self.target, self.tls_files, DIAGNOSE_S)
         if kind != "failed":
             return kind, reason, True
         if code == grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -299,8 +280,7 @@ class Prober:
         return "failed", status_text(code, details), False
 
     def _unreachable(self, node: int, kind: str, reason: str) -> Unreachable:
-        address = self.context.address_of(node)
-        return Unreachable(self.context.node, node, address, kind, reason)
+        return Unreachable(self.context.node, node, self.target.address, kind, reason)
 
 
 def with_proxy_note(failure: Unreachable) -> Unreachable:

@@ -145,10 +145,8 @@ class HeadCounter:
     async def _diagnose(self, target: Target, limit_s: float) -> str:
         tls = self.local_peer.registration.info.tls_files
         with suppress(OSError):  # the local TLS files are being replaced
-            diagnosis = await in_thread(
-                lambda: diagnose(target.address, tls, limit_s, target.pin, target)
-            )
-            return diagnosis[0]
+            kind, _ = await in_thread(lambda: diagnose(target, tls, limit_s))
+            return kind
         return "failed"
 
 

@@ -11,6 +11,7 @@ from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.client import grpc_client as link
 from flwr_gossip.server_free.peers.client import own_peer, probe, redial
+from flwr_gossip.server_free.peers.client.channels import Target
 from flwr_gossip.server_free.peers.orders import channel_factory as ways
 from flwr_gossip.server_free.peers.orders import connection as line
 from flwr_gossip.server_free.peers.orders import (
@@ -74,7 +75,7 @@ def test_hanging_up_after_the_handshake_is_a_refusal_of_the_certificate(monkeypa
     monkeypatch.setattr(probe, "_client_context", context := MagicMock())
     for answer, kind in ((b"", "certificate"), (b"x", "failed")):
         context().wrap_socket().__enter__().recv.return_value = answer
-        assert probe.diagnose(ADDRESS, TlsFiles("", "", "ca"), 1)[0] == kind
+        assert probe.diagnose(Target(ADDRESS), TlsFiles("", "", "ca"), 1)[0] == kind
 
 
 # ----- orders

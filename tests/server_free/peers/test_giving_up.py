@@ -19,6 +19,7 @@ from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import NONCE_BYTES
 from flwr_gossip.server_free.peers.client import node_peers, probe, receive
+from flwr_gossip.server_free.peers.client.channels import Target
 from flwr_gossip.server_free.peers.client.fetch import Fetch, FetchState, RequestedModel
 from flwr_gossip.server_free.peers.client.interface import Pausing
 from flwr_gossip.server_free.peers.client.missing import MissingNodes
@@ -426,14 +427,14 @@ def test_a_failed_handshake_is_no_sign_of_life(
     monkeypatch.setattr(
         ssl, "create_default_context", lambda **_: Mock(wrap_socket=Mock(side_effect=error))
     )
-    found = probe.diagnose(ADDRESSES[0], TlsFiles("", "", self_made=True), 1)
+    found = probe.diagnose(Target(ADDRESSES[0]), TlsFiles("", "", self_made=True), 1)
     assert found[0] == kind and text in found[1]
 
 
 @pytest.mark.parametrize("address", ["", "localhost:1"])
 def test_an_unusable_address_is_a_diagnosis(monkeypatch: pytest.MonkeyPatch, address: str) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=socket.gaierror))
-    assert probe.diagnose(address, None, 1)[0] == "no-such-name"
+    assert probe.diagnose(Target(address), None, 1)[0] == "no-such-name"
 
 
 @pytest.mark.parametrize(("failed", "seconds"), [(set(), 60), ({1}, 0)])
@@ -471,7 +472,7 @@ async def test_a_silence_in_a_tunnel_names_the_problem_of_the_relay(site: Site) 
 
 def test_a_closed_port_is_told_from_a_broken_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probe, "_open_socket", Mock(side_effect=ConnectionRefusedError))
-    assert probe.diagnose(ADDRESSES[0], None, 1)[0] == "refused"
+    assert probe.diagnose(Target(ADDRESSES[0]), None, 1)[0] == "refused"
 
 
 # ----- pauses
