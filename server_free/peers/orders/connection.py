@@ -12,7 +12,6 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import grpc
@@ -173,7 +172,7 @@ class OrderConnection:
             call = OrdersStub(channel).Call()
             is_early = False
             try:
-                await race(self._write(call, hello), self._read(call))
+                await race(self._stream.write_to(call, pb.Envelope(call=hello)), self._read(call))
                 self._set_problem("its peer has ended the call")
             except grpc.aio.AioRpcError as error:
                 self._set_problem(reason_of(error))
@@ -188,12 +187,6 @@ class OrderConnection:
             await asyncio.sleep(RETRY_S)
             if not is_early:
                 return
-
-    async def _write(self, call: Any, hello: pb.DeskCall) -> None:
-        with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
-            await call.write(pb.Envelope(call=hello))
-            await self._stream.write_to(call)
-        await asyncio.Future()  # let `_read` receive the remaining frames and the error
 
     async def _read(self, call: Any) -> None:
         called_at: float | None = time.monotonic()

@@ -253,10 +253,7 @@ class OrderInbox:
             server=invitation.server,
             tickets=invitation.tickets,
         )
-        with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
-            await call.write(pb.Envelope(visit=visit))
-            await self._stream.write_to(call)
-        await asyncio.Future()  # let `_read` receive the remaining frames and the error
+        await self._stream.write_to(call, pb.Envelope(visit=visit))
 
     async def _read(self, call: Any, answered: asyncio.Event) -> None:
         while True:

@@ -77,7 +77,22 @@ class _End:
         self.hung_up.set()
         self._has_room.set()
 
-    async def write(self) -> None:
+    async def serve(
+        self, requests: AsyncIterator[pb.Envelope], other_end: Callable[[], _End | None]
+    ) -> None:
+        """Forward this end's frames to the other end, and write its own queue, until it ends."""
+
+        async def read() -> None:
+            async for envelope in requests:
+                if receiver := other_end():
+                    await receiver.enqueue(pb.Envelope(sealed=envelope.sealed))
+
+        try:
+            await race(read(), self._write(), self.hung_up.wait())
+        finally:
+            self.hang_up()
+
+    async def _write(self) -> None:
         """Write frames, notices and heartbeats until the caller has gone."""
         with suppress(grpc.aio.InternalError):  # gRPC has not cancelled the handler yet
             while True:
@@ -157,16 +172,9 @@ class InboxRegistry(OrdersServicer, DesksServicer):
             inbox.caller.hang_up()
         inbox.caller = end = _End(context)
         inbox.announce()
-
-        async def read() -> None:
-            async for envelope in requests:
-                if inbox.client:
-                    await inbox.client.enqueue(pb.Envelope(sealed=envelope.sealed))
-
         try:
-            await race(read(), end.write(), end.hung_up.wait())
+            await end.serve(requests, lambda: inbox.client)
         finally:
-            end.hang_up()
             if inbox.caller is end:
                 inbox.caller = None
                 if inbox.client:
@@ -183,16 +191,9 @@ class InboxRegistry(OrdersServicer, DesksServicer):
             inbox.timer.cancel()
         end.notify(inbox.client_heartbeat())  # the inbox is open
         inbox.announce()
-
-        async def read() -> None:
-            async for envelope in requests:
-                if inbox.caller:
-                    await inbox.caller.enqueue(pb.Envelope(sealed=envelope.sealed))
-
         try:
-            await race(read(), end.write(), end.hung_up.wait())
+            await end.serve(requests, lambda: inbox.caller)
         finally:
-            end.hang_up()
             if inbox.client is end:
                 inbox.client = None
                 if visit.number > inbox.excused:

@@ -28,6 +28,7 @@ from enum import IntEnum
 from io import BytesIO
 from typing import Any, NamedTuple
 
+import grpc
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -257,8 +258,14 @@ class Stream:
             self._num_waiting -= 1
             self._waiting_bytes -= len(message.data)
 
-    async def write_to(self, call: Any) -> None:
-        """Write frames and heartbeats to a gRPC call, until it ends."""
+    async def write_to(self, call: Any, opening: pb.Envelope) -> None:
+        """Write ``opening``, and then frames and heartbeats, to a gRPC call until cancelled."""
+        with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
+            await call.write(opening)
+            await self._write_frames(call)
+        await asyncio.Future()  # let the call's reader receive the remaining frames and the error
+
+    async def _write_frames(self, call: Any) -> None:
         has_work = asyncio.Event()
         self._writer = asyncio.get_running_loop(), has_work
         while True:
