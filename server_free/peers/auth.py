@@ -76,14 +76,10 @@ def stop_text(order: StopRequest) -> bytes:
 class Challenge:
     """The current challenge of a peer, and the nonces that were used with it.
 
-    Parameters
-    ----------
-    remembered : int (default: REMEMBERED_NONCES)
-        After this many nonces, of all runs together, the challenge changes and they are forgotten.
+    After ``REMEMBERED_NONCES`` nonces, the challenge changes and they are forgotten.
     """
 
-    def __init__(self, remembered: int = REMEMBERED_NONCES) -> None:
-        self._max_nonces = remembered
+    def __init__(self) -> None:
         self._renew()
 
     def _renew(self) -> None:
@@ -96,6 +92,6 @@ class Challenge:
         if len(nonce) != NONCE_BYTES or scoped_nonce in self._seen:
             return False
         self._seen.add(scoped_nonce)
-        if len(self._seen) >= self._max_nonces:
+        if len(self._seen) >= REMEMBERED_NONCES:
             self._renew()
         return True

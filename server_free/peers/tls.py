@@ -274,7 +274,8 @@ def _matches(name: str, host: str) -> bool:
 def read_files(files: TlsFiles) -> tuple[bytes, bytes, bytes]:
     """Return the content of the key file, the certificate file, and the CA file or b""."""
     key, chain = Path(files.keyfile).read_bytes(), Path(files.certfile).read_bytes()
-    return key, chain, _read_file(files.ca_certfile) or b""
+    roots = b"" if files.ca_certfile is None else Path(files.ca_certfile).read_bytes()
+    return key, chain, roots
 
 
 def current_roots(content: bytes) -> bytes:
@@ -313,10 +314,6 @@ def system_roots() -> bytes | None:
     """
     defaults = ssl.get_default_verify_paths()
     if defaults.cafile:  # None if there is no such file
-        return _read_file(defaults.cafile)
+        return Path(defaults.cafile).read_bytes()
     ca_files = {path.resolve() for path in Path(defaults.capath or os.devnull).glob("*.[0-9]")}
     return b"\n".join(path.read_bytes() for path in sorted(ca_files) if path.is_file()) or None
-
-
-def _read_file(path: str | None) -> bytes | None:
-    return None if path is None else Path(path).read_bytes()

@@ -56,7 +56,7 @@ class PausingFetches:
         self._on_pause = pausing.on_pause
         self._is_hung_up = pausing.is_hung_up
         self._is_pause_reported = False
-        self._given_up: frozenset[int] = frozenset()  # only tell_caller replaces it
+        self._given_up: frozenset[int] = frozenset()  # only notify_caller replaces it
         # Nodes that were given up keep their vote: they may be part of a majority that trains on.
         self._voters = pausing.voters
         self._local_peer = local_peer

@@ -56,9 +56,8 @@ class Connection:
             infos = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
         except UnicodeError:
             raise OSError("that is not a valid host name") from None
-        for num_left, (family, kind, _, _, target) in zip(
-            range(len(infos), 0, -1), infos, strict=True
-        ):
+        for number, (family, kind, _, _, target) in enumerate(infos, 1):
+            is_last = number == len(infos)
             connection = None
             try:
                 connection = cls(socket.socket(family, kind))
@@ -66,13 +65,13 @@ class Connection:
                     # Bind first, since `connect` could pick a port that other sockets use too.
                     connection.sock.bind(("", 0))
                     connection.share_port()
-                async with asyncio.timeout(CONNECT_S if num_left > 1 else None):
+                async with asyncio.timeout(None if is_last else CONNECT_S):
                     await loop.sock_connect(connection.sock, target)
                 return connection
             except BaseException as error:
                 if connection is not None:
                     connection.close()
-                if num_left == 1 or not isinstance(error, OSError):
+                if is_last or not isinstance(error, OSError):
                     raise
         raise OSError("the host has no address")
 

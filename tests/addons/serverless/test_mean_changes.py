@@ -19,8 +19,8 @@ from flwr_gossip.server_free.compression.changes import unpack_mean
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.peers.client import local_calls as local_peer
+from flwr_gossip.server_free.peers.client.grpc_client import PublishedMessages
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
-from flwr_gossip.server_free.peers.client.published import PublishedMessages
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.stored_means import MAY_REPEAT_A_MEAN, ExcerptChunks

@@ -54,8 +54,9 @@ def test_nonces_are_good_once_for_each_key() -> None:
     assert not challenge.use(b"k", b"short")
 
 
-def test_a_nonce_is_forgotten_only_with_its_challenge() -> None:
-    challenge = Challenge(remembered=10)
+def test_a_nonce_is_forgotten_only_with_its_challenge(monkeypatch) -> None:
+    monkeypatch.setattr("flwr_gossip.server_free.peers.auth.REMEMBERED_NONCES", 10)
+    challenge = Challenge()
     used: dict[bytes, set[tuple[bytes, bytes]]] = {}
     for number in range(100):
         pair = bytes([number % 7]), make_nonce()

@@ -588,7 +588,7 @@ def test_a_request_cannot_be_replayed_once_its_nonce_is_forgotten(
     monkeypatch: pytest.MonkeyPatch, open_link: Callable[..., PeerClient]
 ) -> None:
     """Clients that are connected meanwhile do not notice the new challenge."""
-    monkeypatch.setattr(tokens.Challenge.__init__, "__defaults__", (3,))  # remembered nonces
+    monkeypatch.setattr(tokens, "REMEMBERED_NONCES", 3)
     with PeerHost() as host, grpc.insecure_channel(host.address) as channel:
         open_link(host, member(0, host.address)).publish(FIRST, MODEL, readers=[1])
         replayed, reader = request_of(host), open_link(host, member(1, host.address))
