@@ -36,7 +36,7 @@ _COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?({_FURTHER_CELLS}))(#
 _REMARK = re.compile(rf'(?<=[^\s,;|])\s+(?!{ERROR_CELL.pattern})#[^"]*$|^%.*')
 _SHIFTED = re.compile(r"[-+.]?\d|inf|seed=")  # the start of a cell that a stray comma split off
 _TWO_NUMBERS = re.compile(r"([^\W\d]\S* +)?[\d.,]+ +[\d.,]+( .*)?")
-_TYPED_ROW = re.compile(r"\s*\d+\s*[\s,;|]\s*\d+\s*")  # two nodes, with any separator
+_WHOLE_PAIR = re.compile(r"\s*\d+(?:\s*([,;|])\s*|\s+)\d+\s*")
 _LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
 _AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?")
@@ -146,13 +146,18 @@ class Table:
             raise PlanError(f"{self.path} has no lines below its header.")
         return iter(self)
 
-    def ambiguity(self, text: str, whole: bool = False) -> str:
-        """Return what to write instead of a number whose mark may separate thousands; else ""."""
+    def ambiguity(self, text: str, whole: bool = False, marks: set[str] | None = None) -> str:
+        """Return what to write instead of a number whose mark may separate thousands; else "".
+
+        ``marks`` are the :func:`decimal_marks` of the other numbers, by default of the columns.
+        """
         match = _AMBIGUOUS.fullmatch(text)
         if not match:
             return ""
+        if marks is None:
+            marks = self._marks
         usual = set() if whole or self.separator == ";" else {"."}
-        if (self.marks or usual) == {match[1]}:
+        if (marks or usual) == {match[1]}:
             return ""
         return f"an unambiguous number: {text.replace(match[1], '')} or, with decimals, {text}0"
 
@@ -161,7 +166,7 @@ class Table:
         return PlanError(f"{self.path}, line {line}: {cause}.")
 
     @cached_property
-    def marks(self) -> set[str]:
+    def _marks(self) -> set[str]:
         """The decimal marks that the columns show."""
         read = self.indices.values()
         return decimal_marks(cell for row in self for i, cell in enumerate(row.cells) if i in read)
@@ -202,15 +207,23 @@ class Table:
                 self.separator, self._has_remarks = separator, False
             return
 
+    def _separator_of(self, line: str) -> str:
+        """Return the table's separator, or the line's own if the file may have been typed by hand.
+
+        Only two whole numbers are sure to show their own: a comma between them is no decimal mark,
+        since a row has at least two cells, and a space is not part of a name or a title.
+        """
+        pair = self.indices and not self.header and _WHOLE_PAIR.fullmatch(line)
+        return (pair[1] or " ") if pair else self.separator
+
     def _cells(self, number: int, line: str, below: Iterator[tuple[int, str]]) -> list[str]:
         """Return the cells of the row that begins in this line; a quoted cell may go on below."""
-        if not self.header and self.indices and _TYPED_ROW.fullmatch(line):
-            return re.split(r"[\s,;|]+", line.strip())
+        separator = self._separator_of(line)
         # Test for an open quote: an appended cell stays separate only if all quotes are closed.
-        if '"' not in line or _split(f"{line}{self.separator}x", self.separator)[-1] == "x":
-            return _split(line, self.separator)
+        if '"' not in line or _split(f"{line}{separator}x", separator)[-1] == "x":
+            return _split(line, separator)
         lines = (f"{text}\n" for _, text in chain([(number, line)], below))
-        reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
+        reader = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
         try:
             return [cell.strip() for cell in next(reader)]
         except csv.Error:

@@ -177,15 +177,18 @@ def _unit(path: str | PathLike[str], heading: str, unit: str | None) -> str:
 def _values(table: Table, rows: list[Row], time: str) -> Floats:
     """Return the numbers, NaN for missing ones. A cell may end with the unit ``time``."""
     texts = [[cell.removesuffix(time).strip() for cell in row.cells] for row in rows]
-    table.marks = decimal_marks(chain.from_iterable(texts))
+    marks = decimal_marks(chain.from_iterable(texts))
     values = np.full((len(rows), len(rows)), nan)
     for sender, row in enumerate(rows):
         for receiver, text in enumerate(texts[sender]):
             value = inf if text == "\u221e" else parse_number(text)[0]
             if text.casefold() in _MISSING or (sender == receiver and abs(value) == inf):
                 continue
-            finite = f"a finite number of {time}, or 0 if it is missing"
-            if allowed := table.ambiguity(text) if abs(value) < inf else finite:
+            if abs(value) < inf:
+                allowed = table.ambiguity(text, marks=marks)
+            else:
+                allowed = f"a finite number of {time}, or 0 if it is missing"
+            if allowed:
                 raise PlanError(
                     f"{table.path}, line {row.line}, latency to node {receiver}: "
                     f"got {row.cells[receiver][:40]!r}, expected {allowed}."
