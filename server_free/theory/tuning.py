@@ -153,11 +153,8 @@ def best_num_active(
     -----
     The other parameters are those of :func:`rounds_to_reach`.
     """
-    sizes = candidates
-    if sizes is None:
-        sizes = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
     best: Tuned | None = None
-    for graph in candidate_topologies(topology, num_nodes, sizes, strict=candidates is not None):
+    for graph in _topologies(topology, num_nodes, candidates):
         limit = max_rounds if best is None or best.rounds is None else best.rounds - 1
         tuned = rounds_to_reach(target, graph, num_nodes=num_nodes, max_rounds=limit, **quadratics)
         if best is None or tuned.rounds is not None:
@@ -167,18 +164,13 @@ def best_num_active(
     return best
 
 
-def candidate_topologies(
-    topology: str | Callable[[int], Topology],
-    num_nodes: int,
-    sizes: Iterable[int],
-    *,
-    strict: bool,
+def _topologies(
+    topology: str | Callable[[int], Topology], num_nodes: int, candidates: Iterable[int] | None
 ) -> list[Topology]:
-    """Return the topology over k slots for each distinct k in ``sizes``, in rising order.
-
-    Raises ``PlanError`` for a k outside 1..n. If the topology does not allow a size, it is skipped,
-    unless ``strict`` is true or no size is left; then the topology's ``PlanError`` is raised.
-    """
+    """Return the topology over k slots for each k that :func:`best_num_active` tries, by size."""
+    sizes = candidates
+    if sizes is None:
+        sizes = [*(1 << power for power in range(num_nodes.bit_length())), num_nodes]
     make = topology if callable(topology) else lambda size: from_spec(topology, num_nodes=size)
     fitting: list[Topology] = []
     refused: PlanError | None = None
@@ -187,7 +179,7 @@ def candidate_topologies(
         try:
             fitting.append(make(size))
         except PlanError as error:
-            if strict:
+            if candidates is not None:
                 raise
             refused = error
     if refused is not None and not fitting:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
@@ -19,7 +20,8 @@ def test_the_grid_freezes_objects_unless_the_program_has(
     garbage.gc.collect()  # closes the grids that other tests have dropped
     collector = Mock(get_freeze_count=lambda: frozen)
     monkeypatch.setattr(garbage, "gc", collector)
-    monkeypatch.setattr(in_process, "_process_state", in_process._ProcessState())
+    # Another object has a count of its own, so grids that are still open do not matter.
+    monkeypatch.setattr(in_process, "_change_process", partial(in_process._change_process))
     with InProcessGrid(ClientApp(), 1):
         assert collector.freeze.call_count == calls
     assert collector.unfreeze.call_count == calls

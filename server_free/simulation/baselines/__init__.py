@@ -5,6 +5,6 @@ patched while a grid with a network is open, and in ``flwr-gossip simulate``:
 
 - :mod:`.flower_loops` wraps Flower's loops, and starts the timing and the recording;
 - :mod:`.patches` has the other patches, and :mod:`.call_stack` reads Flower's frames;
-- :mod:`.timing` answers the grid's calls on a clock, with :mod:`.round_trips` and :mod:`.threads`;
-- :mod:`.server_folders` writes a run folder, with the rows of :mod:`.server_rows`.
+- :mod:`.timing` answers the grid's calls on a clock, with :mod:`.round_trips`;
+- :mod:`.server_folders` writes a run folder.
 """

@@ -11,9 +11,10 @@ from itertools import islice
 from threading import Event
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any
 
 from flwr.app import ArrayRecord
+from flwr.serverapp.strategy import Result
 
 _EVALUATION_DEPTH = 20
 _POLLER_DEPTH = 6
@@ -30,28 +31,23 @@ def close_callers() -> list[FrameType]:
     return [frame for frame, _ in islice(walk_stack(sys._getframe(2)), _POLLER_DEPTH)]
 
 
-class LeftLoop(NamedTuple):
-    """The local variables of a server's loop that an exception has interrupted."""
+def recover_result(stop: BaseException, kind: type) -> Any:
+    """Return the result, of type ``kind``, of the outermost loop that ``stop`` has interrupted.
 
-    result: Any
-    arrays: ArrayRecord | None
-    """The model with which the last round began."""
-    stop_polling: Event | None
-    """Set this event to stop the thread in which a workflow polls for nodes."""
-
-
-def find_left_loop(stop: BaseException, kind: type) -> LeftLoop | None:
-    """Return the outermost loop that ``stop`` interrupted and whose result has type ``kind``."""
+    The loop was left in a round that changed nothing yet, so its variables have the result. Returns
+    None if no loop has one.
+    """
     # The first frame is that of the handler.
     for frame, _ in islice(walk_tb(stop.__traceback__), 1, None):
         variables = frame.f_locals
-        for value in variables.values():
-            if isinstance(value, kind):
-                arrays = variables.get("arrays")
-                event = variables.get("f_stop")
-                return LeftLoop(
-                    value,
-                    arrays if isinstance(arrays, ArrayRecord) else None,
-                    event if isinstance(event, Event) else None,
-                )
+        result = next((value for value in variables.values() if isinstance(value, kind)), None)
+        if result is None:
+            continue
+        arrays = variables.get("arrays")  # the model with which the last round began
+        if isinstance(result, Result) and isinstance(arrays, ArrayRecord):
+            result.arrays = result.arrays or arrays
+        stop_polling = variables.get("f_stop")  # of the thread in which a workflow polls for nodes
+        if isinstance(stop_polling, Event):
+            stop_polling.set()
+        return result
     return None

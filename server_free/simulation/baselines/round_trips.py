@@ -8,6 +8,7 @@ the clock, or substitutes an error.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from logging import INFO, WARNING
 from math import inf, nan
 
@@ -38,6 +39,7 @@ def kind_of(message: Message) -> str:
     return message.metadata.message_type.split(".")[0]
 
 
+@dataclass(eq=False, repr=False)
 class RoundTrips:
     """Holds back replies until they arrive on a clock that begins at 0. All ids are message ids.
 
@@ -56,22 +58,16 @@ class RoundTrips:
         The simulated time and the traffic when the server last got replies, or gave up on them.
     """
 
-    def __init__(
-        self,
-        network: Network,
-        node_ids: range,
-        max_seconds: float,
-        examples_key: str,
-        on_end: Callable[[RoundTrip], None],
-    ) -> None:
-        self.clock = ServerClock(network, len(node_ids), max_seconds, self._ended)
+    network: Network
+    node_ids: range
+    max_seconds: float
+    examples_key: str
+    on_end: Callable[[RoundTrip], None]
+
+    def __post_init__(self) -> None:
+        self.clock = ServerClock(self.network, len(self.node_ids), self.max_seconds, self._ended)
         self.seconds = 0.0
         self.transferred_bytes = 0
-        self._network = network
-        self._node_ids = node_ids
-        self._max_seconds = max_seconds
-        self._examples_key = examples_key
-        self._on_end = on_end
         self._bytes_so_far = 0
         self._awaited: dict[str, tuple[Message, Message | None]] = {}
         self._expiries: dict[str, float] = {}  # of the messages on the clock
@@ -82,9 +78,9 @@ class RoundTrips:
     def node_of(self, message: Message) -> int:
         """Return the node to which a message goes; raise ``PlanError`` if there is none."""
         node_id = message.metadata.dst_node_id
-        if node_id not in self._node_ids:
+        if node_id not in self.node_ids:
             raise PlanError(f"a message goes to {node_id}, which is not in grid.get_node_ids().")
-        return node_id - self._node_ids.start
+        return node_id - self.node_ids.start
 
     def hold(
         self, message: Message, size: int, reply: Message | None, in_old_run: bool
@@ -97,7 +93,7 @@ class RoundTrips:
         if reply is not None and reply.has_content():
             trip.reply_bytes = content_bytes(reply.content)
             metrics = metrics_of(reply.content)
-            examples = metrics.get(self._examples_key, metrics.get("num_examples"))  # the old API's
+            examples = metrics.get(self.examples_key, metrics.get("num_examples"))  # the old API's
             if isinstance(examples, int | float):
                 trip.examples = examples
             elif trains:
@@ -106,7 +102,7 @@ class RoundTrips:
 
     def send(self, trips: Sequence[RoundTrip]) -> None:
         """Begin round trips now."""
-        if self._network.compute_per == "measured":
+        if self.network.compute_per == "measured":
             calls = {trip.id: call_of(self._awaited[trip.id][1]) for trip in trips if trip.trains}
             seconds = self._warm_up.discounted(calls)
             for trip in trips:
@@ -180,10 +176,10 @@ class RoundTrips:
             if needs_round and not self.seconds:
                 raise NoRoundFits(
                     "max_seconds must cover at least one round, "
-                    f"got {self._max_seconds!r}: the first round takes longer."
+                    f"got {self.max_seconds!r}: the first round takes longer."
                 )
             text = "The next round does not fit into %g simulated seconds, so the run ends here."
-            log(INFO if self.seconds else WARNING, text, self._max_seconds)
+            log(INFO if self.seconds else WARNING, text, self.max_seconds)
         if self.seconds and not is_short():  # a short log has it below its table
             log(INFO, "Simulated time: %s", time_text(self.seconds))
         warn_of_waiting(self.clock.waited_s)
@@ -194,7 +190,7 @@ class RoundTrips:
 
     def _ended(self, trip: RoundTrip) -> None:
         self._bytes_so_far += sum(transfer.sent for transfer in trip.transfers)
-        self._on_end(trip)
+        self.on_end(trip)
         del self._expiries[trip.id]
         if trip.id in self._awaited:  # else the server has stopped waiting
             message, reply = self._awaited.pop(trip.id)

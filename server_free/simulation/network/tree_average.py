@@ -132,6 +132,7 @@ class _Request(NamedTuple):
     """True if the source had the parts when it was asked."""
 
 
+@dataclass(eq=False, repr=False)
 class TreeAverage:
     """Simulates the all-reduce of one group. Its transfers become ``inputs`` of the readers' jobs.
 
@@ -147,25 +148,20 @@ class TreeAverage:
         How often a lost transfer is repeated.
     """
 
-    def __init__(
-        self,
-        clock: Clock,
-        group: Group,
-        top: Subgroup,
-        round: int,
-        on_end: Callable[[Job], None],
-        repeats: int = 0,
-    ) -> None:
-        self._clock = clock
-        self._group = group
-        self._on_end = on_end
-        self._repeats = repeats
+    clock: Clock
+    group: Group
+    top: Subgroup
+    round: int
+    on_end: Callable[[Job], None]
+    repeats: int = 0
+
+    def __post_init__(self) -> None:
         # A member is identified by its index in this list.
-        self._members = members = [*group.members, *group.guests]
+        self._members = members = [*self.group.members, *self.group.guests]
         self._indices = {m.slot: i for i, m in enumerate(members)}
         self._holders = {i: m.holder for i, m in enumerate(members) if m.holder}
         self._readers = {i: m.reader for i, m in enumerate(members) if m.reader}
-        self._steps = TreeSteps(top, self._holders, self._publish, self._note_repeat)
+        self._steps = TreeSteps(self.top, self._holders, self._publish, self._note_repeat)
         self._repeated_at = inf
         self._working: dict[int, Work[MissingMembers]] = {}
         self._ended: dict[int, MissingMembers | None] = {}  # None if it has no average
@@ -180,9 +176,9 @@ class TreeAverage:
         self._missing: dict[MissingMembers, dict[int, str]] = {}  # the reasons that readers share
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
         self._timed: dict[tuple[int, int], speeds.TimedParts] = {}  # by reader and holder
-        self._links = _Links(clock.network, round, is_repeated=repeats > 0)
+        self._links = _Links(self.clock.network, self.round, is_repeated=self.repeats > 0)
         nodes = {index: job.node for index, job in self._readers.items()}
-        self._links.draw_edges(top, self._holders, nodes)
+        self._links.draw_edges(self.top, self._holders, nodes)
 
     def offer(self, slot: int, is_trained: bool) -> None:
         """Let the readers fetch the model of a slot, or notify them that there is none."""
@@ -192,7 +188,7 @@ class TreeAverage:
 
     def begin(self, slot: int) -> None:
         """Let the reader of a slot begin its work, unless it has begun already."""
-        index, members = self._indices[slot], self._group.members
+        index, members = self._indices[slot], self.group.members
         if index in self._working or index in self._ended:
             return
         nearest = min(bisect_left(members, slot, key=lambda m: m.slot), len(members) - 1)
@@ -208,7 +204,7 @@ class TreeAverage:
         """Let the timeout of a working reader run whenever it is offline, since others wait."""
         index = self._indices[slot]
         if index in self._working and not self._readers[index].node.on_give_up:
-            self._clock.nodes.watch(self._readers[index].node, partial(self._fail, index))
+            self.clock.nodes.watch(self._readers[index].node, partial(self._fail, index))
 
     def give_up(self, slot: int) -> None:
         """End the work of a reader whose job has ended, if it still has any."""
@@ -282,7 +278,7 @@ class TreeAverage:
         except StopIteration as end:
             lacks_own = self._members[member].own_bytes and member in self._reasons[member]
             self._end(member, end.value | {member} if lacks_own else end.value)
-            self._on_end(self._readers[member])
+            self.on_end(self._readers[member])
             return
         by_source = defaultdict[tuple[int, int], dict[int, int]](dict)
         for position, (step, source, part) in enumerate(asks):
@@ -301,7 +297,7 @@ class TreeAverage:
     def _settle(self, fetch: _Fetch) -> None:
         fetch.pending -= 1
         if not fetch.pending:  # as an event, since the member may be in the middle of a step
-            self._clock.at(self._clock.now, partial(self._continue, fetch.member), fetch.answers)
+            self.clock.at(self.clock.now, partial(self._continue, fetch.member), fetch.answers)
 
     def _is_decided(self, source: int, step: int) -> bool:
         if step == MODEL:
@@ -313,19 +309,19 @@ class TreeAverage:
         self._serve_waiting(index, step)
 
     def _note_repeat(self) -> None:
-        self._repeated_at = min(self._repeated_at, self._clock.now)
+        self._repeated_at = min(self._repeated_at, self.clock.now)
 
     def _end(self, index: int, missing: MissingMembers | None) -> None:
         self._ended[index] = missing
-        self._ended_at[index] = self._clock.now
+        self._ended_at[index] = self.clock.now
         if self._working.pop(index, None):
-            self._clock.nodes.unwatch(self._readers[index].node)
+            self.clock.nodes.unwatch(self._readers[index].node)
         for step in self._steps.all:  # it will not do these steps any more
             self._serve_waiting(index, step)
 
     def _fail(self, index: int) -> None:
         self._end(index, None)
-        self._on_end(self._readers[index])
+        self.on_end(self._readers[index])
 
     def _serve_waiting(self, index: int, step: int) -> None:
         for request in self._waiting.pop((index, step), ()):
@@ -348,7 +344,7 @@ class TreeAverage:
             return
         reader, member = self._readers[fetch.member], self._members[source]
         sender = self._holders[source] if step == MODEL else self._readers[source].node
-        size = self._size(member, step, sent) + self._clock.network.overhead_bytes
+        size = self._size(member, step, sent) + self.clock.network.overhead_bytes
         transfer = Transfer(sender, reader.node, size, reader, member.slot, is_part=True)
         if sender is reader.node:
             self._ended_transfer(request, sent, tries, transfer)
@@ -357,7 +353,7 @@ class TreeAverage:
         transfer.latency, transfer.fails = self._links.of(link, self._steps.is_average(step), tries)
         transfer.then = partial(self._ended_transfer, request, sent, tries)
         reader.inputs.append(transfer)
-        self._clock.fetch(transfer)
+        self.clock.fetch(transfer)
 
     def _ended_transfer(
         self, request: _Request, sent: dict[int, MissingMembers], tries: int, transfer: Transfer
@@ -368,7 +364,7 @@ class TreeAverage:
         if transfer.reason == "receiver offline":
             self._fail(fetch.member)
             return
-        if transfer.reason == "lost" and tries < self._repeats:
+        if transfer.reason == "lost" and tries < self.repeats:
             self._serve(request, tries + 1)
             return
         if not transfer.reason:
@@ -376,7 +372,7 @@ class TreeAverage:
                 fetch.answers[parts[part]] = missing
             if step == MODEL:
                 pair = (self._members[fetch.member].slot, transfer.slot)
-                self.direct.setdefault(pair, self._clock.now)
+                self.direct.setdefault(pair, self.clock.now)
             if not isnan(transfer.started_at):
                 self._times[step].append(transfer.arrived - transfer.started_at)
                 self._time_parts(request, len(sent), transfer)
@@ -397,7 +393,7 @@ class TreeAverage:
         self._timed[pair] = timed.plus(transfer.size, since, transfer.arrived, count)
 
     def _size(self, source: GroupMember, step: int, parts: dict[int, MissingMembers]) -> int:
-        group = self._group
+        group = self.group
         total_bytes = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
         part_bytes = ceil((source.model_bytes if step == MODEL else total_bytes) / group.num_parts)
         return sum(source.own_bytes if part == _OWN else part_bytes for part in parts)

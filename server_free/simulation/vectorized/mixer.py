@@ -138,6 +138,7 @@ class BatchMixer:
         return np.where(nodes == VACANT, 0.0, self._sizes[nodes])
 
 
+@dataclass(frozen=True, slots=True, eq=False)
 class Compression:
     """Compresses the models that slots publish, as clients do, but all slots at once.
 
@@ -147,27 +148,20 @@ class Compression:
         Seed of the stochastic rounding.
     layout : Layout
         Of a model, and of each further array that is mixed beside it.
-    initial : Tensor
-        The initial model, (layout.width,), from which the differences are rounded.
+    initial : (layout.width,) array
+        The initial model, from which the differences are rounded.
     whole_bytes : int
         Size of a model without compression, if nodes average in parts where they can; otherwise 0.
     network : Network, optional
         With slow links, smaller models are averaged in parts too.
     """
 
-    def __init__(
-        self,
-        quantizer: Quantizer,
-        seed: int,
-        layout: Layout,
-        initial: Tensor,
-        whole_bytes: int,
-        network: Network | None,
-    ) -> None:
-        self._initial = initial.detach().cpu().numpy()
-        self._network = network
-        self._quantizer, self._seed, self._layout = quantizer, seed, layout
-        self._whole_bytes, self._whole = whole_bytes, layout.signature
+    quantizer: Quantizer
+    seed: int
+    layout: Layout
+    initial: NDArray[np.floating]
+    whole_bytes: int
+    network: Network | None
 
     def apply(self, h: Tensor, slots: Ints, round: int, plan: Plan) -> None:
         """Replace the rows of these slots in h, (k, width), by the models that readers see.
@@ -178,7 +172,7 @@ class Compression:
         cutting = self._cutting(plan, round)
         by_size = defaultdict[int, list[int]](list)
         for slot in slots.tolist():
-            by_size[len(parts.group(plan, slot, round, self._whole_bytes, cutting))].append(slot)
+            by_size[len(parts.group(plan, slot, round, self.whole_bytes, cutting))].append(slot)
         if whole := by_size.pop(0, None):  # these slots are in no group
             self._compress(h, whole, round, [None], [whole])
         for size, rows in by_size.items():
@@ -195,7 +189,7 @@ class Compression:
             return
         slots = range(plan.num_slots)
         cutting = self._cutting(plan, round)
-        all_groups = {parts.group(plan, slot, round, self._whole_bytes, cutting) for slot in slots}
+        all_groups = {parts.group(plan, slot, round, self.whole_bytes, cutting) for slot in slots}
         by_size = defaultdict[int, list[tuple[int, ...]]](list)
         for group in sorted(all_groups - {()}):
             by_size[len(group)].append(group)
@@ -207,14 +201,15 @@ class Compression:
                 z[list(group)] = z[group[0]].clone()
 
     def _cutting(self, plan: Plan, round: int) -> parts.Cutting:
-        if self._network is None:
+        if self.network is None:
             return parts.NOTHING_KNOWN
-        return cutting_on(self._network, set(plan.active(round)) - {VACANT}, self._whole_bytes)
+        return cutting_on(self.network, set(plan.active(round)) - {VACANT}, self.whole_bytes)
 
     def _parts(self, num_slots: int, cutting: parts.Cutting) -> list[Part]:
         """Return the parts in which a group of this size averages."""
-        count = parts.count_in_group(num_slots, self._whole_bytes, cutting)
-        return [Part(self._whole, count, index) for index in range(count)]
+        count = parts.count_in_group(num_slots, self.whole_bytes, cutting)
+        whole = self.layout.signature
+        return [Part(whole, count, index) for index in range(count)]
 
     def _compress(
         self,
@@ -235,21 +230,21 @@ class Compression:
         # A few rows at a time, so that the temporary arrays are small.
         step = max(1, _CACHE_NUMBERS // matrix.shape[1])
         # As at a client, the arrays beside the model have no initial values to subtract.
-        initial = np.pad(self._initial, (0, matrix.shape[1] - len(self._initial)))
+        initial = np.pad(self.initial, (0, matrix.shape[1] - len(self.initial)))
         for chunk in (finite[start : start + step] for start in range(0, len(finite), step)):
             rows = [row_indices[i] for i in chunk]
             values = matrix[rows].cpu().numpy()
             for part, stream_ids in zip(messages, numbers, strict=True):
-                streams = [coding_words(self._seed, round, stream_ids[i]) for i in chunk]
+                streams = [coding_words(self.seed, round, stream_ids[i]) for i in chunk]
                 for name, columns in self._columns(matrix.shape[1], part):
                     values[:, columns] = as_decoded(
-                        name, values[:, columns], initial[columns], self._quantizer, streams
+                        name, values[:, columns], initial[columns], self.quantizer, streams
                     )
             matrix[rows] = torch.from_numpy(values).to(matrix.device)
 
     def _columns(self, width: int, part: Part | None) -> Iterator[tuple[str, slice]]:
         """Yield the name and the columns of each tensor in a message."""
-        layout = self._layout
+        layout = self.layout
         first = dict(zip(layout.names, layout.offsets, strict=True))
         if part is not None:
             for name, span in part.slices():

@@ -240,8 +240,9 @@ def simulate(
     quantizer = Codec(options.codec).quantizer
     compression = None
     if quantizer is not None:
+        initial = batched.start.cpu().numpy()
         compression = Compression(
-            quantizer, options.seed, batched.layout, batched.start, whole_bytes, network
+            quantizer, options.seed, batched.layout, initial, whole_bytes, network
         )
     array_bytes = coded_bytes(parts.empty(batched.layout.signature), quantizer)
     model_bytes = (1 + len(plan.algorithm.mixed)) * array_bytes

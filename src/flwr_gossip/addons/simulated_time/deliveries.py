@@ -49,17 +49,14 @@ class Deliveries:
     allows_stale: bool
     _untrained: dict[int, str] = field(init=False)  # of the slots that have a holder
     _has_gaps: bool = field(init=False)
-    _shared: dict[int, dict[int, str]] = field(default_factory=dict)  # cache, by id(reasons)
+    # A cache, by id(reasons).
+    _shared: dict[int, dict[int, str]] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
         holders = self.plan.active(self.step.round - 1)
         untrained = [slot for slot in range(self.plan.num_slots) if not self._is_trained(slot)]
         self._untrained = {slot: "untrained" for slot in untrained if holders[slot] != VACANT}
         self._has_gaps = bool(self.step.missing.by_reader or self.step.stale or untrained)
-
-    def resimulated(self, step: Step) -> Deliveries:
-        """Return the exchange of the same models with other readers."""
-        return Deliveries(self.plan, step, self.trained, self.previous_ids, self.allows_stale)
 
     def arrived(self, reader: int) -> Arrived | None:
         """Return how the models of a slot's row differ from the plan; None if they do not."""

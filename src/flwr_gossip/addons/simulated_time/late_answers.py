@@ -51,17 +51,9 @@ class LateAnswers:
         return StillWorking(training=self._working.training)
 
     def simulate(
-        self,
-        answers: Answers,
-        cutoff: EarlyCutoff,
-        timeout_s: float,
-        order: TrainingOrder,
-        is_briefed: bool,
+        self, answers: Answers, cutoff: EarlyCutoff, timeout_s: float, order: TrainingOrder
     ) -> TrainingEnd:
-        """Simulate an order until it closes. The result's ``late`` nodes have timed out.
-
-        ``is_briefed`` means that the order came with the order to average, and has no latency.
-        """
+        """Simulate an order until it closes. The result's ``late`` nodes have timed out."""
         clock, trainings = order.clock, self._trainings
         self._accepted_nodes = cutoff.earlier or frozenset()
         for node, training in trainings.items():
@@ -84,7 +76,7 @@ class LateAnswers:
             if self._count and training.is_wanted and self._trainings.get(node) is training:
                 self._count.add(node, training.is_ready, clock.now)
 
-        order.begin(is_briefed, on_end)
+        order.begin(on_end)
         clock.run_until(deadline, lambda: count.closes_at < inf)
         clock.run_until(min(deadline, count.closes_at), lambda: count.closes_at <= clock.now)
 

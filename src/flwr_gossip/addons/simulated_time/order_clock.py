@@ -189,12 +189,11 @@ class Whereabouts:
         size: int,
         fetched: int,
         round: int,
-        simulate: Callable[[TrainingOrder, bool], TrainingEnd],
+        simulate: Callable[[TrainingOrder], TrainingEnd],
     ) -> TrainingEnd:
         """Simulate the training of model ``number``, which has ``size`` bytes.
 
-        A node that gets the model from another node fetches ``fetched`` bytes. ``simulate`` gets
-        the order, and whether it came with the order to average.
+        A node that gets the model from another node fetches ``fetched`` bytes.
         """
         is_briefed = self.averaging == turns.keys()
         if not is_briefed:
@@ -205,9 +204,9 @@ class Whereabouts:
         newcomers = {n: t._replace(order_bytes=t.order_bytes + size) for n, t in newcomers.items()}
         speeds = self.speeds.latest()
         training = TrainingOrder(
-            self.clock, round, {**turns, **newcomers}, holders, fetched, speeds
+            self.clock, round, {**turns, **newcomers}, holders, fetched, speeds, is_briefed
         )
-        trained = simulate(training, is_briefed)
+        trained = simulate(training)
         self.started |= trained.started
         if holders:
             self.holders[number] = trained.replica_nodes or frozenset(holders)
@@ -544,7 +543,7 @@ class OrderClock(NodeOffers):
             for node, train_s in zip(nodes, seconds.tolist(), strict=True)
         }
         timeout_s = records.timeout_s or inf
-        simulate = _waiting(timeout_s)
+        simulate = partial(TrainingOrder.play, timeout_s=timeout_s)
         if records.early_cutoff:
             simulate = partial(self._late.simulate, answers, records.early_cutoff, timeout_s)
         self._pass_initial(plan, nodes, round, timeout_s)
@@ -634,7 +633,7 @@ class OrderClock(NodeOffers):
         clock.await_nodes(1)
         online = clock.online(clock.now)
         turns = {node: turn for node, turn in round.turns.items() if online[node]} or round.turns
-        simulate = _waiting(round.timeout_s)
+        simulate = partial(TrainingOrder.play, timeout_s=round.timeout_s)
         trained = where.train(number, turns, size, self._fetched_bytes, round.number + 1, simulate)
         nodes = sorted(turns.keys() - trained.late - trained.failures.keys())
         if not nodes:
@@ -656,10 +655,6 @@ class OrderClock(NodeOffers):
             mean = mean._replace(as_change=self._as_change)
         where.average(_NEXT_MEAN, mean, round.number + 1)
         return _NEXT_MEAN
-
-
-def _waiting(timeout_s: float) -> Callable[[TrainingOrder, bool], TrainingEnd]:
-    return lambda order, is_briefed: order.play(timeout_s, is_briefed)
 
 
 def _order_bytes(records: UserRecords, node: int) -> int:

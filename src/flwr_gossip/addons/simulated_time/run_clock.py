@@ -369,7 +369,7 @@ class RunClock(Timekeeper):
         trace = self._simulate(round)
         if self.deliveries:
             self._ahead_s.pop()
-            self._deliver(self.deliveries.resimulated(trace.step), trace)
+            self._deliver(replace(self.deliveries, step=trace.step), trace)
         return self.totals.take()
 
     def timings(self, round: int) -> dict[int, tuple[float | None, float | None]]:
@@ -537,8 +537,8 @@ class RunClock(Timekeeper):
         self._is_finished = True
         if not self._behind and self._is_guess(trained + 1):  # no decision has followed
             self.totals.add(self._simulate(trained + 1))
-        warn_of_waiting(ahead.waits.for_minimum)
-        warn_of_absent_model(ahead.waits.for_model)
+        warn_of_waiting(ahead.waited_s)
+        warn_of_absent_model(ahead.waited_for_model_s)
         if is_complete and trained < self._plan.num_rounds and not self._depends_on_time:
             self.totals.withdraw(trained)  # should_stop or the user has ended the run
             self._end()
@@ -704,17 +704,11 @@ def _adding(spec: RunSpec, trace: RoundTrace, slots: Sequence[int]) -> list[int]
     if spec.settings.secure or spec.is_masked:
         slots = slots[:1]
     elif slots and is_common(plan, round, exchange.in_parts):
-        if agreeing := _agreeing(spec, exchange):
+        if agreeing := stored_averages(spec, plan, round).agreeing(missing_models_in(exchange)):
             speeds = trace.speeds if is_sent_by_fastest(spec, plan, round) else {}
             return fastest_first((holders[slot] for slot in agreeing), speeds)[:1]
         slots = slots if slots[0] in exchange.missing.by_reader else slots[:1]
     return [holders[slot] for slot in slots]
-
-
-def _agreeing(spec: RunSpec, exchange: Step) -> list[int]:
-    return stored_averages(spec, exchange.plan, exchange.round - 1).agreeing(
-        missing_models_in(exchange)
-    )
 
 
 def lease_times(spec: RunSpec) -> LeaseTimes:
