@@ -48,12 +48,15 @@ from .mods import (
     with_mods,
     without_lifespan,
 )
-from .old_callers import OldCaller, WorkflowCaller, is_serving, old_caller
 from .old_server import (
+    OldCaller,
+    WorkflowCaller,
     is_old,
     is_protocol_step,
+    is_serving,
     lost_old_loop,
     old,
+    old_caller,
     old_evaluation,
     old_loops,
     old_metrics_of,
@@ -61,7 +64,7 @@ from .old_server import (
     start_grid,
     workflow_tensors,
 )
-from .packed_messages import pack, unpack, unpack_reply
+from .packed_records import pack, unpack, unpack_reply
 from .record_contents import (
     content_of,
     filled,
@@ -70,9 +73,9 @@ from .record_contents import (
     record_with,
     to_record,
 )
-from .registration import refuses_key
 from .run_config import flatten_dict, parse_config_args
 from .sizes import content_bytes
+from .supernode import refuses_key
 
 __all__ = [
     "REFUSES",

@@ -137,11 +137,7 @@ def warn_missing(name: str, feature: str) -> None:
 
 def is_flowers(instance: object, name: str) -> bool:
     """Return True for an instance of a class of Flower with this name, in whichever module."""
-    return extends(type(instance), name)
-
-
-def extends(subclass: type, name: str) -> bool:
-    """Return True for a class of Flower with this name, and for its subclasses."""
     return any(
-        base.__name__ == name and base.__module__.startswith("flwr.") for base in subclass.__mro__
+        base.__name__ == name and base.__module__.startswith("flwr.")
+        for base in type(instance).__mro__
     )

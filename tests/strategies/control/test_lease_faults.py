@@ -11,7 +11,7 @@ from flwr.app import Error, Message, RecordDict
 
 from flwr_gossip.server_free.connectivity.quorum import PauseState
 from flwr_gossip.server_free.flower_internals import ErrorCode, set_message_id
-from flwr_gossip.server_free.flower_internals.packed_messages import pack
+from flwr_gossip.server_free.flower_internals.packed_records import pack
 from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.peers.orders.events import ClientReport, Connected, Gone, Unanswered
 from flwr_gossip.server_free.peers.own_keys import make_key
