@@ -131,6 +131,15 @@ class Limited(Rule):
     """A rule under which the option is applied, with a warning that the result may surprise."""
 
 
+def _graph(values: str, test: Callable[[Topology], bool]) -> Option:
+    """Match a topology that passes ``test``. A spec does not match until it has been built."""
+
+    def matches(options: ChosenOptions) -> bool:
+        return isinstance(options["topology"], Topology) and test(options["topology"])
+
+    return Option("topology", values, matches)
+
+
 def _algorithm(options: ChosenOptions) -> Algorithm:
     algorithm = options["algorithm"]
     return algorithm if isinstance(algorithm, Algorithm) else get_algorithm(algorithm)
@@ -163,18 +172,6 @@ def _saves_elsewhere(opts: ChosenOptions) -> bool:
     return opts["checkpoint"] is not True and Path(opts["checkpoint"]) != Path(opts["resume"])
 
 
-def _is_time_varying(options: ChosenOptions) -> bool:
-    return isinstance(options["topology"], Topology) and options["topology"].period != 1
-
-
-def _is_directed(options: ChosenOptions) -> bool:
-    return isinstance(options["topology"], Topology) and not options["topology"].symmetric
-
-
-def _is_singly_stochastic(options: ChosenOptions) -> bool:
-    return isinstance(options["topology"], Topology) and options["topology"]._sums != "both"
-
-
 def _needs_equal_shares(options: ChosenOptions) -> bool:
     return _has_corrections(options) and not isinstance(_algorithm(options), PushSum)
 
@@ -184,10 +181,7 @@ def _is_sparse(options: ChosenOptions, name: str = "Teleportation's topology") -
     return getattr(topology, "spec", topology) != "complete"
 
 
-def _cannot_grow(options: ChosenOptions) -> bool:
-    topology = options["topology"]
-    if not isinstance(topology, Topology):
-        return False
+def _cannot_grow(topology: Topology) -> bool:
     larger = (resized(topology, topology.num_nodes + extra) for extra in (1, 2))
     return topology.spec == "alone" or not all(larger)
 
@@ -238,8 +232,8 @@ _USE_FIXED = (
     "codec='bf16' or codec='block-int8:lossy'."
 )
 
-_SINGLY_STOCHASTIC = Option(
-    "topology", "of which only the rows or the columns sum to 1", _is_singly_stochastic
+_SINGLY_STOCHASTIC = _graph(
+    "of which only the rows or the columns sum to 1", lambda graph: graph._sums != "both"
 )
 _PLANNED = f"its state relies on the planned nodes and weights: {_ONE_OUT}"
 
@@ -329,7 +323,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "min_available_nodes": (_NO_CLIENTS,),
     "admit_new_nodes": (
         Refused(
-            Option("topology", 'of a fixed size, or "alone"', _cannot_grow),
+            _graph('of a fixed size, or "alone"', _cannot_grow),
             "a new node would have no neighbours in it: leave the topology out, or take one for "
             "any number of nodes, such as 'ring' or 'complete'.",
         ),
@@ -364,7 +358,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         Refused(_CORRECTING, f"its corrections need equal weights: {_ONE_OUT}"),
         Refused(_BY_SPEED, "all devices have equal weight: use Teleportation without for_devices."),
         Refused(
-            Option("topology", "that is directed", _is_directed),
+            _graph("that is directed", lambda graph: not graph.symmetric),
             "only symmetric graphs keep a weighted mean: leave the topology out, or take one such "
             "as 'complete', 'base-graph:3' or 'ring'.",
         ),
@@ -545,7 +539,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Refused(_TELEPORTATION, f"has other active nodes in each round. {_USE_FIXED}", _CHOCO),
         Refused(
-            Option("topology", "that changes", _is_time_varying),
+            _graph("that changes", lambda graph: graph.period != 1),
             f"a node has other neighbours each round. {_USE_FIXED}",
             _CHOCO,
         ),

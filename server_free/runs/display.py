@@ -331,18 +331,18 @@ def run_display(
         yield progress.update
 
 
-def line_printer(config: RunConfig, file: TextIO | None = None) -> Show:
+def line_printer(config: RunConfig) -> Show:
     """Return a function that prints one line for each batch of new rows; needs no terminal."""
     progress = RunProgress(config)
 
     def show(rows: Iterable[Row]) -> None:
         progress.update(rows)
-        print(progress.line(), file=file or sys.stdout, flush=True)
+        print(progress.line(), flush=True)
 
     return show
 
 
-def _render(progress: RunProgress, note: str = "") -> Group:
+def _render(progress: RunProgress, note: str) -> Group:
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
 from logging import WARNING
@@ -90,7 +90,12 @@ def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
             if has_way_back([rows]):
                 return from_rows(spec, [_sinkhorn(spec, rows)])
             return from_rows(spec, [[dict.fromkeys(row, 1 / len(row)) for row in rows]])
-    return from_neighbors(spec, neighbors)
+    # Sorted, so that the rounding of sums does not depend on the order of the neighbours.
+    adjacency = [sorted(adjacent) for adjacent in neighbors]
+    metropolis = undirected(
+        spec, len(names), lambda node: adjacency[node], max_degree=len(names) - 1
+    )
+    return from_rows(spec, rows_of(metropolis, 1))
 
 
 def from_edge_file(path: str | os.PathLike[str], num_nodes: int | None = None) -> Topology:
@@ -138,24 +143,6 @@ def davis_southern_women() -> Topology:
     graph = networkx.convert_node_labels_to_integers(networkx.davis_southern_women_graph())
     max_degree = max(degree for _, degree in graph.degree)
     return undirected("davis-southern-women", len(graph), lambda node: graph[node], max_degree)
-
-
-def from_neighbors(spec: str, neighbors: Sequence[Collection[int]]) -> Topology:
-    """Return the Metropolis-Hastings topology of an undirected graph.
-
-    Parameters
-    ----------
-    spec : str
-        Name of the topology, also in errors.
-    neighbors : sequence of collections of int
-        The neighbours of each node, 0..n-1, without duplicates. The relation must be symmetric.
-    """
-    num_nodes = len(neighbors)
-    # Sorted, so that the rounding of sums does not depend on the order of the neighbours.
-    adjacency = [sorted(adjacent) for adjacent in neighbors]
-    graph = undirected(spec, num_nodes, lambda node: adjacency[node], max_degree=num_nodes - 1)
-    rows = [graph.weights(node, 1) for node in range(num_nodes)]
-    return from_rows(spec, [rows])
 
 
 def balanced(spec: str, rows: list[Weights]) -> Topology:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import logging
 import sys
 from dataclasses import replace
@@ -119,12 +118,13 @@ def test_a_simulated_run_has_the_same_metrics() -> None:
 def test_without_a_terminal_only_lines_are_printed_on_request(
     capfd: pytest.CaptureFixture[str],
 ) -> None:
-    config, file = sample_config(), io.StringIO()
+    config = sample_config()
     with run_display(config) as show:
         show(sample_rows(config))
     assert capfd.readouterr() == ("", "")
-    line_printer(config, file)(sample_rows(config))
-    assert file.getvalue().count("\n") == 1 and "round 12/12" in file.getvalue()
+    line_printer(config)(sample_rows(config))
+    printed = capfd.readouterr().out
+    assert printed.count("\n") == 1 and "round 12/12" in printed
 
 
 def test_flowers_log_is_redirected_above_the_display_and_restored(
