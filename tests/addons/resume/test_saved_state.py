@@ -13,7 +13,7 @@ import pytest
 from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from flwr_gossip.addons.resume.client import snapshot
+from flwr_gossip.addons.resume.client import state_store
 from flwr_gossip.addons.resume.client.state_keeper import StateKeeper
 from flwr_gossip.addons.resume.client.state_store import INDEX, RoundLog, StateStore
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
@@ -128,7 +128,7 @@ def test_a_large_record_is_written_only_if_it_changes(peer: Any, monkeypatch: An
         sizes.append(sum(map(len, pieces)))
         write(shelf, slot, pieces, label)
 
-    monkeypatch.setattr(snapshot, "LARGE_BYTES", 4000)
+    monkeypatch.setattr(state_store, "LARGE_BYTES", 4000)
     monkeypatch.setattr(StateStore, "write", count)
     state = RecordDict({"data": ArrayRecord([np.arange(1000)])})
     for round in range(1, 5):
@@ -249,7 +249,7 @@ def test_a_node_that_has_only_answered_queries_keeps_its_state(tmp_path: Path) -
 
 
 def test_a_dropped_state_is_named_and_written_again(peer: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(snapshot, "LARGE_BYTES", 4000)
+    monkeypatch.setattr(state_store, "LARGE_BYTES", 4000)
     link, state = link_to(peer), RecordDict({"data": ArrayRecord([np.zeros(1000)])})
     keeper = train(link, state, 1)
     keeper.check_held()

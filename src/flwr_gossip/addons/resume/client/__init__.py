@@ -3,9 +3,8 @@
 Flower stores ``Context.state`` only when its message ends, and a new run starts with an empty one.
 So the client saves that state itself, and with it the outcomes of the rounds of its order.
 
-- :mod:`.state_store` and :mod:`.snapshot` are the stored form.
-- :mod:`.valid_entries` tells which saved states still count after a crash or a resume.
-- :mod:`.state_keeper` decides which state is restored, and which states are retained.
+- :mod:`.state_store` is the stored form.
+- :mod:`.state_keeper` decides which states still count, which is restored, and which are retained.
 - :mod:`.checkpoint_ref` tells whether the state in Flower's context is the saved one.
 - :mod:`.saved_rounds` saves the rounds of a segment, and replays them for a resumed run.
 - :mod:`.saved_state` is what ``gossip_mod`` calls. It saves the state around all other messages.

@@ -186,11 +186,9 @@ class SavedRounds(RoundSaver):
 
     def _log_with(self, outcome: RoundOutcome) -> RoundLog:
         """Return the log with a further round."""
-        exchange, training, evaluation = (
-            self._session.exchange,
-            outcome.training,
-            outcome.evaluation,
-        )
+        exchange = self._session.exchange
+        training = outcome.training
+        evaluation = outcome.evaluation
         if training.has_other_signature or training.awaits_shapes:  # the segment begins again
             return replace(self._log, release="")
         storable = replace(

@@ -28,8 +28,8 @@ from flwr_gossip.server_free.support.platforms import this_process
 
 from .checkpoint_ref import CheckpointRef, put_checkpoint_ref, take_checkpoint_ref
 from .saved_rounds import SavedRounds
-from .snapshot import Snapshot
 from .state_keeper import StateKeeper
+from .state_store import Snapshot
 
 
 class SavedState(StateSaver):

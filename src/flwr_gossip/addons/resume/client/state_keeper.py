@@ -36,9 +36,7 @@ from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.platforms import this_process
 
 from .checkpoint_ref import CheckpointRef
-from .snapshot import Snapshot
-from .state_store import INDEX, NOWHERE, Entry, Index, RoundLog, StateStore, free_slot
-from .valid_entries import has_gone_back, valid_entries
+from .state_store import INDEX, NOWHERE, Entry, Index, RoundLog, Snapshot, StateStore, free_slot
 
 _NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())
 
@@ -59,23 +57,19 @@ class StateKeeper:
     """
 
     def __init__(
-        self, peer_client: PeerClient, state: RecordDict, checkpoint_ref: CheckpointRef | None
+        self, peer_client: PeerClient, state: RecordDict, ref: CheckpointRef | None
     ) -> None:
         self.state_store = StateStore(peer_client)
         self._peer_client = peer_client
         self._state = state
-        same_training = (
-            checkpoint_ref is not None
-            and checkpoint_ref.context.training == peer_client.context.training
-        )
-        self._ref = checkpoint_ref if same_training else None
+        same_training = ref is not None and ref.context.training == peer_client.context.training
+        self._ref = ref if same_training else None
         self.warning = self._ref.warning if self._ref else ""
         stored = self._read_index()
         self.has_index = stored is not None
         self.index = stored or Index()
-        valid = valid_entries(self.index, peer_client.context, self._ref, self.state_store)
-        is_renumbered = has_gone_back(self.index, peer_client.context, self._ref)
-        if len(valid) < len(self.index.entries) or is_renumbered:
+        valid = self._valid_entries()
+        if len(valid) < len(self.index.entries) or self._has_gone_back():
             self._write_index(valid, self.index.log)
         self.index = replace(self.index, entries=valid)
         self._current = self.newest()  # the entry from which the state descends
@@ -161,6 +155,41 @@ class StateKeeper:
         except (msgspec.MsgspecError, ValueError) as error:
             self.warn(f"the index of its saved states is damaged ({error}), {_BEGINS_ANEW}.")
             return None
+
+    def _valid_entries(self) -> tuple[Entry, ...]:
+        """Return the index's entries, except for unfinished rounds and work that is repeated."""
+        context = self._peer_client.context
+        entries = tuple(replace(e, awaited=()) for e in self.index.entries if self._is_published(e))
+        if self.index.run_no == context.run_no:
+            return entries
+        if self._has_gone_back():
+            return tuple(entry for entry in entries if entry.round <= context.resumed)
+        # A resumed run repeats all messages after its checkpoint, except for the adopted rounds.
+        return tuple(
+            e
+            for e in entries
+            if e.is_before(context.resumed) or (e.is_trained and e.round <= context.adopted)
+        )
+
+    def _has_gone_back(self) -> bool:
+        """Return whether the same ServerApp has taken a new run number, to roll back later rounds.
+
+        It keeps its certificate then, and does not repeat the messages that it has sent itself.
+        """
+        context, ref = self._peer_client.context, self._ref
+        server = context.members.server
+        if ref is None or not server or self.index.run_no == context.run_no:
+            return False
+        return (ref.context.members.server, ref.context.run_no) == (server, self.index.run_no)
+
+    def _is_published(self, entry: Entry) -> bool:
+        """Return False if the client died before it published the model of the entry's round."""
+        if not entry.awaited or (self._ref and self._ref.entry == entry.number):
+            return True
+        # Later models may have evicted the entry's model. They prove that it was published, since a
+        # client removes an entry without a model before it publishes any other model.
+        stored = self.state_store.inventory()
+        return stored.issuperset(entry.awaited) or any(id.round > entry.round for id in stored)
 
     def _is_ahead(self) -> bool:
         """Return whether the context is newer than all entries, as after a restart of the peer."""

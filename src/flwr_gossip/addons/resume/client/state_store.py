@@ -8,16 +8,20 @@ last, and never names a message that is being replaced.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import count
-from typing import Annotated
+from itertools import count, groupby
+from typing import Annotated, Any
 
 import msgspec
 import numpy as np
+from flwr.app import ArrayRecord, RecordDict
 
+from flwr_gossip.server_free.arrays.checksums import checksum
 from flwr_gossip.server_free.arrays.models import raw_metadata_of, with_metadata
 from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.flower_internals.packed_records import split_records, with_header
+from flwr_gossip.server_free.messages import BUDGET_RECORD
 from flwr_gossip.server_free.migrations.formats import SAVED_STATE
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.inventory import from_inventory, inventory_id
@@ -29,6 +33,8 @@ INDEX = 0
 NOWHERE = 0
 """The slot of a portion for which there was no room."""
 
+LARGE_BYTES = 1 << 20
+
 
 def page_slot(page: int) -> int:
     """Return the slot of a page of rounds, counted from 0."""
@@ -38,6 +44,48 @@ def page_slot(page: int) -> int:
 def free_slot(taken: Collection[int]) -> int:
     """Return the first slot for a portion that is not ``taken``."""
     return next(slot for slot in count(1, 2) if slot not in taken)
+
+
+@dataclass(frozen=True, slots=True)
+class Portion:
+    """Consecutive records of a state, in pieces that share the memory of their arrays."""
+
+    pieces: list[bytes]
+    digest: str
+
+    @staticmethod
+    def of(records: Mapping[str, Any]) -> Portion:
+        """Return the records in the form of :mod:`.packed_records`."""
+        pieces = with_header(*split_records(records))
+        return Portion(pieces, checksum(pieces).hex())
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A ``Context.state``, serialized without pickle.
+
+    Each large record is its own portion, which is saved only if it changes. Apps keep their whole
+    dataset in the state, beside an optimizer that changes in each round.
+    """
+
+    portions: list[Portion]
+
+    @staticmethod
+    def of(state: RecordDict) -> Snapshot:
+        """Serialize the state, except for the privacy count, which must never be rolled back."""
+        records = [(key, r) for key, r in state.items() if not key.startswith(BUDGET_RECORD)]
+        groups = groupby(records, lambda pair: pair[0] if _is_large(pair[1]) else None)
+        return Snapshot([Portion.of(dict(group)) for _, group in groups])
+
+    @property
+    def digest(self) -> str:
+        """A checksum that shows whether the state has changed."""
+        return "".join(portion.digest for portion in self.portions)
+
+
+def _is_large(record: object) -> bool:
+    arrays = record.values() if isinstance(record, ArrayRecord) else ()
+    return sum(len(array.data) for array in arrays) >= LARGE_BYTES
 
 
 class Entry(msgspec.Struct, frozen=True):

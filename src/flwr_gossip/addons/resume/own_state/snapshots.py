@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from logging import INFO, WARNING
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec import UNSET, structs
 
@@ -24,13 +24,14 @@ from flwr_gossip.addons.resume.server.checkpoint import Checkpoint
 from flwr_gossip.server_free.errors import CheckpointError, one_line
 from flwr_gossip.server_free.support.generators import GeneratorStates, global_generators
 from flwr_gossip.server_free.support.logs import format_list, log, warn_once
+from flwr_gossip.strategies.loop.start_arguments import CurrentModel
 
 from .sharing import FirstReading, Labeller, Originals, SharedObjects
 from .start_values import STATE_DICT, Digests, Merge, StartValues, changes_only, stored_path
 from .state_files import StateFiles, StoredState, StoredValue
 from .values import (
+    Buffers,
     Mark,
-    Models,
     TooLarge,
     Tree,
     Unstorable,
@@ -102,13 +103,6 @@ class _First:
     too_large: str
 
 
-class _Change(NamedTuple):
-    """A variable that has changed."""
-
-    tree: Tree
-    buffers: Mapping[str, bytes | memoryview]
-
-
 class OwnState:
     """The state of ``strategy``, of the ``arguments`` of ``start``, and of global generators."""
 
@@ -126,7 +120,7 @@ class OwnState:
         self._generators = {f"{name}'s generator": g for name, g in global_generators().items()}
         self._generators |= {n: g for n, g in arguments.items() if isinstance(g, GeneratorStates)}
         self._variables = find_variables(strategy, {**arguments, **self._generators})
-        self._models: Models | None = None
+        self._current: CurrentModel | None = None
         self._changed: set[str] = set()
         self._before_stop: StoredState | None = None
         self._warned: set[str] = set()
@@ -141,9 +135,9 @@ class OwnState:
         """Note how the run leaves the variables, in case this process resumes it."""
         _ENDED[self._checkpoint.folder] = self._digests, self._read_first()[0].digests
 
-    def begin(self, models: Models | None = None) -> None:
+    def begin(self, current: CurrentModel | None = None) -> None:
         """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
-        self._models = models
+        self._current = current
         saved, state = self._checkpoint.saved, self._read()
         if state is None:
             if saved and saved.state.last and self._has_code:
@@ -182,13 +176,13 @@ class OwnState:
         if gone and (names := [name for name, v in state.values.items() if _has_any(v, gone)]):
             log(WARNING, _OLD_IDS, format_list(names))
 
-    def rewind_to_stop(self, models: Models | None = None) -> None:
+    def rewind_to_stop(self, current: CurrentModel | None = None) -> None:
         """Restore the state as it was before the earlier run last called ``should_stop``.
 
         A resumed run repeats that call, and early stopping must not count the round twice.
         :meth:`begin` then restores the state after the call.
         """
-        self._models = models
+        self._current = current
         if state := self._read():
             values = state.values if state.before_stop is UNSET else state.before_stop
             self._restore_all(values, state.digests)
@@ -232,7 +226,7 @@ class OwnState:
         shared = SharedObjects(self._start.originals.match(origins))
         merge = Merge(self._start, digests, self._digests, origins, shared)
         for name, stored in values.items():
-            reader = ValueReader(self._models, self._files.buffers_of(stored), merge.restore)
+            reader = ValueReader(self._current, self._files.buffers_of(stored), merge.restore)
             try:
                 self._restore(name, merge.variable(name, stored.tree), present.get(name), reader)
                 if name not in merge.reset:
@@ -257,10 +251,10 @@ class OwnState:
             if change:
                 changes[name] = change
         values = {}
-        for name, change in changes.items():
-            tree = changes_only(name, change.tree, self._digests)
+        for name, (whole_tree, buffers) in changes.items():
+            tree = changes_only(name, whole_tree, self._digests)
             origins = self._start.originals.origins_in(tree)
-            values[name] = self._files.store(name, tree, origins, change.buffers)
+            values[name] = self._files.store(name, tree, origins, buffers)
         return StoredState(values, lost, digests=self._stored_digests)
 
     def _read_first(self) -> tuple[StartValues, dict[str, _First]]:
@@ -284,7 +278,7 @@ class OwnState:
             for name, value in values.items()
             if is_plain(value) and name not in readings
         }
-        buffers: dict[str, bytes | memoryview] = {}
+        buffers: Buffers = {}
         for name, reading in readings.items():
             trees[name] = reading.tree
             buffers |= reading.buffers
@@ -303,15 +297,15 @@ class OwnState:
         writer = ValueWriter(None, self._max_bytes, FIRST_ITEMS, note)
         return FirstReading(writer.whole(value), parts, writer.buffers)
 
-    def _change(self, name: str, value: Any, mark: Mark) -> _Change | None:
-        """Return a variable if it has changed; raises ``Unstorable``."""
+    def _change(self, name: str, value: Any, mark: Mark) -> tuple[Tree, Buffers] | None:
+        """Return the tree and the arrays of a changed variable; raises ``Unstorable``."""
         first = self._first.get(name)
         is_original = first is not None and first.value is value
         if first and is_original and first.too_large:
             raise TooLarge(first.too_large)
         if is_original and self._variables.has_no_state(value):
             return None
-        writer = ValueWriter(self._models, GROWTH * self._max_bytes, GROWTH * FIRST_ITEMS, mark)
+        writer = ValueWriter(self._current, GROWTH * self._max_bytes, GROWTH * FIRST_ITEMS, mark)
         try:
             tree = writer.whole(value)
         except Untouched:
@@ -319,7 +313,7 @@ class OwnState:
         if first and name not in self._changed and first.digest == digest_of(tree):
             return None
         self._changed.add(name)
-        return _Change(tree, writer.buffers)
+        return tree, writer.buffers
 
     def _restore(self, name: str, tree: Tree, present: Any, reader: ValueReader) -> None:
         if name.endswith("'s generator") and present is None:

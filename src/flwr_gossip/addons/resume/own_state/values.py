@@ -3,6 +3,9 @@
 A value becomes a *tree*: a JSON scalar, or a list that begins with the name of a kind. The bytes of
 arrays are kept apart, and the tree has their digests. So equal trees mean equal values. Nothing is
 pickled, and reading imports and calls no code.
+
+A model that a strategy keeps may be a lazy placeholder, whose arrays are still at the nodes.
+Placeholders are stored only if ``current`` returns the model with which the run goes on.
 """
 
 from __future__ import annotations
@@ -12,23 +15,27 @@ import json
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
-from dataclasses import is_dataclass
+from dataclasses import dataclass, field, is_dataclass
 from datetime import date, datetime, timedelta
 from enum import Enum
 from pathlib import Path, PosixPath
 from types import SimpleNamespace
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
+from flwr_gossip.addons.bridge.arrays.deferred import Deferred, is_unread
+from flwr_gossip.addons.bridge.arrays.sums import SumOfReplies
 from flwr_gossip.server_free.flower_internals import content_of, is_flowers, record_with
 from flwr_gossip.server_free.flower_internals.record_contents import WatchedValues
 from flwr_gossip.server_free.support.generators import generator_kinds, set_state, state_of
 from flwr_gossip.server_free.support.tracebacks import is_of_project
 from flwr_gossip.server_free.support.watched_numbers import WatchedNumber
+from flwr_gossip.strategies.loop.start_arguments import CurrentModel
 
 Tree = Any
+Buffers = dict[str, bytes | memoryview]
 Mark = Callable[[Any, Tree], Tree]
 """Returns the tree of a mutable object with its label; see :mod:`.sharing`."""
 Restore = Callable[["ValueReader", str, str, Tree], Any]
@@ -60,36 +67,16 @@ class Untouched(Exception):
     """A value is a placeholder for state that the nodes keep, so it is checkpointed already."""
 
 
-class Models(Protocol):
-    """Resolves the placeholders that a strategy gets for models that are stored at the nodes."""
-
-    def is_current(self, value: object) -> bool:
-        """Return whether this is the model with which the run goes on, which the nodes have."""
-
-    def current(self) -> Any:
-        """Return that model in a resumed run."""
-
-    def loaded(self, value: object) -> object | None:
-        """Return a placeholder's model as plain data, or None for any other value."""
-
-
+@dataclass
 class ValueWriter:
-    """Serializes one value to a tree.
+    """Serializes one value to a tree."""
 
-    Attributes
-    ----------
-    buffers : dict of str to bytes-like
-        The contents of its arrays, by digest. They are views, and valid until the value changes.
-    """
-
-    def __init__(
-        self, models: Models | None, max_bytes: int, max_items: int, mark: Mark | None = None
-    ) -> None:
-        self.buffers: dict[str, bytes | memoryview] = {}
-        self._models = models
-        self._bytes_left = max_bytes
-        self._items_left = max_items
-        self._mark = mark
+    current: CurrentModel | None
+    bytes_left: int
+    items_left: int
+    mark: Mark | None = None
+    buffers: Buffers = field(default_factory=dict)
+    """The contents of its arrays, by digest. They are views, and valid until the value changes."""
 
     def whole(self, value: Any) -> Tree:
         """Return the tree of a variable's value; raises ``Unstorable``."""
@@ -101,8 +88,8 @@ class ValueWriter:
             raise Unstorable(f"reading it raised {type(error).__name__}") from None
 
     def _state(self, value: Any) -> Tree:
-        mark = self._mark
-        self._mark = None  # load_state_dict must get copies, not the object's own lists
+        mark = self.mark
+        self.mark = None  # load_state_dict must get copies, not the object's own lists
         if has_state_dict(value):
             tree = ["state_dict", self._tree(dict(value.state_dict()))]
         else:
@@ -111,11 +98,11 @@ class ValueWriter:
 
     def _tree(self, value: Any) -> Tree:
         tree = self._content(value)
-        return self._mark(value, tree) if self._mark and is_mutable(value) else tree
+        return self.mark(value, tree) if self.mark and is_mutable(value) else tree
 
     def _content(self, value: Any) -> Tree:
-        self._items_left -= 1
-        if self._items_left < 0:
+        self.items_left -= 1
+        if self.items_left < 0:
             raise TooLarge("too many items")
         kind, name = type(value), type(value).__name__
         if kind in _SCALARS:
@@ -164,12 +151,20 @@ class ValueWriter:
             dtype = str(value.dtype).removeprefix("torch.")
             metadata = [dtype, list(value.shape), str(value.device), value.requires_grad]
             return ["tensor", *metadata, self._buffer(flat.data)]
-        if self._models is None:
-            return None
-        if self._models.is_current(value):
+        return self._placeholder(value, self.current) if self.current else None
+
+    def _placeholder(self, value: Any, current: CurrentModel) -> Tree:
+        """Return the tree of a lazy model or a mean. The run would fetch a kept one anyway."""
+        if is_unread(value) and value is current():  # storing it would fetch it in each round
             return ["current"]
-        loaded = self._models.loaded(value)
-        return None if loaded is None else self._tree(loaded)
+        if type(value) is SumOfReplies:
+            value.settle()
+            return None if value.weights or value.offset is None else self._tree(value.numbers())
+        if not isinstance(value, Deferred):
+            return None
+        if value.model is None:  # the state of an optimizer whose steps the nodes take
+            raise Untouched
+        return self._tree(value.copy())
 
     def _instance(self, value: Any) -> Tree:
         kind = type(value)
@@ -178,7 +173,7 @@ class ValueWriter:
             if isinstance(value, Enum):
                 return ["enum", name, value.name]
             if isinstance(value, tuple) and hasattr(kind, "_fields"):
-                return ["namedtuple", name, [self._tree(field) for field in value]]
+                return ["namedtuple", name, [self._tree(element) for element in value]]
             if is_plain(value):
                 return ["object", name, self._pairs(attributes_of(value))]
         raise Unstorable(f"has a {kind.__name__}")
@@ -187,8 +182,8 @@ class ValueWriter:
         return [[self._tree(key), self._tree(value)] for key, value in mapping.items()]
 
     def _reserve(self, size: int) -> None:
-        self._bytes_left -= size
-        if self._bytes_left < 0:
+        self.bytes_left -= size
+        if self.bytes_left < 0:
             raise TooLarge("much larger than the model")
 
     def _buffer(self, data: bytes | memoryview) -> str:
@@ -197,15 +192,13 @@ class ValueWriter:
         return digest
 
 
+@dataclass(frozen=True, slots=True)
 class ValueReader:
     """Deserializes trees; ``buffers`` has the bytes of their arrays, by digest."""
 
-    def __init__(
-        self, models: Models | None, buffers: Mapping[str, bytes], restore: Restore | None = None
-    ) -> None:
-        self._models = models
-        self._buffers = buffers
-        self._restore = restore
+    current: CurrentModel | None
+    buffers: Mapping[str, bytes]
+    restore: Restore | None = None
 
     def fill(self, target: Any, tree: Tree) -> bool:
         """Give an existing object the stored value, and return whether that was possible.
@@ -238,8 +231,8 @@ class ValueReader:
         if not isinstance(tree, list):
             return tree
         match tree:
-            case ["kept" | "part" | "loaded" | "given" as kind, label, content] if self._restore:
-                return self._restore(self, kind, label, content)
+            case ["kept" | "part" | "loaded" | "given" as kind, label, content] if self.restore:
+                return self.restore(self, kind, label, content)
             case [kind, items] if kind in _SEQUENCES:
                 return _SEQUENCES[kind](map(self.value, items))
             case [kind, pairs] if kind in MAPPINGS:
@@ -261,9 +254,9 @@ class ValueReader:
     def _numbers(self, tree: Tree) -> Any:
         match tree:
             case ["bytes", digest]:
-                return self._buffers[digest]
+                return self.buffers[digest]
             case ["ndarray" | "scalar" as kind, dtype, shape, digest]:
-                array = np.frombuffer(self._buffers[digest], dtype).reshape(shape).copy()
+                array = np.frombuffer(self.buffers[digest], dtype).reshape(shape).copy()
                 return array if kind == "ndarray" else array[()]
             case ["Array", dtype, shape, stype, data]:
                 return Array(dtype, tuple(shape), stype, self.value(data))
@@ -271,11 +264,11 @@ class ValueReader:
                 return record_with(self.value(content))
             case ["tensor", dtype, shape, device, requires_grad, digest] if "torch" in sys.modules:
                 torch = sys.modules["torch"]
-                flat = torch.from_numpy(np.frombuffer(self._buffers[digest], np.uint8).copy())
+                flat = torch.from_numpy(np.frombuffer(self.buffers[digest], np.uint8).copy())
                 tensor = flat.view(getattr(torch, dtype)).reshape(shape).to(device)
                 return tensor.requires_grad_(requires_grad)
-            case ["current"] if self._models:
-                return self._models.current()
+            case ["current"] if self.current:
+                return self.current()
         raise Unstorable("an object that the app makes during the run")
 
     def _instance(self, kind: str, name: str, content: Any) -> Any:

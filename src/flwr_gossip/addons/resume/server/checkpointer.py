@@ -6,10 +6,15 @@ the rounds that the sites have already finished.
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
+from copy import copy
+from functools import partial
 from logging import INFO, WARNING
 from math import inf
 from typing import Any
+
+from flwr.app import ConfigRecord, Message, RecordDict
 
 from flwr_gossip.addons.privacy.server.ledger import PrivacyLedger
 from flwr_gossip.addons.resume.own_state.snapshots import OwnState
@@ -17,7 +22,9 @@ from flwr_gossip.addons.resume.own_state.values import Unstorable
 from flwr_gossip.addons.resume.supervised.notes import PROGRESS
 from flwr_gossip.addons.resume.supervised.release import release_sites
 from flwr_gossip.addons.resume.supervised.training import current_training
+from flwr_gossip.server_free.messages import RECORD, STAMP_RECORD, Stamp
 from flwr_gossip.server_free.support.logs import log, warn_once
+from flwr_gossip.strategies.control.grid import Hooks, intercepting
 from flwr_gossip.strategies.loop.training_run import Checkpointer, TrainingRun
 from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords
 from flwr_gossip.strategies.values.outcome import Change, HistoryMethod, MetricChange
@@ -25,7 +32,6 @@ from flwr_gossip.strategies.values.outcome import Change, HistoryMethod, MetricC
 from .adoption import Adoption
 from .checkpoint import Checkpoint
 from .history import history_entry
-from .stamps import stamping
 
 
 class RunCheckpointer(Checkpointer):
@@ -75,8 +81,14 @@ class RunCheckpointer(Checkpointer):
             training.note_checkpoint(self._checkpoint, stored_as)
 
     def running(self, run: TrainingRun) -> AbstractContextManager[None]:
-        """Return a context that stamps the project's messages with the run's position."""
-        return stamping(run)
+        """Return a context that stamps the project's messages with the run's position.
+
+        A resumed run resends such messages, for example queries, if they came after its checkpoint,
+        so a client must roll back to its state before them. Only the ServerApp can tell them apart.
+        """
+        if not self.is_saving:
+            return nullcontext()
+        return intercepting(run.roster.grid, Hooks(messages=partial(_stamped, run)))
 
     def begin(self, run: TrainingRun) -> None:
         """Notify the privacy ledger of earlier attempts, and leave a record for later attempts."""
@@ -172,3 +184,42 @@ class RunCheckpointer(Checkpointer):
 
 def _node_ids(run: TrainingRun) -> list[int]:
     return [member.node_id for member in run.roster.members]
+
+
+def _stamped(run: TrainingRun, messages: Iterable[Message]) -> list[Message]:
+    """Return the messages, with each project message to a member replaced by a stamped copy."""
+    messages = list(messages)
+    if not run.checkpointer.is_saving or not any(map(_is_of_project, messages)):
+        return messages
+    spec, roster = run.spec, run.roster
+    peers = run.runtime.peer_setup(spec)
+    members = enumerate(roster.members)
+    nodes = {member.node_id: node for node, member in members if node not in roster.removed}
+    for index, message in enumerate(messages):
+        node = nodes.get(message.metadata.dst_node_id)
+        if node is None or not _is_of_project(message):
+            continue
+        stamp = Stamp(
+            training=spec.training,
+            key=spec.key,
+            node=node,
+            address=peers.addresses[0 if peers.local else node],
+            local=peers.local,
+            resumed=spec.rewound,
+            adopted=spec.adopted,
+            run_no=spec.run_no,
+            checkpoint=run.checkpointer.round,
+            round=run.state.last,
+        )
+        # The copy shares the metadata, so the project's message still gets its id.
+        messages[index] = copy(message)
+        records = {**message.content, STAMP_RECORD: ConfigRecord(stamp.to_values())}
+        messages[index].content = RecordDict(records)
+    return messages
+
+
+def _is_of_project(message: Message) -> bool:
+    """Return whether a message is neither an order nor stamped already."""
+    if not message.has_content():
+        return False
+    return RECORD not in message.content and STAMP_RECORD not in message.content

@@ -17,17 +17,28 @@ from flwr.serverapp import Grid
 from flwr_gossip.addons.privacy.server.ledger import lacks_quorum
 from flwr_gossip.addons.resume.own_state.snapshots import OwnState
 from flwr_gossip.addons.resume.own_state.values import Unstorable
-from flwr_gossip.addons.resume.supervised.training import current_training
-from flwr_gossip.addons.resume.supervised.wrap_up import wrap_up
+from flwr_gossip.addons.resume.supervised.notes import StartNote
+from flwr_gossip.addons.resume.supervised.release import NOT_RELEASED, WAIT_S
+from flwr_gossip.addons.resume.supervised.training import SupervisedTraining, current_training
+from flwr_gossip.server_free.arrays.models import signature
+from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.events import Event, still_absent
+from flwr_gossip.server_free.runs.reader import RunConfig
 from flwr_gossip.server_free.support.logs import format_list, log
-from flwr_gossip.strategies.loop.contract import SegmentStrategy
-from flwr_gossip.strategies.loop.start_arguments import CurrentModel, Resuming, StartArguments
+from flwr_gossip.strategies.loop.contract import SegmentStrategy, description_of
+from flwr_gossip.strategies.loop.start_arguments import (
+    CurrentModel,
+    Resuming,
+    RunKind,
+    StartArguments,
+)
 from flwr_gossip.strategies.loop.training_run import Checkpointer
+from flwr_gossip.strategies.nodes.joining import Member
 from flwr_gossip.strategies.nodes.roster import Roster
-from flwr_gossip.strategies.records.recording import Recording
+from flwr_gossip.strategies.records.recording import Recording, config_of
+from flwr_gossip.strategies.records.run_log import RunLog
 from flwr_gossip.strategies.results import GossipResult
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.initial import InitialModel
@@ -37,7 +48,7 @@ from flwr_gossip.strategies.values.spec import RunSpec
 from .checkpoint import Checkpoint, open_checkpoint
 from .checkpointer import RunCheckpointer
 from .history import fill_history
-from .kept_models import KeptModels
+from .saved_run import SavedRun
 
 
 @contextmanager
@@ -92,7 +103,7 @@ class EarlierRun(Resuming):
     def restore_code(self, current: CurrentModel | None = None) -> None:
         """Restore the state of the user's code, before any of that code runs again."""
         if self._own_state:
-            self._own_state.begin(KeptModels(current) if current else None)
+            self._own_state.begin(current)
 
     def restore_history(self, history: Callable[[], Any]) -> None:
         """Repeat the calls that Flower's old server has made to its ``History``."""
@@ -131,13 +142,11 @@ class EarlierRun(Resuming):
         training = current_training()
         # What earlier attempts of `flwr-gossip run` have noted. "Released" means that the sites may
         # have deleted the models.
-        start = training.start_of(saved.folder) if training else None
-        has_returned = start is not None and start.has_returned
-        is_released = start is not None and start.is_released
-        is_over = state.last >= rounds or is_spent or has_returned or is_released
+        start = training.start_of(saved.folder) if training else StartNote(str(saved.folder))
+        is_over = state.last >= rounds or is_spent or start.has_returned or start.is_released
         if stop and not is_over:
             if self._own_state:
-                self._own_state.rewind_to_stop(KeptModels(current) if current else None)
+                self._own_state.rewind_to_stop(current)
             is_over = stop(state.last, state.result)
         if not is_over:
             return None
@@ -151,8 +160,8 @@ class EarlierRun(Resuming):
         if strategy.settings.compare != "none":
             text = "To compare it, train with Gossip('alone'), and name both runs for the report."
             log(WARNING, "%s", text)
-        if training and not has_returned:
-            wrap_up(strategy, grid, arguments, saved, training, EarlierRun)
+        if training and not start.has_returned:
+            _wrap_up(strategy, grid, arguments, saved, training)
         return state.result
 
     def roster(self, grid: Grid, settings: Settings, timeout_s: float) -> Roster | None:
@@ -222,3 +231,75 @@ def _rounded_arrays(initial: InitialModel) -> list[str]:
     model = from_record(initial.shared)
     halves = [name for name, array in model.items() if array.dtype.name == "float16"]
     return [*halves, *initial.roles.averaged_integers(model)]
+
+
+def _wrap_up(
+    strategy: SegmentStrategy,
+    grid: Grid,
+    arguments: StartArguments,
+    saved: SavedRun,
+    training: SupervisedTraining,
+) -> None:
+    """Finish a run of ``flwr-gossip run`` whose ServerApp has died after its last round.
+
+    This writes the model into a run folder, and lets the sites delete their stored models.
+    The model comes first, and needs no site: its checkpoint is deleted when the app has returned.
+    """
+    recording = arguments.recording
+    config = _saved_config(description_of(strategy), saved, training.note.flower_run)
+    recording.record_finished(config, saved.state.plan, saved.outcome)
+    is_deployed = bool(saved.header.roster[0].peer)
+    if recording.lacks_model or not is_deployed or not training.is_automatic(saved.folder):
+        return
+    # A resumed run has a new key, and the peers then drop the final model.
+    if training.start_of(saved.folder).is_released:
+        return
+    if saved.state.absent:
+        log(INFO, NOT_RELEASED, "a site that was away may still ask them for the final model")
+        return
+    try:
+        # The checkpoint is read again, since a run changes its state, which has the app's result.
+        # It is not opened as unattended, so this run does not wait for a relay that is away.
+        resuming = EarlierRun(Checkpoint(saved.folder))
+        _release_sites(strategy, grid, replace(arguments, resuming=resuming), saved)
+    except GossipError as error:
+        log(INFO, NOT_RELEASED, str(error).rstrip("."))
+
+
+def _release_sites(
+    strategy: SegmentStrategy, grid: Grid, arguments: StartArguments, saved: SavedRun
+) -> None:
+    """Open a run without rounds, whose end releases the sites."""
+    settings = replace(
+        strategy.settings,
+        folder="",
+        tensorboard=False,
+        checkpoint=None,
+        join_timeout=min(strategy.settings.join_timeout, WAIT_S),
+    )
+    arguments = replace(
+        arguments,
+        recording=Recording(type(strategy).__name__, settings),
+        log=RunLog(arguments.num_rounds),
+    )
+    roster = arguments.roster(grid, settings)
+    plan = replace(saved.state.plan, num_rounds=saved.state.last)
+    policy = arguments.default_policy(strategy, plan)
+    with arguments.open_run(strategy, roster, plan, arguments, policy, RunKind()):
+        pass
+
+
+def _saved_config(strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> RunConfig:
+    """Return the description of a run as far as its checkpoint has it."""
+    state = saved.state
+    replies = saved.header.roster + state.members.newcomers
+    return config_of(
+        strategy,
+        state.plan,
+        [Member(-1, reply) for reply in replies],
+        state.reshaped.shapes if state.reshaped else signature(saved.initial),
+        training=state.reshaped.training if state.reshaped else saved.header.training,
+        flower_run=flower_run,
+        runtime="deployment" if replies[0].peer else "simulation",
+        resumed_after=state.last,
+    )

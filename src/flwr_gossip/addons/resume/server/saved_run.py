@@ -107,10 +107,8 @@ class SavedRun:
         noise: SharedNoise | None,
     ) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
-        stored, current = (
-            LATER_SETTINGS | self.header.run,
-            run_identity(strategy, settings, plan, noise),
-        )
+        stored = LATER_SETTINGS | self.header.run
+        current = run_identity(strategy, settings, plan, noise)
         # Before 0.10.0, a run began with its graph as it was given, whatever the sites' names.
         sites = [member.name for member in self.header.roster]
         is_unchecked = all(sites) and not (plan.topology._names or plan.has_idle_nodes)
