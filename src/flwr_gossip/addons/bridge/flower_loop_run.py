@@ -274,17 +274,14 @@ class FlowerLoopRun:
             self._quiet.end()  # a custom loop may log no round header to end the silence
         state = self.run.state
         if round > state.last:
-            self._end_last_round()
+            self.rounds.complete()  # this may end the run
+            if not state.is_over and not self._loop.prepare():
+                self.rounds.complete(is_done=True)
         if round > state.plan.num_rounds:
             return False
         if not evaluating or round == 0:
             return True
         return self._loop.policy.evaluates(round, state.plan.num_rounds)
-
-    def _end_last_round(self) -> None:
-        self.rounds.complete()  # this may end the run
-        if not self.run.state.is_over and not self._loop.prepare():
-            self.rounds.complete(is_done=True)
 
     def reach(self, round: int) -> None:
         """Extend the run to ``round``, if the project's own loop goes beyond ``num_rounds``.

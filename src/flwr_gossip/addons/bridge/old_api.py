@@ -382,11 +382,6 @@ class _Run:
         return self.caller.server
 
     @property
-    def grid(self) -> Any:
-        """The grid of the loop."""
-        return self.caller.grid
-
-    @property
     def strategy(self) -> Any:
         """The project's strategy."""
         return self.flower_run.strategy.strategy_info.strategy
@@ -410,7 +405,7 @@ class _Run:
         except (ValueError, TypeError, EOFError):  # numpy would advise loading them as a pickle
             raise PlanError(f"the first model's Parameters have {OWN_BYTES}") from None
         flower_run.open(
-            self.grid,
+            self.caller.grid,
             parameters.tensors,
             methods,
             partial(self._config, "on_fit_config_fn") if searches else None,
@@ -427,7 +422,7 @@ class _Run:
         flower_run.skip_earlier_log()
         flower_run.enter(wrapped(old.SimpleClientManager.wait_for, _wait_for_clients))
         flower_run.enter(self.caller.running(parameters, close))
-        flower_run.end_with(self.grid, partial(is_serving, get_ident()))
+        flower_run.end_with(self.caller.grid, partial(is_serving, get_ident()))
 
     def close(self) -> GossipResult:
         """End the run, and leave its final model in the server."""
@@ -537,7 +532,7 @@ class _Run:
         method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
         # The client manager queries the grid whenever it is asked for clients.
         with (
-            intercepting(self.grid, Hooks(node_ids=flower_run.node_ids)),
+            intercepting(self.caller.grid, Hooks(node_ids=flower_run.node_ids)),
             flower_run.run.runtime.time.waiting_in(self.server.client_manager()),
             nullcontext() if evaluating else self._sampling(round),
         ):

@@ -1,4 +1,4 @@
-"""The rules by which ``wait_for`` ends an order without its stragglers, and damps stale updates.
+"""The rules by which ``wait_for`` ends an order without its stragglers.
 
 The ServerApp applies them in deployments and on the simulated clock.
 """
@@ -10,19 +10,6 @@ from math import floor, inf
 
 GRACE = 0.25
 """The grace period once enough nodes are ready, as a share of the order's duration so far."""
-
-STABLE_DELAY = 0.5
-"""The mean delay of the models, in rounds, up to which old updates can be added in full."""
-
-
-def catch_up(delay: float) -> float:
-    """Return the damping factor c of :mod:`.stale_updates` for this weighted mean delay."""
-    return STABLE_DELAY / max(STABLE_DELAY, delay)
-
-
-def num_needed(share: float, num_nodes: int) -> int:
-    """Return for how many of its nodes an order waits."""
-    return max(1, floor(share * num_nodes + 1e-9))  # in floats, 0.57 * 100 is below 57
 
 
 class ReadyCount:
@@ -53,7 +40,8 @@ class ReadyCount:
         self._fresh.discard(node)
         self._ongoing.discard(node)
         awaited = len(self._fresh) + len(self._ongoing)
-        needed = num_needed(self._share, self._num_ready + awaited)
+        num_nodes = self._num_ready + awaited
+        needed = max(1, floor(self._share * num_nodes + 1e-9))  # in floats, 0.57 * 100 is below 57
         # A round needs one training of its own model: only that has its statistics.
         is_enough = self._num_ready >= needed and (self._has_fresh or not self._fresh)
         if is_enough or not awaited:

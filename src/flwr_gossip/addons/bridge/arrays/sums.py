@@ -19,13 +19,17 @@ from typing import Any
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from .in_place import IN_PLACE, expect_release
 from .sealed import SealedTensor, Spec, TrainedModels
 from .stacks import StackOfReplies
 
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
 _LINEAR = (np.add, np.subtract, np.negative, np.multiply, np.true_divide)
 _RESHAPING = (np.reshape, np.ravel, np.squeeze, np.expand_dims)
+
+_IN_PLACE = (
+    "adds the arrays of single nodes in place to an array that has another name or a view "
+    "(write total[i] = total[i] + ... instead)"
+)
 
 
 def _on_numbers(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -272,9 +276,30 @@ def _store(new_sum: SumOfReplies, out: Any, caller: FrameType) -> Any:
         out[...] = new_sum.numbers()
         return out
     if type(out) is SumOfReplies:
-        new_sum.models.stop(IN_PLACE)
-    expect_release(out, new_sum.models, caller)
+        new_sum.models.stop(_IN_PLACE)
+    _expect_release(out, new_sum.models, caller)
     return SumOfReplies(new_sum.models, new_sum.spec, new_sum.weights, out.dtype, new_sum.offset)
+
+
+def _expect_release(array: np.ndarray, models: TrainedModels, caller: FrameType) -> None:
+    """Make the run fail unless the current line of ``caller`` frees the memory of ``array``.
+
+    ``array += placeholder`` cannot update the real array, so it rebinds the name to a symbolic sum.
+    Any other reference would miss the added term. Filling the array in later would not do: nothing
+    tells us whether code has read it in the meantime.
+    """
+    owner = array if array.base is None else array.base
+    if type(owner) is not np.ndarray or owner.base is not None:  # such as a tensor's memory
+        models.stop(_IN_PLACE)
+    withdraw_doubt = models.refusals.doubt(_IN_PLACE, models.round)
+    line = caller.f_code, caller.f_lineno
+
+    def on_release() -> None:
+        frame = sys._getframe(1).f_back  # the frame below weakref.finalize
+        if frame and (frame.f_code, frame.f_lineno) == line:
+            withdraw_doubt()
+
+    weakref.finalize(owner, on_release)
 
 
 def _is_linear_in(dtype: np.dtype[Any]) -> bool:

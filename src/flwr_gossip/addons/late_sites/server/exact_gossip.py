@@ -69,12 +69,13 @@ class ExactGossip:
         records = self._hooks.train_records(SegmentOrder(first=round, last=round, tasks=tasks))
         nodes = [node for node in tasks if records.by_node is None or node in records.by_node]
         slots = {node: slot for slot, node in enumerate(nodes)}
-        trained = steps.train(round, nodes, [Cohort(self._model, slots, records)] if nodes else [])
+        cohorts = [Cohort(self._model, slots, records)] if nodes else []
+        trained, _ = steps.train(round, nodes, cohorts)
         reports = run.answers.reports
         add_training(self._strategy, run, round, run.answers)
         steps.end_training()
 
-        sizes = {slot: reports[nodes[slot]].examples for slot in trained.by_slot}
+        sizes = {slot: reports[nodes[slot]].examples for slot in trained}
         weights = {slot: size for slot, size in sizes.items() if size}
         if weights and (mean := steps.mean(round, weights, run.state.names)):
             self._model = steps.store.add_mean(mean)

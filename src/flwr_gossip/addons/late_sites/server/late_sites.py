@@ -21,7 +21,6 @@ from math import isclose
 
 from msgspec.structs import replace
 
-from flwr_gossip.addons.late_sites.early_cutoff import catch_up
 from flwr_gossip.server_free.arrays.roles import Role
 from flwr_gossip.server_free.arrays.weighting import EXAMPLES
 from flwr_gossip.server_free.sections.early_cutoff import EarlyCutoff, StillWorking
@@ -38,6 +37,9 @@ from flwr_gossip.strategies.values.outcome import (
 )
 
 MAX_AGE = 20
+
+STABLE_DELAY = 0.5
+"""The mean delay of the models, in rounds, up to which old updates can be added in full."""
 
 _LOST = (
     "wait_for has lost %s of the weight: it has left out %s, with no usable model from the last %d "
@@ -60,14 +62,14 @@ _TIMELY_ONLY = (
 class Attendance:
     """Which nodes of a round have replied, and which are late. Each mapping is keyed by slot."""
 
-    round: int = 0
-    nodes: Sequence[int] = ()
+    round: int
+    nodes: Sequence[int]
     """Slot -> its node."""
-    replied: Mapping[int, Update] = field(default_factory=dict)
+    replied: Mapping[int, Update]
     """The updates that have arrived in this round."""
-    late: Mapping[int, Update | None] = field(default_factory=dict)
+    late: Mapping[int, Update | None]
     """The nodes that were too late for this round, with their stale updates, if any."""
-    reuses: bool = False
+    reuses: bool
     """False if late nodes are left out, so that no node stores its updates."""
 
     @property
@@ -95,7 +97,7 @@ class Attendance:
         return {**weights, **{slot: examples / ratios[0] for slot, examples in reused.items()}}
 
     def catch_up(self, weights: Mapping[int, float]) -> float:
-        """Return the factor that damps stale updates, given the weights from :meth:`completed`.
+        """Return the damping factor c of :mod:`.stale_updates`, for weights from :meth:`completed`.
 
         It is 1 up to a weighted mean delay of half a round, and inversely proportional beyond.
         """
@@ -104,7 +106,7 @@ class Attendance:
             for slot, update in self.stand_ins.items()
             if update
         )
-        return catch_up(delay / sum(weights.values()))
+        return STABLE_DELAY / max(STABLE_DELAY, delay / sum(weights.values()))
 
     def with_stand_ins(self, mean: ModelAtNodes, start: ModelAtNodes | None) -> ModelAtNodes:
         """Return ``mean`` with the stale updates, which the nodes add to the round's ``start``."""
@@ -183,9 +185,9 @@ class LateSites:
         if not self.reuses:
             more = "Since the strategy samples, a late training is discarded, and its data with it."
             warn_once(self._logged, "late", "%s %s", text, more)
-        elif "late" not in self._logged:
-            self._logged.add("late")
-            log(INFO, "%s A late node's newest update stands in for it, once it has one.", text)
+        else:
+            more = "A late node's newest update stands in for it, once it has one."
+            warn_once(self._logged, "late", "%s %s", text, more, level=INFO)
 
     def warn_of_evaluation(self, round: int, missing: Collection[int]) -> None:
         """Warn once that evaluations are of different nodes, which looks like a change in loss."""

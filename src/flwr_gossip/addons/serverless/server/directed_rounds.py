@@ -36,11 +36,10 @@ from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 
 from .directed_steps import Cohort, DirectedSteps, Silent
-from .known_models import KnownModels
+from .known_models import KnownModels, SummedModels
 from .model_store import ModelRef
-from .server_steps import STEPS_AT_NODES, check_stepped
+from .server_steps import STEPS_AT_NODES
 from .step_watch import check_optimizer, check_replies, is_optimizer_step
-from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
 """The means of one round, keyed by their normalized weights."""
@@ -395,8 +394,7 @@ class DirectedRounds(Rounds):
 
     def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
         """Return a lazy mean of the round's models; called when the strategy averages replies."""
-        if self._strategy.optimizer:
-            check_stepped(self._refusals, round)
+        self._strategy.check_mean(self._refusals, round)
         at_nodes = self._steps.mean(round, weights, names)
         if at_nodes is None:
             action = "gives the replies other weights than their examples"

@@ -87,13 +87,6 @@ class Silent(NamedTuple):
         return Silent(self.overdue | other.overdue, self.unawaited | other.unawaited)
 
 
-class RoundReplies(NamedTuple):
-    """The train replies of a round by slot, and the nodes without a reply."""
-
-    by_slot: dict[int, TrainedReply]
-    silent: Silent
-
-
 class DirectedSteps:
     """Sends the orders for each step of one run; ``name`` is the strategy's name.
 
@@ -119,11 +112,14 @@ class DirectedSteps:
         """True if the updates of late nodes are added to the models of later rounds."""
         return self.closes_early and self._late.reuses
 
-    def train(self, round: int, nodes: Sequence[int], cohorts: Sequence[Cohort]) -> RoundReplies:
+    def train(
+        self, round: int, nodes: Sequence[int], cohorts: Sequence[Cohort]
+    ) -> tuple[dict[int, TrainedReply], Silent]:
         """Have the cohorts train, one after another; ``nodes`` has the node of each slot.
 
-        Afterwards ``round`` is the run's last round, even without cohorts. The replies have no
-        arrays: the trained models stay at the nodes, where :meth:`mean` can refer to them.
+        Returns the replies by slot, and the nodes without a reply. The replies have no arrays: the
+        trained models stay at the nodes, where :meth:`mean` can refer to them. Afterwards ``round``
+        is the run's last round, even without cohorts.
         """
         run, store = self._run, self.store
         # Nodes can average within their order to train only if all of them begin it at once.
@@ -155,7 +151,7 @@ class DirectedSteps:
             self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
         if silent.unawaited and self.closes_early:
             self._late.announce(round, silent.unawaited)
-        return RoundReplies(dict(sorted(trained.items())), silent)
+        return dict(sorted(trained.items())), silent
 
     def end_training(self) -> None:
         """Close the training after the caller has added metrics; raise if the run cannot go on."""
