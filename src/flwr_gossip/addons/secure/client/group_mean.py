@@ -5,7 +5,7 @@ Each node publishes its group's mean instead of its own model, so a reader needs
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -22,7 +22,6 @@ from flwr_gossip.clients.exchange.metadata import NOTHING_RECEIVED, ModelMetadat
 from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
 from flwr_gossip.clients.exchange.validator import ValidModel, received_metadata_in
 from flwr_gossip.server_free.arrays.models import Model
-from flwr_gossip.server_free.compression import Base
 from flwr_gossip.server_free.messages import MissingModel, replaced_by
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.client.interface import Publication
@@ -53,7 +52,8 @@ class GroupMean(Averaging):
         self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
         """Publish the mean for the slot's next holder, and for nodes that could not unmask it."""
-        return self.publisher.publish(slot, round, h, private, metadata, self._encode)
+        readers = {self.plan.next_holder(slot, round)} - {self.peer_client.context.node, VACANT}
+        return publish_whole(self.publisher, slot, round, h, private, metadata, readers)
 
     def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the first available copy of the mean: local, the slot holder's, or any other."""
@@ -94,13 +94,6 @@ class GroupMean(Averaging):
         missing = [entry for entry in mixed.missing if not entry.reason.endswith(NOTHING_TO_ADD)]
         return replace(mixed, missing=missing, metadata=ModelMetadata(mean_round=latest))
 
-    def _encode(
-        self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
-    ) -> Outgoing:
-        node = self.peer_client.context.node
-        readers = {self.plan.next_holder(slot, round)} - {node, VACANT}
-        return Outgoing([Publication(ModelId(round, slot, node), h, readers)], metadata, h, {})
-
     def _left_out(self, metadata: ModelMetadata, slot: int, round: int) -> list[MissingModel]:
         """Return the models that a mean lacks, by its metadata."""
         not_arrived: NotArrived = []
@@ -112,6 +105,21 @@ class GroupMean(Averaging):
                 not_arrived.append((source, answer))
         replacement = replaced_by(has_own=False, is_exact=True)
         return missing_models(not_arrived, self.peer_client.context.node, slot, replacement)
+
+
+def publish_whole(
+    publisher: Publisher,
+    slot: int,
+    round: int,
+    h: Model,
+    private: Model,
+    metadata: ModelMetadata,
+    readers: Collection[int] = (),
+) -> SentModel:
+    """Publish ``h`` in one message, without a codec."""
+    id = ModelId(round, slot, publisher.peer_client.context.node)
+    outgoing = Outgoing([Publication(id, h, readers)], metadata, h, {})
+    return publisher.publish(slot, round, h, private, metadata, lambda *_: outgoing)
 
 
 def _with_starts_of(received: ReceivedMetadata, slots: Collection[int]) -> ReceivedMetadata:

@@ -50,24 +50,18 @@ class InTurnGroup:
         options, base = self.session.run.options, StartModel(start)
         local_input = training_input(base, trained, training, options.weighted_by, self.secure)
         unsummed = Unsummed(content_digest(start), _config_of(records))
-        if trained is not None and self.secure.noise:
-            unsummed = Unsummed(
-                unsummed.model, unsummed.config, local_input.weight, True, local_input.is_unchanged
-            )
-            if training.metrics is not None:
-                charge()
-        elif trained is not None:
+        if trained is not None and not self.secure.noise:
             try:
                 base.survey(trained, local_input.weight)
-                unsummed = structs.replace(
-                    unsummed,
-                    weight=local_input.weight,
-                    binds=local_input.weight > 0 and not local_input.is_unchanged,
-                    is_unchanged=local_input.is_unchanged,
-                )
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
                 trained = None
+        if trained is not None:
+            weight, is_unchanged = local_input.weight, local_input.is_unchanged
+            binds = bool(self.secure.noise) or (weight > 0 and not is_unchanged)
+            unsummed = Unsummed(unsummed.model, unsummed.config, weight, binds, is_unchanged)
+            if self.secure.noise and training.metrics is not None:
+                charge()
         return Pooled(trained, structs.replace(training, secure_sum=SumReport(unsummed=unsummed)))
 
     def pool_evaluation(

@@ -9,7 +9,7 @@ its peer, which serves it to nobody else, until an order names a mean (:class:`O
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from flwr.app import RecordDict
@@ -19,22 +19,21 @@ from flwr_gossip.addons.secure.protocol import Skipped
 from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
 from flwr_gossip.clients.exchange.fallback import missing_models
 from flwr_gossip.clients.exchange.metadata import ModelMetadata, ReceivedMetadata
-from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
+from flwr_gossip.clients.exchange.publisher import Publisher
 from flwr_gossip.clients.exchange.validator import not_trained
 from flwr_gossip.clients.outcomes import TrainingOutcome
 from flwr_gossip.clients.seams import Pooled
 from flwr_gossip.server_free.arrays.models import Model, Signature
-from flwr_gossip.server_free.compression import Base
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.messages import HAS_FAILED, OTHER_MODELS, Replacement
 from flwr_gossip.server_free.peers.client.connect import PeerClient
-from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import VACANT, Plan, Source, holders
 from flwr_gossip.server_free.sections.model_orders import ModelOrder
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
 
 from .group import without_result
+from .group_mean import publish_whole
 from .means import MaskedMeans, Reader
 from .terms import StoredTerms, Term
 
@@ -97,15 +96,14 @@ class OrderedMean(Averaging):
         self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
     ) -> SentModel:
         """Store the model for this node alone, and publish only that it has been trained."""
-        self.stored.peer_client.publish(
-            ModelId(round, slot, self._node, Kind.TRAINED), h, (), keep=True
-        )
+        id = ModelId(round, slot, self.means.peer_client.context.node, Kind.TRAINED)
+        self.stored.peer_client.publish(id, h, (), keep=True)
         metadata = replace(metadata, frozen=frozenset())
-        return self.publisher.publish(slot, round, {}, private, metadata, self._encode)
+        return publish_whole(self.publisher, slot, round, {}, private, metadata)
 
     def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the mean, or else this node's start with all models as missing."""
-        order, node = self.order, self._node
+        order, node = self.order, self.means.peer_client.context.node
         own = {s: order.model.weights[s] for s, n in enumerate(order.averagers) if n == node}
         if round != order.model.round or not own:
             raise PeerError(f"it has no part in a masked mean of round {round}.")
@@ -138,15 +136,6 @@ class OrderedMean(Averaging):
     def packed(self, mean: Model) -> bytes:
         """Return what opens the parts that the ServerApp has got; no bytes if it has got none."""
         return self._pack()
-
-    @property
-    def _node(self) -> int:
-        return self.means.peer_client.context.node
-
-    def _encode(
-        self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
-    ) -> Outgoing:
-        return Outgoing([Publication(ModelId(round, slot, self._node), h, ())], metadata, h, {})
 
 
 def left_out(peer_client: PeerClient, id: ModelId, has_failed: bool) -> Missing:

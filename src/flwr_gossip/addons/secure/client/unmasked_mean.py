@@ -27,11 +27,10 @@ from flwr_gossip.clients.exchange.fallback import NotArrived, missing_models
 from flwr_gossip.clients.exchange.fetcher import Fetcher, initial_arrays
 from flwr_gossip.clients.exchange.metadata import ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.omissions import OmittingPeerClient
-from flwr_gossip.clients.exchange.publisher import Outgoing, Publisher
+from flwr_gossip.clients.exchange.publisher import Publisher
 from flwr_gossip.clients.exchange.validator import ValidModel, not_trained, received_metadata_in
 from flwr_gossip.clients.user.records import split
 from flwr_gossip.server_free.arrays.models import Model, Signature, num_bytes
-from flwr_gossip.server_free.compression import Base
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.messages import (
     FROM_SCRATCH,
@@ -40,10 +39,11 @@ from flwr_gossip.server_free.messages import (
     Replacement,
     replaced_by,
 )
-from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from flwr_gossip.server_free.plans import Plan, Source, in_fetch_order
 from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED, Secure
+
+from .group_mean import publish_whole
 
 
 class _Sum(NamedTuple):
@@ -89,7 +89,7 @@ class UnmaskedMean:
         """Publish a trained model; ``private`` is the model with which its training began."""
         if self.secure.noise:  # drawn here, so that all who compute the mean get the same noise
             metadata = structs.replace(metadata, noise_key=noise_key())
-        return self.publisher.publish(slot, round, h, private, metadata, self._encode)
+        return publish_whole(self.publisher, slot, round, h, private, metadata)
 
     def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
         """Return the mean, or the model that the round began with if its sum is skipped."""
@@ -127,12 +127,6 @@ class UnmaskedMean:
             fetches=traffic.fetches + self._spared_fetches,
         )
 
-    def _encode(
-        self, slot: int, round: int, h: Model, metadata: ModelMetadata, bases: Mapping[int, Base]
-    ) -> Outgoing:
-        id = ModelId(round, slot, self.peer_client.context.node)
-        return Outgoing([Publication(id, h, ())], metadata, h, {})
-
     def _left_out(self, round: int) -> Mapping[int, str]:
         return self.arrived.missing if self.arrived and self.arrived.round == round else {}
 
@@ -153,12 +147,8 @@ class UnmaskedMean:
         members = frozenset(inputs)
         heads = Heads(self.secure, group)
         if reason := heads.shortage(params):
-            return _Sum(
-                None,
-                _skipped(row, round, dict(not_arrived), reason),
-                ReceivedMetadata(metadata),
-                members,
-            )
+            not_arrived = _skipped(row, round, dict(not_arrived), reason)
+            return _Sum(None, not_arrived, ReceivedMetadata(metadata), members)
 
         total = added_up([Vector(heads.head(member_input)) for member_input in inputs.values()])
         weight = heads.weight(total.head)
@@ -233,11 +223,7 @@ class UnmaskedMean:
 
     def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:
         """Return the model with which a skipped round began, preferably a member's copy."""
-        node, not_arrived, received = (
-            self.peer_client.context.node,
-            summed.not_arrived,
-            summed.received,
-        )
+        not_arrived, received = summed.not_arrived, summed.received
         row = in_fetch_order(self.plan.row(slot, round), slot)
         for source in sorted(row, key=lambda source: source.node not in summed.members):
             if untrained := self.fetcher.untrained(source.slot, round):
@@ -246,11 +232,9 @@ class UnmaskedMean:
                 received |= received_metadata_in(untrained)
                 break
         else:
-            model, replacement = (
-                initial_arrays(self.peer_client, self.timeouts),
-                Replacement(FROM_SCRATCH),
-            )
-        missing = missing_models(not_arrived, node, slot, replacement)
+            model = initial_arrays(self.peer_client, self.timeouts)
+            replacement = Replacement(FROM_SCRATCH)
+        missing = missing_models(not_arrived, self.peer_client.context.node, slot, replacement)
         return Mixed(
             dict(model), round + 1, missing=missing, is_average=False, received_metadata=received
         )
