@@ -618,7 +618,7 @@ def test_an_intact_copy_is_not_written_again(node, monkeypatch):
 
     node.approve()
     node.offer(sent_by_run({}))
-    monkeypatch.setattr("flwr_gossip.tools.deploy.restoring.write_atomic", write_to_full_disk)
+    monkeypatch.setattr("flwr_gossip.tools.deploy.approval.write_atomic", write_to_full_disk)
     assert node.offer(sent_by_run({})) and not node.reply.has_error()
 
 
@@ -931,7 +931,7 @@ def join(*words):
 
 def test_the_supernode_trusts_one_key_and_installs_no_dependency(node, invitation):
     def options(approval):
-        site = Site(invitation, None, {}, "1G", print, print, approval=approval)
+        site = Site(invitation, None, {}, "1G", print, approval=approval)
         return {word.partition("=")[0] for word in site._command(node.home, "unix:peer", 1)}
 
     with_flag = options(Approval.of(Path("own"), (), ()))

@@ -357,7 +357,9 @@ def serve(invitation, monkeypatch, outputs, check=str):
     monkeypatch.setattr(site, "RESTART_S", 0.0)
     monkeypatch.setattr(programs, "RESTART_S", 0.0)
     monkeypatch.setattr(preflight, "check", check)
-    site.Site(invitation, None, {}, "1GB", said.append, lambda line: None).serve(stop, str)
+    output = site._Output  # the SuperNode's lines are no messages of the command
+    monkeypatch.setattr(site, "_Output", lambda show, marker: output(lambda line: None, marker))
+    site.Site(invitation, None, {}, "1GB", said.append).serve(stop, str)
     return said
 
 
@@ -451,7 +453,7 @@ def test_the_coordinator_tells_how_to_install_its_flower(monkeypatch):
 
 def test_only_a_site_that_has_joined_before_waits_for_its_coordinator(invitation):
     said, stop = [], threading.Event()
-    own = site.Site(invitation, None, {}, "1GB", lambda text: (said.append(text), stop.set()), str)
+    own = site.Site(invitation, None, {}, "1GB", lambda text: (said.append(text), stop.set()))
     with pytest.raises(preflight.NoAnswer):
         own.serve(stop, str)
     (site.site_folder(invitation) / "joined").touch()
@@ -580,7 +582,7 @@ def test_a_coordinators_unit_may_use_port_443(home):
 
 
 def test_a_sites_node_config_has_the_invitations_entries_and_its_own(invitation):
-    own = site.Site(invitation, None, {"data": 'a "b"', "num-partitions": 9}, "1GB", str, str)
+    own = site.Site(invitation, None, {"data": 'a "b"', "num-partitions": 9}, "1GB", str)
     folder = site.site_folder(invitation)
     assert "--listen=127.0.0.1:0" in own._peer_command(folder)
     own._command(folder, "unix:/peer", 1)

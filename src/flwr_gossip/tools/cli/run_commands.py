@@ -79,7 +79,7 @@ def watch_run(
         return 0
     folder = (_await_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
-    _echo(f"{folder}, started {_age(config.started)}")
+    echo(f"{folder}, started {_age(config.started)}")
     is_live = sys.stdout.isatty()
     live = run_display(config, True, sys.stdout, lambda: _in_progress(folder))
     try:
@@ -91,11 +91,11 @@ def watch_run(
     if end.status == "finished":
         print("Finished.")
         return 0
-    _echo(_KILLED if end.status == "running" else f"Failed: {end.error}")
+    echo(_KILLED if end.status == "running" else f"Failed: {end.error}")
     return 1
 
 
-def _echo(line: str) -> None:
+def echo(line: str) -> None:
     """Print a line that quotes a run or a saved model, which may contain anything a site sent."""
     print(printable(line), flush=True)
 
@@ -128,7 +128,7 @@ def _await_run() -> Path:
     if last and is_held(last) is not False and read_config(last).status == "running":
         return last
     if last:
-        _echo(f"The last run started {_age(read_config(last).started)} and has ended: {last}")
+        echo(f"The last run started {_age(read_config(last).started)} and has ended: {last}")
     print(f"Waiting for a new run in {parent}", flush=True)
     while (newest := _newest(parent)) is None or newest == last:
         time.sleep(POLL_S)
@@ -177,7 +177,7 @@ def _follow(folder: Path, show: Show, prints_progress: bool) -> EndRow | RunConf
             last_change = time.monotonic()
             if prints_progress and last_change >= next_print_at:
                 next_print_at = last_change + NOTE_S
-                _echo(progress)
+                echo(progress)
         if not has_warned and time.monotonic() - last_change > SILENCE_S:
             has_warned = True
             print(f"Nothing new for {time_text(SILENCE_S)}; still watching.", flush=True)
@@ -218,7 +218,7 @@ def remove_node(
     with (folder / REMOVED).open("a", encoding="utf-8") as file:
         file.write(f"{min(named)}\n")
     who = name_in(min(named)) or f"The site with {min(named)}"
-    _echo(
+    echo(
         f"{who} leaves the run in {folder} after the rounds in progress. The run's log confirms it."
     )
 
@@ -305,10 +305,10 @@ def make_report(
     write_report(run_data, page, target)
     if race := race_of(run_data, target):
         for line in (race.answer, *race.warnings, *race.remarks):
-            _echo(line)
+            echo(line)
     for line in notes(run_data):
-        _echo(line)
-    _echo(f"report: {page.resolve()}")
+        echo(line)
+    echo(f"report: {page.resolve()}")
     if png is not None:
         written = write_pngs(run_data, png.expanduser(), target)
         print(f"{len(written)} pictures: {png.expanduser().resolve()}")
@@ -342,8 +342,8 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
         )
         when = f"{info.saved.astimezone():%Y-%m-%d %H:%M}"
         run = f"{info.strategy}, run {info.run}" if info.run else info.strategy
-        _echo(f"{when}  digest {short(info.digest)}  {sanitize(run)}, round {info.round}")
-        _echo(f"    {path}{metrics and f': {metrics}'}")
+        echo(f"{when}  digest {short(info.digest)}  {sanitize(run)}, round {info.round}")
+        echo(f"    {path}{metrics and f': {metrics}'}")
 
 
 def _ended_early(folder: Path) -> bool:

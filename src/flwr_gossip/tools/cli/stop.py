@@ -18,10 +18,10 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs.pending import read_pending
 from flwr_gossip.server_free.runs.reader import ABORT, CONFIG, STOP
 from flwr_gossip.server_free.runs.writer import is_held
-from flwr_gossip.server_free.support.logs import printable, time_text
+from flwr_gossip.server_free.support.logs import time_text
 from flwr_gossip.server_free.support.shells import shell_line
 
-from .run_commands import active_folders, active_run, only_active_run
+from .run_commands import active_folders, active_run, echo, only_active_run
 
 _WAIT_S = 15.0
 """The longest wait for the ServerApp's reaction."""
@@ -51,18 +51,18 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     when = _expected_end(folder)
     if (folder / STOP).exists():
         (folder / ABORT).touch()
-        _echo(f"Aborting the run in {folder}. Its last checkpoint stays, if it has one.")
+        echo(f"Aborting the run in {folder}. Its last checkpoint stays, if it has one.")
         _wait(folder, lambda: False)
         return
     (folder / STOP).touch()
-    _echo(f"The run in {folder} ends {when}")
+    echo(f"The run in {folder} ends {when}")
     if _wait(folder, lambda: bool(_awaited(folder))):
         return
     if awaited := _awaited(folder):
-        _echo(f"It is waiting for {awaited}.")
-    _echo("To abort it, repeat this command.")
+        echo(f"It is waiting for {awaited}.")
+    echo("To abort it, repeat this command.")
     if (folder / CONFIG).exists():
-        _echo(f"To wait for it: {shell_line(['flwr-gossip', 'watch', folder])}")
+        echo(f"To wait for it: {shell_line(['flwr-gossip', 'watch', folder])}")
 
 
 def _only_run() -> Path:
@@ -106,7 +106,7 @@ def _wait(folder: Path, has_answer: Callable[[], bool]) -> bool:
         if has_answer() or time.monotonic() >= deadline:
             return False
         time.sleep(_POLL_S)
-    _echo("The run has ended.")
+    echo("The run has ended.")
     return True
 
 
@@ -114,7 +114,3 @@ def _awaited(folder: Path) -> str:
     with suppress(OSError), (folder / STOP).open(encoding="utf-8", errors="replace") as file:
         return file.read(_MAX_ANSWER)
     return ""
-
-
-def _echo(line: str) -> None:
-    print(printable(line), flush=True)

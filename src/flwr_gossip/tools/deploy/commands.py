@@ -179,7 +179,7 @@ def join_coordinator(
         record = f"Each approval and refusal is added to {site_folder(invitation) / RECORD}."
         for line in filter(None, [approval.describe(), approval.describe_uncovered(), record]):
             print(printable(line), file=sys.stderr)
-    site = Site(invitation, address, values, max_memory, _echo, _echo, direct, approval)
+    site = Site(invitation, address, values, max_memory, _echo, direct, approval)
     route = "through the relay, since there is neither --direct nor --advertise"
     if direct and find_proxy(parse_host_port(invitation.relay, "relay")):
         print("--direct has no effect here: a site never bypasses its proxy.", file=sys.stderr)

@@ -100,22 +100,14 @@ def local_deployment(
         (home / "config.toml").touch()
         address, relay = _addresses()
         start([Coordinator(address, relay, names, home, show_coordinator, is_trial=True)])
+        advertise = HostPort(_LOOPBACK, 0)
         sites = []
         for name, config in zip(names, node_configs, strict=True):
             invitation = read_invitation(home / f"{name}.invite")
             invitation = replace(invitation, address=str(address), relay=str(relay))
             show_site = partial(show, name)
-            sites.append(
-                Site(
-                    invitation,
-                    HostPort(_LOOPBACK, 0),
-                    config,
-                    DEFAULT_MAX_MEMORY,
-                    show_site,
-                    show_site,
-                    is_trial=True,
-                )
-            )
+            site = Site(invitation, advertise, config, DEFAULT_MAX_MEMORY, show_site, is_trial=True)
+            sites.append(site)
         start(sites, _START_S + _SITE_START_S * len(sites))
         for future in futures:
             future.add_done_callback(show_failure)

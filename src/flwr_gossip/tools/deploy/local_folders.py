@@ -18,6 +18,7 @@ import secrets
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 
@@ -63,20 +64,14 @@ class _Record(msgspec.Struct, frozen=True):
     format: int = SUPERVISION.number
 
 
+@dataclass(frozen=True, eq=False)
 class LocalFolder:
     """The folder of a local deployment, which this process has locked."""
 
-    def __init__(
-        self,
-        path: Path,
-        record: _Record,
-        echo: Callable[[str], None],
-        node_configs: Sequence[Mapping[str, object]] = (),
-    ) -> None:
-        self.path = path
-        self.node_configs = node_configs
-        self._record = record
-        self._echo = echo
+    path: Path
+    _record: _Record
+    _echo: Callable[[str], None]
+    node_configs: Sequence[Mapping[str, object]] = ()
 
     def _training(self) -> Submission | None:
         """Return the record of the latest training here that has not finished."""

@@ -134,7 +134,7 @@ class _Output:
 class Site:
     """A site whose peer the others reach at ``advertise``, or else through the relay.
 
-    ``echo`` gets this command's messages, and ``show`` the lines of the SuperNode and the app.
+    ``echo`` gets this command's messages, and the lines of the SuperNode and the app.
     ``direct`` is the peer's flag ``--direct``. With an ``approval``, the site runs only that app.
     A site of ``run --local`` has ``is_trial``, and sends the texts of the app's errors.
     """
@@ -144,7 +144,6 @@ class Site:
     node_config: Mapping[str, object]
     max_memory: str
     echo: Callable[[str], None]
-    show: Callable[[str], None]
     direct: bool = False
     approval: Approval | None = None
     is_trial: bool = False
@@ -224,7 +223,7 @@ class Site:
     ) -> tuple[_Output, str, str]:
         """Run until ``stop`` or a program exits; return output, program name and exit report."""
         apps, marker = (str(folder / "apps"), secrets.token_hex()) if self.approval else ("", "")
-        output, is_announced = _Output(self.show, marker), False
+        output, is_announced = _Output(self.echo, marker), False
         variables = {
             "FLWR_HOME": str(folder),
             APPS_VARIABLE: apps,

@@ -180,7 +180,8 @@ def revoke(folder: Path, name: str) -> None:
                 f"SITE is {name!r}, but the sites are {format_list([*record.sites], 20)}."
             )
         flwr = Flwr(CONNECTION)
-        if flwr.node_states().get(site.node_id, "unregistered") != "unregistered":
+        node = flwr.nodes().get(site.node_id)
+        if node and node.status != "unregistered":
             flwr.unregister(site.node_id)
         sites = record.sites | {name: replace(site, is_revoked=True)}
         replace(record, sites=sites).write(folder / RECORD)

@@ -49,7 +49,7 @@ class FlowerRun(msgspec.Struct, frozen=True, rename="kebab"):
 
 class _Node(msgspec.Struct, rename="kebab"):
     node_id: str
-    status: str
+    status: str  # "registered", "online", "offline" or "unregistered"
     offline_at: str = "N/A"
 
 
@@ -127,10 +127,6 @@ class Flwr:
     def nodes(self) -> dict[int, _Node]:
         """Return the SuperNodes by their Flower node ids."""
         return {int(node.node_id): node for node in self._ask(["supernode", "list"]).nodes}
-
-    def node_states(self) -> dict[int, str]:
-        """Return Flower node id -> "registered", "online", "offline" or "unregistered"."""
-        return {node_id: node.status for node_id, node in self.nodes().items()}
 
     def create_config(self) -> None:
         """Have Flower write its default config.toml, if there is none."""
