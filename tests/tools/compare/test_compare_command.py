@@ -10,6 +10,7 @@ from contextlib import chdir, closing, contextmanager
 from functools import partial
 from math import inf
 from pathlib import Path
+from tempfile import TemporaryDirectory, mkdtemp
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -23,9 +24,18 @@ from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.compare.candidates import code_of
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
-from flwr_gossip.tools.compare.steps import _digest_of_runs
-from flwr_gossip.tools.compare.trials import Trials
-from flwr_gossip.tools.compare.values import CONVERTED, OWN, Candidate, Goal, Setup, Trial
+from flwr_gossip.tools.compare.steps import _digest_of_runs, _locked
+from flwr_gossip.tools.compare.trials import UNFINISHED, Trials
+from flwr_gossip.tools.compare.values import (
+    CONVERTED,
+    OWN,
+    REPORT,
+    RESULT,
+    Candidate,
+    Goal,
+    Setup,
+    Trial,
+)
 from flwr_gossip.tools.convert.planning import plan_conversion
 from support.simulated_apps import run_app_in_process
 from support.styled_projects import styled_project
@@ -132,7 +142,7 @@ def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     flags = AppFlags(NODES, [], [], server, [CLINIC] if project.name == "clinics" else [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
     with closing(make_runner(copy.folder, copy.libraries)) as runner:
-        trials = Trials(scratch, copy.stamps.digest, runner)
+        trials = Trials(scratch, repr(copy.stamps), runner)
 
         def run(entrant, **limits):
             [finished] = trials.run([Trial(setup=copy.setup, entrant=entrant, seed=0, **limits)])
@@ -151,7 +161,6 @@ def simulated(project):
 @pytest.mark.usefixtures("no_charts")
 def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     project, out = write_app(tmp_path / "pull"), tmp_path / "out"
-    (project / ".gitignore").write_text("outputs/\n")
     flags = ["--out", out, "--json", "--target", "loss=0.15", "--workers", 1]
     words = ["compare", ".", "--nodes", NODES, "--network", "home", *flags]
     command = [sys.executable, "-c", AS_IN_A_TERMINAL, *COMMAND, *map(str, words)]
@@ -162,8 +171,9 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
         partial_answer = json.loads(first.communicate(timeout=DEADLINE_S)[0])
     assert (first.returncode, partial_answer["headline"]) == (130, "Undecided.")
     assert {row["status"] for row in partial_answer["rows"]} == {"finished", "skipped"}
-    (project / "outputs" / ".hydra").mkdir(parents=True)
-    (project / "outputs" / ".hydra" / "config.yaml").touch()
+    (project / "runs" / "1").mkdir(parents=True)
+    for name in ("config.json", "metrics.jsonl"):
+        (project / "runs" / "1" / name).touch()
     before = files_in(project)
 
     result = compare(project, *flags)
@@ -171,7 +181,7 @@ def test_the_command_answers_changes_no_file_and_goes_on_after_ctrl_c(tmp_path):
     assert result.exit_code == 0, result.output
     answer = json.loads(result.stdout)
     assert result.stderr.count("(reused)") >= 2
-    assert "ignored files: outputs" in result.stderr
+    assert "Reusing the finished runs" in result.stderr
     assert files_in(project) == before
     assert answer["target"] == {"metric": "loss", "value": 0.15, "is_loss": True}
     assert {"FedAvg", "serverless(FedAvg)"} < {row["name"] for row in answer["rows"]}
@@ -511,46 +521,71 @@ def test_the_copy_finds_data_beside_the_project_and_notices_changes(tmp_path):
     assert (first.folder / "outputs").is_dir()
     assert not (first.folder / "outputs").is_symlink()
     assert not (first.folder / ".venv").exists()
-    assert first.stamps.digest == same.stamps.digest != copied("c").stamps.digest
+    assert first.stamps == same.stamps != copied("c").stamps
 
 
-@pytest.mark.parametrize("rules_in", ["pull", "."])
+def digest_of(project, out):
+    """Return the digest under which a comparison would look for its stored runs."""
+    with TemporaryDirectory() as scratch:
+        flags = AppFlags(NODES, [], [], None, [])
+        copy = copy_project(project, Path(scratch), flags, SLOW_SERVER, out)
+    with _locked(out):
+        return _digest_of_runs(copy.stamps, out)
+
+
 @pytest.mark.parametrize(
     ("name", "is_reused"),
     [
-        ("outputs/1/.hydra/config.yaml", True),
-        ("outputs/1/main.log", True),
-        ("last.log", True),
+        ("outputs/1/.hydra/config.yaml", False),
+        ("last.log", False),
         ("outputs/generated.py", False),
         ("local.yaml", False),
         ("data.csv", False),
         ("data/train.csv", False),
-        ("data/split.yaml", False),
+        ("data/more.csv", False),
+        ("data/report.html", False),
         ("report.html", True),
     ],
 )
-def test_only_new_ignored_outputs_leave_the_stored_runs_valid(
-    tmp_path, capsys, rules_in, name, is_reused
+def test_a_new_or_changed_file_ends_the_reuse_even_if_git_ignores_it(
+    tmp_path, capsys, name, is_reused
 ):
-    (tmp_path / "repository" / ".git").mkdir(parents=True)
-    project, out = write_app(tmp_path / "repository" / "pull"), tmp_path / "out"
-    (project.parent / rules_in / ".gitignore").write_text("outputs/\ndata/\n*.log\nlocal.yaml\n")
+    project, out = write_app(tmp_path / "pull"), tmp_path / "out"
+    (project / ".gitignore").write_text("outputs/\ndata/\n*.log\nlocal.yaml\n")
     (project / "data").mkdir()
-    for existing in ("data/train.csv", "data/split.yaml", "report.html"):
-        (project / existing).touch()
-    out.mkdir()
+    (project / "data" / "train.csv").touch()
 
-    def digest(scratch):
-        (tmp_path / scratch).mkdir()
-        flags = AppFlags(NODES, [], [], None, [])
-        copy = copy_project(project, tmp_path / scratch, flags, SLOW_SERVER, out)
-        return _digest_of_runs(copy.stamps, out)
-
-    before = digest("a")
+    before = digest_of(project, out)
     (project / name).parent.mkdir(parents=True, exist_ok=True)
     (project / name).write_text("1")
-    after = digest("b")
+    after = digest_of(project, out)
 
     assert (after == before) == is_reused
     assert (f"because of changes to {name}." in capsys.readouterr().err) != is_reused
-    assert digest("c") == after
+    assert digest_of(project, out) == after
+
+
+@pytest.mark.parametrize("other_out", [".", "results", "other"])
+@pytest.mark.parametrize("out", [".", "results", "../out"])
+def test_our_own_runs_and_trials_do_not_end_the_reuse(tmp_path, out, other_out):
+    def write_result(trial, folder):
+        (folder / RESULT).write_text("{}")
+        return ""
+
+    project = write_app(tmp_path / "pull")
+    before = digest_of(project, project / out)
+
+    folder = project / other_out
+    runner = SimpleNamespace(width=1, run=write_result)
+    trials = Trials(folder, digest_of(project, folder), runner)
+    trials.run([Trial(setup=SETUP, entrant=OWN, seed=0)])
+    write_result(None, Path(mkdtemp(prefix=UNFINISHED, dir=folder)))
+    (folder / REPORT).touch()
+    simulated(project)
+    for name in ("best.txt", "finished.txt"):  # the app's own outputs, which it might also read
+        (project / name).unlink()
+
+    assert digest_of(project, project / out) == before
+    (project / "trial-data").mkdir()
+    (project / "trial-data" / RESULT).touch()
+    assert digest_of(project, project / out) != before

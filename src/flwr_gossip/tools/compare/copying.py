@@ -8,6 +8,7 @@ too, so ``compare`` refuses to start there if they are large.
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -16,11 +17,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import LOCK_FILE
 from flwr_gossip.server_free.runs.reader import CONFIG, METRICS
 from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.tools.convert.packaging.dependency import VENDORED
 
 from . import overlays
+from .values import REPORT, STAMPS
 
 _MAX_COPIED = 1 << 30
 """The limit on the copied bytes of the project, and on those of what cannot be linked."""
@@ -31,6 +34,7 @@ _MAX_BESIDE = 1 << 26
 _MAX_FILES = 50_000
 _TEST_S = 60.0
 _SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache", VENDORED}
+_TRIAL = re.compile(r"trial-[0-9a-f]{16}|unfinished-trial-\w+")
 _SYSTEM = {Path("/dev"), Path("/proc"), Path("/run"), Path("/sys")}
 """These are beside a project such as /app, and stop working if they are covered."""
 
@@ -41,7 +45,7 @@ def place_of(path: Path, scratch: Path) -> Path:
 
 
 def files_of(source: Path, left_out: Collection[Path]) -> Iterator[Path]:
-    """Yield a folder's files, links and empty folders, without environments and runs."""
+    """Yield a folder's files, links and empty folders, without environments, runs and trials."""
     for parent, folders, names in os.walk(source):
         folder = Path(parent)
         is_run = folder != source and {CONFIG, METRICS} <= set(names)
@@ -50,6 +54,9 @@ def files_of(source: Path, left_out: Collection[Path]) -> Iterator[Path]:
             folders.clear()
             continue
         folders[:] = [name for name in folders if name not in _SKIPPED]
+        if STAMPS in names:  # it was the --out of a comparison, and may have the user's files too
+            folders[:] = [name for name in folders if not _TRIAL.fullmatch(name)]
+            names = [name for name in names if name not in (REPORT, STAMPS, LOCK_FILE)]
         links = [name for name in folders if (folder / name).is_symlink()]
         files = [name for name in names if os.path.isfile(folder / name)]
         yield from (folder / name for name in [*files, *links])

@@ -16,9 +16,6 @@ from math import inf
 from pathlib import Path
 from typing import Any
 
-import msgspec
-from pathspec import GitIgnoreSpec
-
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.runs.ignore_files import GITIGNORE
 from flwr_gossip.server_free.simulation.app_folder import app_table
@@ -28,40 +25,14 @@ from flwr_gossip.tools.convert.obstacles import uses
 from flwr_gossip.tools.convert.planning import plan_conversion
 
 from .copying import copy_with_surroundings, files_of, place_of
-from .values import Setup
-
-REPORT, STAMPS = "report.html", ".compared-files"
-"""The files beside the stored runs. The latter has the :class:`Stamps` for which they are valid."""
+from .values import REPORT, Setup
 
 _INPUTS = "flwr-gossip-inputs"
-_SETTINGS = (".toml", ".yaml", ".yml", ".json", ".ini", ".cfg", ".env")
 
 _LIBRARY = re.compile(
     rb"^\s*(?:from|import) ((?:torch|torchvision|sklearn|scipy|pandas)\b[\w.]*)", re.MULTILINE
 )
 """Libraries that are slow to import, and safe to import before a fork on Linux."""
-
-
-class Stamps(msgspec.Struct, frozen=True):
-    """Texts that change with a project's files and flags, by their names.
-
-    The ``ignored`` files are those that Git ignores, other than code and settings. A new one is
-    mostly an output of the app, while one that has changed may well be its data.
-    """
-
-    inputs: dict[str, str]
-    ignored: dict[str, str]
-
-    @property
-    def digest(self) -> str:
-        """A hash of all stamps."""
-        return _hash(msgspec.json.encode(self, order="sorted"))
-
-    def changes_since(self, earlier: Stamps) -> list[str]:
-        """Return the names of the changes that invalidate the results of an earlier state."""
-        changed = earlier.inputs.items() ^ self.inputs.items()
-        changed |= earlier.ignored.items() - self.ignored.items()
-        return sorted({name for name, _ in changed})
 
 
 @dataclass(frozen=True)
@@ -72,6 +43,8 @@ class ProjectCopy:
     ----------
     folder : Path
         The app's folder, which is the working directory of the trials.
+    stamps : dict of str to str
+        Texts that change with the project's files and the flags, by their names.
     libraries : list of str
         Modules that the trials will probably import. This guess only saves time.
     has_added_wrapper : bool
@@ -84,7 +57,7 @@ class ProjectCopy:
 
     folder: Path
     setup: Setup
-    stamps: Stamps
+    stamps: dict[str, str]
     libraries: list[str]
     has_added_wrapper: bool
     notes: list[str]
@@ -113,6 +86,8 @@ def copy_project(
     source, scratch, results = project.resolve(), scratch.resolve(), results.resolve()
     root = place_of(source, scratch)
     files = sorted(files_of(source, [results, scratch]))
+    # First, or a file that changes meanwhile would get the runs of its old content.
+    stamps = _stamps_of(source, files)
     has_links = copy_with_surroundings(source, files, scratch, results)
     notes: list[str] = []
     folder, has_added_wrapper = root, False
@@ -128,20 +103,10 @@ def copy_project(
     code = [file.read_bytes() for file in files if _is_code(file)]
     libraries = {name.decode() for text in code for name in _LIBRARY.findall(text)}
     described = repr((setup, inputs.contents, flags.server, flags.clients))
-    others = {
-        "the flags": _hash(described.encode()),
-        "the installed versions": f"{plugin_version()} {flower_version()}",
-    }
-    stamps = _stamps_of(source, files)
-    return ProjectCopy(
-        folder,
-        setup,
-        Stamps(stamps.inputs | others, stamps.ignored),
-        sorted(libraries),
-        has_added_wrapper,
-        notes,
-        scratch if has_links else None,
-    )
+    stamps["the flags"] = _hash(described.encode())
+    stamps["the installed versions"] = f"{plugin_version()} {flower_version()}"
+    overlays = scratch if has_links else None
+    return ProjectCopy(folder, setup, stamps, sorted(libraries), has_added_wrapper, notes, overlays)
 
 
 class _Inputs:
@@ -180,44 +145,19 @@ def _hash(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def _stamps_of(source: Path, files: Sequence[Path]) -> Stamps:
-    rule_files = [file for file in (*files, *_rules_above(source)) if file.name == GITIGNORE]
-    rules = {
-        file.parent: GitIgnoreSpec.from_lines(file.read_text("utf-8", "replace").splitlines())
-        for file in rule_files
-    }
-
-    def is_ignored(path: Path, suffix: str = "") -> bool:
-        above = rules.keys() & path.parents
-        return any(rules[top].match_file(f"{path.relative_to(top)}{suffix}") for top in above)
-
-    inputs, ignored = {}, {}
+def _stamps_of(source: Path, files: Sequence[Path]) -> dict[str, str]:
+    """Return a stamp for each file. Even one that looks like an output may be read by the app."""
+    stamps = {}
     for file in files:
-        if file.name in (GITIGNORE, REPORT, STAMPS) or (file.is_dir() and not file.is_symlink()):
-            continue  # this command may write the former, and the latter is empty
+        if file.name == GITIGNORE or file == source / REPORT:
+            continue  # our runs and `flwr-gossip report` write these
         name = ascii(str(file.relative_to(source)))[1:-1]  # JSON cannot hold every file name
         if _is_code(file):
-            inputs[name] = _hash(file.read_bytes())
-            continue
-        stat = file.stat()
-        stamp = f"{stat.st_size} {stat.st_mtime_ns}"
-        # Hydra and the like save a copy of the settings with each run's outputs.
-        is_setting = file.name.endswith(_SETTINGS) and not is_ignored(file.parent, "/")
-        if is_ignored(file) and not is_setting:
-            ignored[name] = stamp
-        else:
-            inputs[name] = stamp
-    return Stamps(inputs, ignored)
-
-
-def _rules_above(source: Path) -> list[Path]:
-    """Return the .gitignore files above a project that is a folder of a larger repository."""
-    found: list[Path] = []
-    for folder in (source, *source.parents):
-        found += folder.glob(GITIGNORE)
-        if (folder / ".git").exists():
-            return found
-    return []
+            stamps[name] = _hash(file.read_bytes())
+        elif file.is_symlink() or not file.is_dir():
+            stat = file.stat()
+            stamps[name] = f"{stat.st_size} {stat.st_mtime_ns}"
+    return stamps
 
 
 def _make_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, list[str]]:

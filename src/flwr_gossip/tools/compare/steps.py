@@ -36,11 +36,11 @@ from . import overlays
 from .answer import Answer, answer_of
 from .leaderboard import Leaderboard
 from .output import explanation, print_answer, print_progress
-from .project import REPORT, STAMPS, AppFlags, ProjectCopy, Stamps, copy_project
+from .project import AppFlags, ProjectCopy, copy_project
 from .race import Race
 from .runners import LocalRunner, RayRunner, Runner, num_cores
 from .trials import INTERRUPTED, UNFINISHED, Trials
-from .values import Goal
+from .values import REPORT, STAMPS, Goal
 
 _EXIT_INCOMPLETE, _EXIT_INTERRUPTED = 1, 130
 
@@ -135,20 +135,19 @@ def _answer_to(request: CompareFlags) -> tuple[Answer, str]:
     return answer, trials.stopped_by
 
 
-def _digest_of_runs(stamps: Stamps, folder: Path) -> str:
-    """Return the digest of the stored runs if they are valid, or else a new one; say which."""
+def _digest_of_runs(stamps: dict[str, str], folder: Path) -> str:
+    """Store the stamps and return their digest; say whether the earlier runs have the same."""
     file = folder / STAMPS
     with suppress(FileNotFoundError, msgspec.MsgspecError):
-        stored = msgspec.json.decode(file.read_bytes(), type=Stamps)
-        if changed := format_list(stamps.changes_since(stored), 3):
+        stored = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+        names = sorted({name for name, _ in stored.items() ^ stamps.items()})
+        if changed := format_list(names, 3):
             print_progress(f"Earlier runs cannot be reused, because of changes to {changed}.")
         else:
             print_progress(f"Reusing the finished runs in {folder}; delete it to start anew.")
-            if added := format_list(sorted(stamps.ignored.keys() - stored.ignored.keys()), 3):
-                print_progress(f"Do so if the app reads these new, ignored files: {added}.")
-            return stored.digest
-    file.write_bytes(msgspec.json.encode(stamps))
-    return stamps.digest
+    encoded = msgspec.json.encode(stamps, order="sorted")
+    file.write_bytes(encoded)
+    return hashlib.sha256(encoded).hexdigest()
 
 
 @contextmanager

@@ -14,6 +14,10 @@ RESULT = "result.json"
 LOG = "output.log"
 """The files that a trial leaves in its folder, beside the run folder."""
 
+REPORT = "report.html"
+STAMPS = ".compared-files"
+"""The files beside the trials' folders. The latter says for which inputs the trials are valid."""
+
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """A way to train the app. By default it is the project's strategy with a server.
