@@ -57,11 +57,6 @@ class Alone(SegmentStrategy):
         topology = algorithm.fit(from_spec("alone", num_nodes))
         return Plan(topology, AllActive(num_nodes), num_rounds, algorithm=algorithm)
 
-    def plan_after(self, together: Plan) -> Plan:
-        """Return a plan in which each node trains as often as in ``together``, on average."""
-        rounds = max(1, round(together.num_rounds * together.num_slots / together.num_nodes))
-        return self.plan(together.num_nodes, rounds)
-
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""
         return "all nodes active, topology: alone"
@@ -99,7 +94,10 @@ def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResu
     strategy = Alone(
         replace(settings, **_NO_EXCHANGE, **settings.method._options_alone, folder=folder)
     )
-    plan = strategy.plan_after(together.state.plan)
+    # Each node trains as often as in the first run, on average.
+    first = together.state.plan
+    num_rounds = max(1, round(first.num_rounds * first.num_slots / first.num_nodes))
+    plan = strategy.plan(first.num_nodes, num_rounds)
     log(INFO, "For comparison, each node now trains alone for %d rounds.", plan.num_rounds)
     initial = arguments.initial
     if together.state.layout(together.spec).keeps_all:

@@ -185,12 +185,9 @@ def _make_app(root: Path, project: Path, flags: AppFlags) -> tuple[Path, bool, l
     is_added = not (conversion.code and uses(conversion.code, r"flwr_gossip\.strategies\..*"))
     if conversion.num_nodes in (None, flags.nodes) or flags.server or flags.clients:
         return folder, is_added, []
-    return (
-        folder,
-        is_added,
-        [
-            f"The project seems to be written for {conversion.num_nodes} nodes. If the scripts "
-            f"divide their data by that number, give their commands for {flags.nodes} with "
-            "--server and --client."
-        ],
+    note = (
+        f"The project seems to be written for {conversion.num_nodes} nodes. If the scripts divide "
+        f"their data by that number, give their commands for {flags.nodes} with --server and "
+        "--client."
     )
+    return folder, is_added, [note]

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -180,10 +180,7 @@ def _files_of_trial(
         prefix = []
         if scratch and app.is_relative_to(scratch):  # a cluster's copy has no links
             prefix = overlays.command(scratch, [folder])
-        runner = LocalRunner(app, libraries, num_cores(), prefix)
-        try:
+        with closing(LocalRunner(app, libraries, num_cores(), prefix)) as runner:
             failure = runner.run(msgspec.json.decode(encoded, type=Trial), folder)
-        finally:
-            runner.close()
         files = (file for file in folder.rglob("*") if file.is_file())
         return failure, {file.relative_to(folder).as_posix(): file.read_bytes() for file in files}

@@ -9,9 +9,6 @@ mod. ``secagg.py`` has the edits for secure aggregation.
 from __future__ import annotations
 
 import ast
-import re
-from collections.abc import Mapping
-from pathlib import Path
 
 from .conversion import Conversion
 from .obstacles import SCRIPTS, find_strategy_calls, uses
@@ -32,12 +29,6 @@ _OWN_LOOP = (
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
-
-
-def app_modules(texts: Mapping[Path, bytes]) -> list[Path]:
-    """Return the files that seem to make a ServerApp or a ClientApp."""
-    makes_app = re.compile(rb"(Server|Client)App\(")
-    return [path for path, text in texts.items() if makes_app.search(text) and b"flwr" in text]
 
 
 def change_apps(code: Code, conversion: Conversion, server: str, client: str) -> None:

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.support.shells import for_shell, shell_line
 from flwr_gossip.tools.cli.flower_warnings import flower_warnings
 from flwr_gossip.tools.cli.strategy_flag import choice_line
 
-from .choice import what_sites_see
+from .choice import next_step, what_sites_see
 from .conversion import Answer, Conversion
 from .packaging import origin, resolution
 from .packaging.bundle import Bundle, build_bundle, plan_gitignore
@@ -119,8 +119,8 @@ def convert_app(
         print(f"{state}, but `flwr run` needs the corrections above. `simulate` does not.")
     if conversion.is_secure:
         print(_SECURE)
-    if conversion.next_step:
-        print(conversion.next_step)
+    if line := next_step(conversion):
+        print(line)
     if not conversion.is_loose:
         _print_commands(conversion)
     return code

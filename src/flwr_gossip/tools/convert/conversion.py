@@ -68,7 +68,6 @@ class Conversion:
     strategies: list[str] = field(default_factory=list)  # "serverless" etc., after the changes
     differences: list[str] = field(default_factory=list)  # from the original, in a line each
     warnings: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
-    next_step: str = ""  # a line on how to make the project faster
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""

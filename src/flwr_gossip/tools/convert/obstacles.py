@@ -26,7 +26,6 @@ from flwr_gossip.server_free.options.needs_server import (
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
 from .secagg import Doubt, find_secagg
-from .single_models import ADVICE, single_model_uses
 from .source.modules import Module, argument_of, arguments_of, is_flower
 from .source.project_code import Code, Value, is_none
 from .workflows import judge_workflows, workflow_contexts
@@ -55,7 +54,15 @@ _OWN_METHODS = (
     "mean, the run stops; --strategy serverless keeps all that. A rule for choosing nodes can "
     "also go into configure_round."
 )
+_SINGLE_MODELS = (
+    "This code seems to handle the models of single nodes. Their weighted mean, shapes and len() "
+    "work; any other use, such as a median, stops the run at that line."
+)
 _WITHOUT_STEP = {"server_momentum": 0.0, "server_learning_rate": 1.0}
+
+_BEFORE_REPLIES = r"__init__|_get_initial_parameters|initialize_parameters|configure_\w+"
+_ARRAY_KEYS = ("'arrays'", "self.arrayrecord_key")
+_NOT_A_REPLY = r"(self|super\(\))(\.\w+)*|\w*ins"
 
 Advice = Callable[[str, bool], str]
 """Maps a Flower class's name, and whether it is subclassed, to advice; "" if it can run."""
@@ -64,8 +71,8 @@ Advice = Callable[[str, bool], str]
 def judge(
     modules: Sequence[Module],
     conversion: Conversion,
+    is_app: bool,
     is_imported: bool = False,
-    is_app: bool = False,
 ) -> Code:
     """Add obstacles and warnings for the code in these modules that needs a server.
 
@@ -99,8 +106,8 @@ def judge(
             conversion.obstacles[advice].append(code.location(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation(Search)?)"):
         return code  # it was converted by hand, or by an earlier version
-    for node in single_model_uses(code, _server_classes(code)):
-        conversion.warnings[ADVICE].append(code.location(node))
+    for node in _single_model_uses(code):
+        conversion.warnings[_SINGLE_MODELS].append(code.location(node))
     _judge_strategies(code, conversion, base_advice)
     return code
 
@@ -124,8 +131,7 @@ def judge_plan(code: Code, conversion: Conversion, name: str) -> None:
     _judge_strategies(code, conversion, why_not)
     for cls in _server_classes(code):
         if _methods(cls, "(aggregate|configure)_(fit|train)"):
-            location = code.location(cls)
-            conversion.warnings[_OWN_METHODS.format(name)].append(location)
+            conversion.warnings[_OWN_METHODS.format(name)].append(code.location(cls))
 
 
 def _judge_strategies(code: Code, conversion: Conversion, why_not: Advice) -> None:
@@ -317,3 +323,42 @@ def _server_classes(code: Code) -> list[ast.ClassDef]:
         for kind in classes
         if code.base(kind, f"{STRATEGY}|{_SERVER}") or _methods(kind, "aggregate_(fit|train)")
     ]
+
+
+def _single_model_uses(code: Code) -> list[ast.AST]:
+    """Return each server method's and helper's first read of a single node's model from a reply.
+
+    This is a guess from names, so it only leads to a warning. A run observes what the code does.
+    """
+    functions = [
+        node
+        for kind in _server_classes(code)
+        for node in kind.body
+        if isinstance(node, ast.FunctionDef) and not re.fullmatch(_BEFORE_REPLIES, node.name)
+    ]
+    first_uses: list[ast.AST] = []
+    for function in functions:  # grows meanwhile
+        nodes = [node for node in ast.walk(function) if isinstance(node, ast.expr)]
+        for helper in map(code.function, nodes):
+            if helper and helper not in functions:
+                functions.append(helper)
+        uses = [node for node in nodes if _is_model_of_a_reply(code, node)]
+        if uses:
+            first_uses.append(min(uses, key=lambda node: node.lineno))
+    return first_uses
+
+
+def _is_model_of_a_reply(code: Code, node: ast.expr) -> bool:
+    match node:
+        case ast.Attribute(owner, "parameters", ast.Load()):
+            is_called = getattr(code.around(node)[0], "func", None) is node  # model.parameters()
+            return not is_called and not re.fullmatch(_NOT_A_REPLY, ast.unparse(owner))
+        case ast.Attribute(attr="array_records"):
+            return True
+        case ast.Attribute(owner, "to_numpy_ndarrays" | "to_torch_state_dict"):
+            return ".content[" in ast.unparse(owner)
+        case ast.Subscript(ast.Attribute(attr="content"), key, ast.Load()):
+            return ast.unparse(key) in _ARRAY_KEYS
+        case ast.Call(ast.Attribute(ast.Attribute(attr="content"), "get"), [key, *_]):
+            return ast.unparse(key) in _ARRAY_KEYS
+    return False

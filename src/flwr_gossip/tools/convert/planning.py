@@ -16,6 +16,7 @@ and comments stay as they are.
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,8 +30,8 @@ from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.support.shells import for_shell
 
-from .app_edits import app_modules, change_apps
-from .choice import choose, next_step
+from .app_edits import change_apps
+from .choice import choose
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
 from .node_count import settle_count
@@ -78,7 +79,6 @@ def plan_conversion(
     conversion = _plan_project(folder, server, clients)
     if not conversion.obstacles:
         choose(conversion, strategy)
-        conversion.next_step = next_step(conversion)
     count = conversion.num_nodes
     if conversion.is_secure and count and count < SMALLEST_GROUP:
         conversion.warnings[_TOO_FEW.format(count)].append("number of nodes")
@@ -88,9 +88,9 @@ def plan_conversion(
 
 def _plan_project(folder: Path, server: str | None, clients: Sequence[str]) -> Conversion:
     file = folder / "pyproject.toml"
-    if _components(file) is None:
+    if not _app_table(file):
         files = [f for f in project_files(folder, file.name) if b"flwr" in f.read_bytes()]
-        apps = [f for f in files if _components(f) is not None]
+        apps = [f for f in files if _app_table(f)]
         if not apps:
             # Many scripts also define an app, but start their strategy without it. Changing only
             # that app would leave their run as it was.
@@ -129,11 +129,13 @@ def _offer(text: str, scripts: Sequence[Path], folder: Path) -> str:
 
 def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conversion:
     """Return the changes for the project whose pyproject.toml has an app."""
-    components = _components(file) or {}
+    app = _app_table(file)
+    components = app.get("components") or {}
     if components.get("serverapp") == f"{APP}:server_app":
         if server or clients:
             return plan_scripts(file.parent, server, clients)
-        return plan_stored(file.parent, _run_config(file))
+        config = app.get("config")
+        return plan_stored(file.parent, config if isinstance(config, dict) else {})
     if not is_stale(file.parent, components.get("serverapp")):
         return _plan_app_or_scripts(file, components, server, clients)
     stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"
@@ -205,19 +207,13 @@ def _plan_app(file: Path, declared: dict[str, Any]) -> Conversion:
     return conversion
 
 
-def _components(file: Path) -> dict[str, Any] | None:
-    """Return [tool.flwr.app.components] of a pyproject.toml; None if it declares no app."""
+def _app_table(file: Path) -> Any:
+    """Return [tool.flwr.app] of a pyproject.toml; it is empty if the file declares no app."""
     try:
         content = tomllib.loads(read_text(file)) if file.exists() else {}
     except tomllib.TOMLDecodeError as error:
         raise PlanError(f"{file} is not TOML: {error}") from error
-    app = table_in(content, "tool", "flwr").get("app")
-    return app.get("components", {}) if app else None
-
-
-def _run_config(file: Path) -> dict[str, Any]:
-    config = tomllib.loads(read_text(file))["tool"]["flwr"]["app"].get("config")
-    return config if isinstance(config, dict) else {}
+    return table_in(content, "tool", "flwr", "app")
 
 
 def _server_scripts(folder: Path) -> list[Path]:
@@ -229,7 +225,8 @@ def _server_scripts(folder: Path) -> list[Path]:
 def _plan_loose_apps(folder: Path, excluded: Path | None = None) -> Conversion | None:
     """Return the changes for "loose" apps, which neither a pyproject.toml nor a script starts."""
     texts = sources(folder)
-    paths = app_modules(texts)
+    makes_app = re.compile(rb"(Server|Client)App\(")
+    paths = [path for path, text in texts.items() if makes_app.search(text) and b"flwr" in text]
     if not any(b"ServerApp(" in texts[path] for path in paths):
         return None
     roots = (folder, folder / "src")

@@ -66,13 +66,11 @@ def colors(runs: Sequence[RunData]) -> list[int]:
     Each kind of strategy has its own. Of several runs of a kind, the first one gets it.
     """
     assigned: dict[int, int] = {}
-    indices = range(len(runs))
-    for index in indices:
-        if (preferred := _strategy_color(runs[index])) not in assigned.values():
+    for index, run_data in enumerate(runs):
+        if (preferred := _strategy_color(run_data)) not in assigned.values():
             assigned[index] = preferred
     spare = cycle([color for color in _SPARE_COLORS if color not in assigned.values()])
-    assigned |= {i: next(spare) for i in indices if i not in assigned}
-    return [assigned[i] for i in range(len(runs))]
+    return [assigned[i] if i in assigned else next(spare) for i in range(len(runs))]
 
 
 def _strategy_color(run_data: RunData) -> int:

@@ -13,7 +13,7 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.runs import metric_names
 from flwr_gossip.server_free.support.logs import format_list
 
-from . import run_data
+from .run_data import SERVED
 from .verdicts import as_text
 
 _PROGRESS = 0.95  # the default target lies before the plateau, where chance decides the time
@@ -62,11 +62,9 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
     its keys; "loss" also finds "loss of the global model". Raises ``RunError`` for invalid text.
     """
     name, _, number = (part.strip() for part in text.rpartition("="))
-    matches = [key for key in values if name in ("", key, key.removesuffix(run_data.SERVED))]
+    matches = [key for key in values if name in ("", key, key.removesuffix(SERVED))]
     if not matches:
-        available = format_list(
-            [*dict.fromkeys(key.removesuffix(run_data.SERVED) for key in values)]
-        )
+        available = format_list([*dict.fromkeys(key.removesuffix(SERVED) for key in values)])
         raise RunError(f"--target is {text!r}, but the runs have {available or 'no metric'}.")
     metric = name if name in values else matches[0]
     is_percent = number.endswith("%")
@@ -90,6 +88,6 @@ def parse_target(text: str, values: Mapping[str, Sequence[float]]) -> tuple[str,
 
 def target_text(metric: str, target: float) -> str:
     """Return a target as in "90.0 % accuracy" or "loss 0.3 (global model)"."""
-    name, value = metric.removesuffix(run_data.SERVED), as_text(metric, target)
+    name, value = metric.removesuffix(SERVED), as_text(metric, target)
     goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
     return goal if name == metric else f"{goal} (global model)"

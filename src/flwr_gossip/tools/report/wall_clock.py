@@ -63,7 +63,7 @@ class WallClock:
         """Return the first time at which a round had ended."""
         return self._between(bisect_left(self.rounds, round), round)
 
-    def text(self, at: float, format: str = "%H:%M:%S") -> str:
+    def text(self, at: float, format: str) -> str:
         """Return a time as the ServerApp's machine has shown it."""
         try:
             return datetime.fromtimestamp(at, self.zone).strftime(format)

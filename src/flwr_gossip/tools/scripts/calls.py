@@ -220,9 +220,8 @@ class StartCall:
             )
         if unknown := sorted(arguments.get("actor_kwargs", {}).keys() - {"on_actor_init_fn"}):
             raise PlanError(f"actor_kwargs may only contain on_actor_init_fn, got {unknown[0]}.")
-        if ("server" in arguments or "strategy" in arguments) and not needs_no_server(
-            self.strategy
-        ):
+        has_strategy = "server" in arguments or "strategy" in arguments
+        if has_strategy and not needs_no_server(self.strategy):
             _check_strategy(self.strategy)
 
 
@@ -236,11 +235,6 @@ def check_argument(function: str, key: str) -> None:
 def needs_no_server(strategy: Any) -> bool:
     """Return True for Gossip, Teleportation and the result of ``serverless``."""
     return bool(getattr(strategy, "records_itself", False))
-
-
-def choices_of(strategy: Any) -> list[str]:
-    """Return the names of the strategy's settings beyond a plain ``serverless(...)``."""
-    return list(getattr(strategy, "_choices", ()))
 
 
 def _check_strategy(strategy: Any) -> None:

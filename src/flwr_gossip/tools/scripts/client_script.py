@@ -62,7 +62,7 @@ class ClientScript:
         self._streams: Streams | None = None
         self._turn = 0
 
-    def start(self, secret: bytes | None, parent_seed: bytes | None = None) -> None:
+    def start(self, secret: bytes | None, parent_seed: bytes | None) -> None:
         """Run the script until it calls Flower, with its generators seeded from ``secret``.
 
         A script with children has ``parent_seed`` until it starts this node's, so that all nodes

@@ -67,8 +67,10 @@ class Folders:
     @staticmethod
     def of(app: Path, context: Context) -> Folders:
         """Return the folders that a context names; raise ``PlanError`` for a wrong project-dir."""
-        _, table = _tables(app)
-        is_bundle = is_installed_app(app)
+        metadata, table = _tables(app)
+        # Flower names an unpacked bundle after these three fields, and its hash.
+        name = f"{table.get('publisher')}.{metadata.get('name')}.{metadata.get('version')}"
+        is_bundle = app.stem == name
         is_per_node = _KEY in context.node_config
         value = str((context.node_config if is_per_node else context.run_config).get(_KEY, ""))
         project = Path(value).expanduser()
@@ -181,15 +183,6 @@ def compiled(source: bytes, visible_path: Path) -> CodeType:
 def is_own(file: Path, app: Path) -> bool:
     """Return True for a file of the project, and not of an environment in its folder."""
     return file.is_relative_to(app) and "site-packages" not in file.relative_to(app).parts
-
-
-def is_installed_app(folder: Path) -> bool:
-    """Return True for a folder into which Flower has unpacked a bundle.
-
-    Flower names it after three fields of the bundle's pyproject.toml, and its hash.
-    """
-    project, app = _tables(folder)
-    return folder.stem == f"{app.get('publisher')}.{project.get('name')}.{project.get('version')}"
 
 
 def _tables(app: Path) -> tuple[dict[str, Any], dict[str, Any]]:

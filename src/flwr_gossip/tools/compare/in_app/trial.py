@@ -201,7 +201,7 @@ class _JudgedRun:
             through_server=last.bytes_through_server if last else 0,
             between_clients=last.bytes_between_clients if last else 0,
             local_updates=[updates[round] for round in range(1, max(updates, default=0) + 1)],
-            doubts=_doubts(run),
+            doubts=str(run.end.verdict) if run.end and run.end.verdict else "",
             client_error=self._grid.client_error(),
             has_masks=is_masked,
         )
@@ -301,7 +301,3 @@ def _check_together(run: Run, round: int) -> None:
     [run_data] = read_all([run.folder])
     if reason := how_isolated(run_data, round):
         raise PlanError(f"{reason}.")
-
-
-def _doubts(run: Run) -> str:
-    return str(run.end.verdict) if run.end and run.end.verdict else ""

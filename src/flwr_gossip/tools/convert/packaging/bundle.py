@@ -18,7 +18,6 @@ Flower never sends ``lib/``, ``build/``, ``env/``, ``parts/``, ``test_*.py`` or 
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
@@ -46,7 +45,7 @@ from flwr_gossip.tools.supervisor.app_copy import (
     left_out_of,
 )
 
-from .dependency import table_at, table_in
+from .dependency import table_at
 from .project_table import some_of
 
 Files = Mapping[str, Path | bytes]
@@ -116,7 +115,7 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
             "Exceptions are added at its end."
         )
     samples = [f"{folder}bin/activate_this.py" for folder in _environments(files)]
-    if sent := _passing(samples, files, _app_table(files)):
+    if sent := _passing(samples, files, app_table(files)):
         lines.append("# Virtual environments, which `flwr run` would send too.")
         lines += [f"/{escaped(name.removesuffix('bin/activate_this.py'))}" for name in sent]
     if hidden_folders := _hidden_folders(conversion, files):
@@ -137,7 +136,7 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
 
 def _hidden_folders(conversion: Conversion, files: Files) -> list[str]:
     """Return the hidden folders whose code the bundle would have, although the app needs none."""
-    app = _app_table(files)
+    app = app_table(files)
     environments = tuple(_environments(files))
     code = [name for name in files if name.endswith(".py") and not name.startswith(environments)]
     sent = _passing([name for name in code if _HIDDEN.match(name)], files, app)
@@ -155,7 +154,7 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
         names = bundled_names(files)
     except (ValueError, OSError) as error:
         return Bundle(False, problems={_refusal(error, conversion, files): [PROJECT]})
-    app = _app_table(files)
+    app = app_table(files)
     modules = _modules(conversion.folder, app)
     needed = [conversion.name(module.path) for module in modules]
     needed += [conversion.name(path) for path in conversion.changes if path.suffix == ".py"]
@@ -166,7 +165,8 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     if has_scripts(app):
         left_out = [name for name in _passing(_settings(files), {}) if name not in names]
         if patterns := hydra_patterns(modules, conversion.folder, left_out):
-            notes.append(_HYDRA.format(_quoted(patterns)))
+            quoted = ", ".join(tomlkit.string(pattern).as_string() for pattern in patterns)
+            notes.append(_HYDRA.format(quoted))
         if left_out:
             notes.append(_NOT_SENT.format(some_of(left_out)))
     warnings = {}
@@ -279,12 +279,3 @@ def _planned(conversion: Conversion, on_disk: Files) -> Files:
         if conversion.name(path) in on_disk or not path.exists()  # Flower skips symbolic links
     }
     return {**on_disk, **changed}
-
-
-def _app_table(files: Files) -> dict[str, Any]:
-    text = content_of(files.get(PROJECT, b"")).decode("utf-8-sig")
-    return dict(table_in(tomllib.loads(text), "tool", "flwr", "app"))
-
-
-def _quoted(patterns: Iterable[str]) -> str:
-    return ", ".join(tomlkit.string(pattern).as_string() for pattern in patterns)

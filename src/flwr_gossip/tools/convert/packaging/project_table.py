@@ -140,8 +140,8 @@ def _set_version(project: Any, packaged: Sequence[Declared]) -> list[str]:
                 "Flower needs the version as a number in [project], and the project's files show "
                 f"none. It is now {FIRST_VERSION}; correct it there."
             ]
-        return []
-    project["version"] = version
+    else:
+        project["version"] = version
     return []
 
 
