@@ -135,6 +135,11 @@ def test_only_the_networks_own_reasons_are_outages(prefix, text):
     assert not expects_outages(network, [f"{prefix}OSError: {text}"])
 
 
+def test_a_long_reason_that_names_many_nodes_is_no_outage():
+    """A pattern that backtracks over the digits would never finish."""
+    assert not expects_outages({"loss_probability": 0.1}, ["node 1234567890: " * 25 + "no data"])
+
+
 @pytest.mark.parametrize("online", [{}, {1: [(0, 2.5), (5, inf)]}])
 def test_outages_do_not_excuse_a_strategy_that_never_picks_an_online_node(online):
     class Skipping(FedAvg):
