@@ -73,9 +73,9 @@ from .record_contents import (
     record_with,
     to_record,
 )
+from .registration import refuses_key
 from .run_config import flatten_dict, parse_config_args
 from .sizes import content_bytes
-from .supernode import refuses_key
 
 __all__ = [
     "REFUSES",

@@ -24,9 +24,10 @@ from unittest.mock import patch
 from flwr.app import Array, ArrayRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
+from flwr_gossip.server_free.support.tracebacks import current_frames
+
 from .lookup import PLACES, find, full_name, missing, require
 from .record_contents import metrics_of
-from .supernode import current_frames
 
 _FEATURE = "Running a strategy of Flower's old API (server_fn, start_server)"
 _MAX_DEPTH = 200

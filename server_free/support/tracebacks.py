@@ -5,12 +5,13 @@ It also formats short tracebacks without the frames of this package and of Flowe
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import sysconfig
 import traceback
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import FrameType, FunctionType, ModuleType
 
 from flwr_gossip.server_free.errors import one_line
 
@@ -124,3 +125,15 @@ def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
         frame for frame in outside if not any(part in frame.filename for part in _LIBRARIES)
     ]
     return user_frames or outside or frames
+
+
+def current_frames() -> dict[int, FrameType]:
+    """Return the innermost frame of each thread, by the thread's id."""
+    # A garbage collection inside this call can deadlock CPython 3.11 (python/cpython#106883).
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return sys._current_frames()
+    finally:
+        if was_enabled:
+            gc.enable()

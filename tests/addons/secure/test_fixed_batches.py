@@ -9,7 +9,7 @@ import pytest
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx
 
-from flwr_gossip.addons.secure.server.secure_run import add_sums
+from flwr_gossip.addons.secure.server.participation import add_sums
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.peers.server import training_state

@@ -9,7 +9,7 @@ from flwr.serverapp.strategy.strategy_utils import sample_nodes
 from flwr_gossip import Gossip, Teleportation, serverless
 from flwr_gossip.server_free.plans import holders
 from flwr_gossip.server_free.simulation import Network, OnlineTrace
-from flwr_gossip.strategies.records.provenance import never_asked
+from flwr_gossip.strategies.records.never_asked import never_asked
 from support.apps import Calls, play, quadratic_app
 
 

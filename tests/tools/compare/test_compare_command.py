@@ -25,12 +25,13 @@ from flwr_gossip.tools.compare.candidates import code_of
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
 from flwr_gossip.tools.compare.steps import _digest_of_runs, _locked
-from flwr_gossip.tools.compare.trials import UNFINISHED, Trials
+from flwr_gossip.tools.compare.trials import Trials
 from flwr_gossip.tools.compare.values import (
     CONVERTED,
     OWN,
     REPORT,
     RESULT,
+    UNFINISHED,
     Candidate,
     Goal,
     Setup,

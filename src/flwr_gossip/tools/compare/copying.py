@@ -23,7 +23,7 @@ from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.tools.convert.packaging.dependency import VENDORED
 
 from . import overlays
-from .values import REPORT, STAMPS
+from .values import REPORT, STAMPS, UNFINISHED
 
 _MAX_COPIED = 1 << 30
 """The limit on the copied bytes of the project, and on those of what cannot be linked."""
@@ -34,7 +34,7 @@ _MAX_BESIDE = 1 << 26
 _MAX_FILES = 50_000
 _TEST_S = 60.0
 _SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache", VENDORED}
-_TRIAL = re.compile(r"trial-[0-9a-f]{16}|unfinished-trial-\w+")
+_TRIAL = re.compile(rf"trial-[0-9a-f]{{16}}|{UNFINISHED}\w+")
 _SYSTEM = {Path("/dev"), Path("/proc"), Path("/run"), Path("/sys")}
 """These are beside a project such as /app, and stop working if they are covered."""
 

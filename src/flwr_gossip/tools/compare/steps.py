@@ -39,8 +39,8 @@ from .output import explanation, print_answer, print_progress
 from .project import AppFlags, ProjectCopy, copy_project
 from .race import Race
 from .runners import LocalRunner, RayRunner, Runner, num_cores
-from .trials import INTERRUPTED, UNFINISHED, Trials
-from .values import REPORT, STAMPS, Goal
+from .trials import INTERRUPTED, Trials
+from .values import REPORT, STAMPS, UNFINISHED, Goal
 
 _EXIT_INCOMPLETE, _EXIT_INTERRUPTED = 1, 130
 

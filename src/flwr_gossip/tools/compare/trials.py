@@ -23,11 +23,10 @@ from flwr_gossip.server_free.support.logs import format_count, time_text
 from flwr_gossip.tools.report.judge import Finish
 
 from .runners import Runner
-from .values import LOG, RESULT, Goal, Trial, TrialResult
+from .values import LOG, RESULT, UNFINISHED, Goal, Trial, TrialResult
 
 _TICK_S = 0.5  # on Windows, Ctrl-C interrupts no wait
 INTERRUPTED, OUT_OF_BUDGET = "The command was interrupted", "The budget has run out"
-UNFINISHED = "unfinished-trial-"
 
 
 @dataclass(frozen=True)

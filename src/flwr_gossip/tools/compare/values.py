@@ -14,6 +14,9 @@ RESULT = "result.json"
 LOG = "output.log"
 """The files that a trial leaves in its folder, beside the run folder."""
 
+UNFINISHED = "unfinished-trial-"
+"""The beginning of the name of a running trial's folder."""
+
 REPORT = "report.html"
 STAMPS = ".compared-files"
 """The files beside the trials' folders. The latter says for which inputs the trials are valid."""

@@ -342,9 +342,9 @@ def _single_model_uses(code: Code) -> list[ast.AST]:
         for helper in map(code.function, nodes):
             if helper and helper not in functions:
                 functions.append(helper)
-        uses = [node for node in nodes if _is_model_of_a_reply(code, node)]
-        if uses:
-            first_uses.append(min(uses, key=lambda node: node.lineno))
+        reads = [node for node in nodes if _is_model_of_a_reply(code, node)]
+        if reads:
+            first_uses.append(min(reads, key=lambda node: node.lineno))
     return first_uses
 
 

@@ -1,6 +1,7 @@
 """The hooks through which one call of a strategy's ``start`` resumes the run in a checkpoint.
 
 They restore the state, the roster and the user's variables, or return the result of a complete run.
+If that run's ServerApp died after its last round, they also write its model and release its sites.
 """
 
 from __future__ import annotations

@@ -27,37 +27,8 @@ Members = Mapping[int, Member]
 
 def check_sums(initial: InitialModel, schedule: Schedule, members: Members) -> None:
     """Raise a ``GossipError`` if the model, or the groups of a ``schedule``, rule out the sums."""
-    if growing := [name for name in initial.roles.growing if name not in initial.private]:
-        raise ModelError(
-            f"secure is True, but the arrays {format_list(growing)} get their lengths only in the "
-            "first local update, and a secure sum needs fixed shapes. Run the model once before "
-            "you take the initial arrays from it."
-        )
-
-    # The sums in which the nodes take part may be too small for all, or for some sites.
-    sizes = dict.fromkeys(members, min(schedule.num_slots, len(members)))
-    if isinstance(schedule, Batches):
-        sizes = {
-            n: min(len(batch), sizes[n])
-            for batch in schedule.batches(1)
-            for n in batch
-            if n in sizes
-        }
-    smallest = min(sizes.values(), default=len(members))
-    remedy = "Start more nodes, and set min_available_nodes so that the run waits for them."
-    if smallest < len(members):
-        remedy = "Let more nodes train in a round: raise num_active, or the strategy's fraction."
-    if smallest < SMALLEST_GROUP:
-        raise PlanError(
-            f"secure is True, but a round has only {format_count(smallest, 'node')}, and a secure "
-            f"sum needs {SMALLEST_GROUP} or more. {remedy}"
-        )
-    for node, size in sorted(sizes.items()):
-        if size < (minimum := members[node].join_reply.min_group):
-            raise RosterError(
-                f"{MIN_GROUP_KEY} is {minimum} at {_named([node], members)}, but its rounds have "
-                f"only {size} nodes. {remedy}"
-            )
+    _check_arrays(initial)
+    _check_sizes(schedule, members)
 
 
 def check_members(settings: Settings, members: Members) -> None:
@@ -92,6 +63,42 @@ def log_start(spec: RunSpec) -> None:
         "the names of a site's metrics are not hidden."
     )
     log(INFO, text, weights, replies)
+
+
+def _check_arrays(initial: InitialModel) -> None:
+    if growing := [name for name in initial.roles.growing if name not in initial.private]:
+        raise ModelError(
+            f"secure is True, but the arrays {format_list(growing)} get their lengths only in the "
+            "first local update, and a secure sum needs fixed shapes. Run the model once before "
+            "you take the initial arrays from it."
+        )
+
+
+def _check_sizes(schedule: Schedule, members: Members) -> None:
+    """Raise if the sums in which the nodes take part are too small for all, or for some sites."""
+    sizes = dict.fromkeys(members, min(schedule.num_slots, len(members)))
+    if isinstance(schedule, Batches):
+        sizes = {
+            n: min(len(batch), sizes[n])
+            for batch in schedule.batches(1)
+            for n in batch
+            if n in sizes
+        }
+    smallest = min(sizes.values(), default=len(members))
+    remedy = "Start more nodes, and set min_available_nodes so that the run waits for them."
+    if smallest < len(members):
+        remedy = "Let more nodes train in a round: raise num_active, or the strategy's fraction."
+    if smallest < SMALLEST_GROUP:
+        raise PlanError(
+            f"secure is True, but a round has only {format_count(smallest, 'node')}, and a secure "
+            f"sum needs {SMALLEST_GROUP} or more. {remedy}"
+        )
+    for node, size in sorted(sizes.items()):
+        if size < (minimum := members[node].join_reply.min_group):
+            raise RosterError(
+                f"{MIN_GROUP_KEY} is {minimum} at {_named([node], members)}, but its rounds have "
+                f"only {size} nodes. {remedy}"
+            )
 
 
 def _check_peers(members: Members) -> None:

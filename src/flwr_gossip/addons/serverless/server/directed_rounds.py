@@ -36,10 +36,11 @@ from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 
 from .directed_steps import Cohort, DirectedSteps, Silent
-from .known_models import KnownModels, SummedModels
+from .known_models import KnownModels
 from .model_store import ModelRef
 from .server_steps import STEPS_AT_NODES
 from .step_watch import check_optimizer, check_replies, is_optimizer_step
+from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
 """The means of one round, keyed by their normalized weights."""

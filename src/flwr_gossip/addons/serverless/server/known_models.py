@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
-from weakref import WeakSet
 
 from flwr_gossip.addons.bridge.arrays.deferred import (
     Deferred,
@@ -21,9 +20,8 @@ from flwr_gossip.addons.bridge.arrays.deferred import (
     is_unread,
     record_of,
 )
-from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.errors import ModelError
-from flwr_gossip.server_free.flower_internals import content_of, from_record
+from flwr_gossip.server_free.flower_internals import content_of
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.values.initial import InitialModel
 
@@ -95,36 +93,3 @@ class KnownModels:
     def _load(self, ref: ModelRef, is_old: bool) -> Any:
         self._recent.append(ref)
         return content_in(self.store.record(ref), is_old)
-
-
-@dataclass
-class SummedModels:
-    """The starting models of a run's secure sums, none of which may be trained twice.
-
-    Two sums from the same model could reveal a single node's update. The strategy's copies are
-    recognized by their digests. Only the sites' ledgers know the models from before a resume.
-    """
-
-    store: ModelStore
-    _refs: WeakSet[ModelRef] = field(default_factory=WeakSet)
-    _undigested: WeakSet[ModelRef] = field(default_factory=WeakSet)
-    _digests: set[str] = field(default_factory=set)
-
-    def add(self, ref: ModelRef) -> None:
-        """Add a model whose updates have gone into a secure sum."""
-        self._refs.add(ref)
-        self._undigested.add(ref)
-
-    def __contains__(self, ref: ModelRef) -> bool:
-        store = self.store
-        # The strategy can only have copies of models that the ServerApp has fetched.
-        for fetched in [r for r in self._undigested if r in store.records]:
-            self._undigested.remove(fetched)
-            self._digests.add(self._digest(fetched))
-        if ref in self._refs:
-            return True
-        # A new mean may well equal an older model, if no node has changed anything.
-        return not store.is_at_nodes(ref) and self._digest(ref) in self._digests
-
-    def _digest(self, ref: ModelRef) -> str:
-        return content_digest(from_record(self.store.record(ref)))
