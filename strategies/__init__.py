@@ -29,7 +29,8 @@ __all__ = [
 
 
 def _adapt(planner: _Decentralized, strategy: Any) -> Any:
-    from flwr_gossip.addons.bridge.choice import adapt as _with_facade  # no public name
+    # The alias is private, since every other name that this file imports must be in __all__.
+    from flwr_gossip.addons.bridge.choice import adapt as _with_facade
 
     return _with_facade(planner, strategy)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -22,7 +22,27 @@ from .algorithm import Algorithm, State, Tensors
 from .dsgd import DSGD
 from .overlap import START, is_partly_pruned
 
-NO_FINDINGS: Findings = frozenset()
+
+class Begun(NamedTuple):
+    """The result of ``before_training``: the model to train, and what ``after_training`` needs."""
+
+    start: Model
+    saved_state: Any
+    findings: Findings = frozenset()
+
+
+class Finished(NamedTuple):
+    """The result of ``after_training``: the state that a slot publishes and keeps."""
+
+    state: State
+    findings: Findings = frozenset()
+
+
+class Represented(NamedTuple):
+    """The result of ``model``: the model that a mixed state stands for."""
+
+    model: Model
+    findings: Findings = frozenset()
 
 
 def for_clients(algorithm: Algorithm, roles: Roles) -> ClientAlgorithm:
@@ -48,22 +68,22 @@ class ClientAlgorithm:
         """Return the first state of a slot."""
         return self.inner.init(self._wrap_model(model))
 
-    def before_training(self, state: State) -> tuple[Model, Any, Findings]:
-        """Return the model to train, and what :meth:`after_training` needs."""
-        return *self.inner.before_training(state), NO_FINDINGS
+    def before_training(self, state: State) -> Begun:
+        """Return the model to train."""
+        return Begun(*self.inner.before_training(state))
 
-    def after_training(self, trained: Model, saved_state: Any) -> tuple[State, Findings]:
+    def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish."""
-        return self.inner.after_training(self._wrap_model(trained), saved_state), NO_FINDINGS
+        return Finished(self.inner.after_training(self._wrap_model(trained), saved_state))
 
     def after_rounding(self, own: Mapping[str, Model], error: State) -> Mapping[str, Model]:
         """Return the slot's unmixed arrays, ``State.own``, corrected for the error of a codec."""
         state = self._wrap_state(replace(error, own=own))
         return self.inner.after_rounding(state.own, replace(state, own={}))
 
-    def model(self, state: State) -> tuple[Model, Findings]:
+    def model(self, state: State) -> Represented:
         """Return the model that a mixed state stands for."""
-        return self.inner.model(state), NO_FINDINGS
+        return Represented(self.inner.model(state))
 
     def _wrap_state(self, state: State) -> State:
         """Return the state with its models as :class:`.Tensors`, which support arithmetic."""
@@ -87,14 +107,14 @@ class WeightsOnly(ClientAlgorithm):
     them positive.
     """
 
-    def before_training(self, state: State) -> tuple[Model, Any, Findings]:
+    def before_training(self, state: State) -> Begun:
         """Return the model to train, and save the names of the arrays that are still unchanged."""
         unchanged = self._unchanged(state.model, state.model)
         proposed, inner_state = self.inner.before_training(self._wrap_state(state))
         start, findings = self._merge_weights(proposed, state.model, unchanged)
-        return start, (inner_state, unchanged), findings
+        return Begun(start, (inner_state, unchanged), findings)
 
-    def after_training(self, trained: Model, saved_state: Any) -> tuple[State, Findings]:
+    def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish, whose extra arrays cover only the weights."""
         inner_state, unchanged = saved_state
         state = self.inner.after_training(self._wrap_model(trained), inner_state)
@@ -111,13 +131,13 @@ class WeightsOnly(ClientAlgorithm):
         model, findings = self._merge_weights(
             state.model, trained, self._unchanged(trained, unchanged)
         )
-        return State(model, mixed, unmixed, local=local), findings
+        return Finished(State(model, mixed, unmixed, local=local), findings)
 
-    def model(self, state: State) -> tuple[Model, Findings]:
+    def model(self, state: State) -> Represented:
         """Return the model that a mixed state stands for."""
         proposed = self.inner.model(self._wrap_state(state))
         unchanged = self._unchanged(state.model, state.model)
-        return self._merge_weights(proposed, state.model, unchanged)
+        return Represented(*self._merge_weights(proposed, state.model, unchanged))
 
     def _unchanged(self, model: Model, names: Collection[str]) -> set[str]:
         return {name for name in names if self.roles.is_unchanged(name, model[name])}
@@ -146,11 +166,11 @@ class _Overlapping(WeightsOnly):
     pruned a weight that other slots have kept.
     """
 
-    def before_training(self, state: State) -> tuple[Model, Any, Findings]:
+    def before_training(self, state: State) -> Begun:
         """Train from the slot's start model, and save the whole state."""
-        return state.own[START], state, NO_FINDINGS
+        return Begun(state.own[START], state)
 
-    def after_training(self, trained: Model, saved_state: Any) -> tuple[State, Findings]:
+    def after_training(self, trained: Model, saved_state: Any) -> Finished:
         """Return the state to publish."""
         roles, z, start = self.roles, saved_state.model, saved_state.own[START]
         state = self.inner.after_training(self._wrap_model(trained), self._wrap_state(saved_state))
@@ -183,7 +203,9 @@ class _Overlapping(WeightsOnly):
         }
         unmixed[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | ahead | frozen
         model, model_findings = self._merge_weights(state.model, trained, ())
-        return State(model | frozen, own=unmixed), pruned | start_findings | model_findings
+        return Finished(
+            State(model | frozen, own=unmixed), pruned | start_findings | model_findings
+        )
 
 
 def _further_ahead(start: Array, trained: Array, mixed: Array) -> Array:

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import islice
 from typing import Any, TypeVar
@@ -331,18 +331,24 @@ def publish_checksums(crc32: Iterable[int]) -> pb.PublishFrame:
 # ----- describe
 
 
-_DESCRIBED = tuple(spec.name for spec in fields(PeerInfo) if spec.name != "tls_files")
-"""The fields that ``PeerInfo`` and its message have in common."""
-
-
 def to_description(info: PeerInfo) -> pb.DescribeReply:
     """Return the message in which a peer describes itself to its local client."""
     files = info.tls_files or TlsFiles("", "")
     return pb.DescribeReply(
+        address=info.address,
+        version=info.version,
+        protocol=info.protocol,
+        tls=info.tls,
+        save_models=info.save_models,
+        failed_writes=info.failed_writes,
+        closed=info.closed,
+        direct=info.direct,
+        has_store=info.has_store,
+        authority=info.authority,
+        certificate=info.certificate,
         certfile=files.certfile,
         keyfile=files.keyfile,
         ca_certfile=files.ca_certfile or "",
-        **{name: getattr(info, name) for name in _DESCRIBED},
     )
 
 
@@ -352,7 +358,20 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
     if reply.tls:
         self_made = bool(reply.certificate)
         files = TlsFiles(reply.certfile, reply.keyfile, reply.ca_certfile or None, self_made)
-    return PeerInfo(tls_files=files, **{name: getattr(reply, name) for name in _DESCRIBED})
+    return PeerInfo(
+        reply.address,
+        reply.version,
+        reply.protocol,
+        reply.tls,
+        files,
+        reply.save_models,
+        reply.failed_writes,
+        certificate=reply.certificate,
+        closed=reply.closed,
+        direct=reply.direct,
+        has_store=reply.has_store,
+        authority=reply.authority,
+    )
 
 
 M = TypeVar("M", bound=Message)
@@ -401,32 +420,36 @@ def unpack(message_type: type[M], packed: bytes) -> tuple[M, memoryview]:
     return parse(message_type, packed[SIZE.size : end]), memoryview(packed)[start:]
 
 
-def raw_fetch(channel: Any) -> Any:
+def raw_fetch(channel: Any) -> Callable[..., Any]:
     """Return a stub for Fetch that yields raw bytes."""
     path, to_bytes = f"/{PEER}/Fetch", pb.FetchRequest.SerializeToString
-    return channel.unary_stream(path, request_serializer=to_bytes)
+    method: Callable[..., Any] = channel.unary_stream(path, request_serializer=to_bytes)
+    return method
 
 
-def raw_ask(channel: Any) -> Any:
+def raw_ask(channel: Any) -> Callable[..., Any]:
     """Return a stub for Ask, which fetches small models; it yields results of :func:`pack`."""
     to_bytes = pb.FetchRequest.SerializeToString
-    return channel.stream_stream(f"/{PEER}/Ask", request_serializer=to_bytes)
+    method: Callable[..., Any] = channel.stream_stream(f"/{PEER}/Ask", request_serializer=to_bytes)
+    return method
 
 
-def raw_publish(channel: Any) -> Any:
+def raw_publish(channel: Any) -> Callable[..., Any]:
     """Return a stub for Publish that accepts protobuf messages and raw bytes."""
-    return channel.stream_unary(
+    method: Callable[..., Any] = channel.stream_unary(
         f"/{LOCAL_PEER}/Publish",
         request_serializer=_to_bytes,
         response_deserializer=pb.PublishReply.FromString,
     )
+    return method
 
 
-def raw_publish_whole(channel: Any) -> Any:
+def raw_publish_whole(channel: Any) -> Callable[..., Any]:
     """Return a stub for PublishWhole (small models) that accepts results of :func:`pack`."""
-    return channel.stream_stream(
+    method: Callable[..., Any] = channel.stream_stream(
         f"/{LOCAL_PEER}/PublishWhole", response_deserializer=pb.PublishReply.FromString
     )
+    return method
 
 
 class _OverridingServer:

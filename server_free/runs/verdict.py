@@ -49,7 +49,7 @@ SIMULATED_OUTAGE = re.compile(
 )
 """Matches the whole of each reason that a simulated network gives for a missing model or reply.
 
-Run folders store only these texts. An app's error never matches, since it begins with its type.
+Run folders store only these texts. An exception never matches, since it begins with its type.
 A simulated client that is not at work has not got its order, which is recorded with its own reason.
 """
 OUTAGES = "The simulated network had outages, as configured."

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import get_args
+from typing import NamedTuple, get_args
 
 from flwr_gossip.server_free.runs.events import Event, OfSum
 from flwr_gossip.server_free.support.logs import (
@@ -107,6 +107,13 @@ class Episode:
         return time_text(self.ended - self.started_at) if self.ended > self.started_at else ""
 
 
+class Shape(NamedTuple):
+    """A line in a lane, from x = 0 to 1,000."""
+
+    kind: str
+    path: str
+
+
 @dataclass(frozen=True, slots=True)
 class Story:
     """The episodes of a run, in the order of their beginnings."""
@@ -178,18 +185,18 @@ class Story:
         """Return the short name of a lane."""
         return "coordinator" if node is None else self.run_data.node(node)
 
-    def lane(self, node: int | None) -> list[tuple[str, str]]:
-        """Return each kind and its path for a node or the coordinator, the topmost one last."""
+    def lane(self, node: int | None) -> list[Shape]:
+        """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
         if node is None:
             episodes = [e for e in self.episodes if e.kind in ("outage", "resume")]
         else:
             episodes = [e for e in self.episodes if e.kind != "outage" and node in e.nodes]
         begin = max((e.started_at for e in episodes if e.kind == "join"), default=self.started_at)
         end = min((e.started_at for e in episodes if e.kind == "removal"), default=self.ended)
-        shapes = [("present", self._path([(begin, end)]))]
+        shapes = [Shape("present", self._path([(begin, end)]))]
         for kind in ("link", "skip", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
             if spans := [(e.started_at, e.ended) for e in episodes if e.kind == kind]:
-                shapes.append((kind, self._path(spans)))
+                shapes.append(Shape(kind, self._path(spans)))
         return shapes
 
     def ticks(self) -> list[str]:

@@ -95,9 +95,9 @@ class Process:
             top = top.parent
         top = root if top == self.script.parent else top
         self._visible_script = folders.visible_path(self.script)
-        self._main = ModuleType("__main__")
-        self._main.__file__ = str(self._visible_script)
-        self._main.__package__ = ".".join(self.script.parent.relative_to(top).parts) or None
+        self._main = _main_module(
+            self._visible_script, ".".join(self.script.parent.relative_to(top).parts)
+        )
         self._modules = {"__main__": self._main}
         self._directory = str(directory(self.script))
         self._path = [*dict.fromkeys(map(str, [self.script.parent, top, root, root / "src"]))]
@@ -222,6 +222,13 @@ def _with_environment(word: str) -> str:
         return os.environ[match[1]]
 
     return re.sub(r"(?<!\$)\{env:(\w+)\}", value, word)
+
+
+def _main_module(file: Path, package: str) -> ModuleType:
+    module = ModuleType("__main__")
+    module.__file__ = str(file)
+    module.__package__ = package or None
+    return module
 
 
 def _answer(command: str, answers: list[str], prompt: object = "") -> str:
