@@ -42,7 +42,8 @@ FEW_ROUNDS = 3
 SHARE_TOLERANCE = 0.1
 """The tolerated relative deviation of a node's share of the training from its intended share."""
 SIMULATED_OUTAGE = re.compile(
-    r"^(node \d++((?!: ).)*: )*"  # our own introductions, such as "node 3 has not trained: "
+    # Our own prefixes, such as "node 3 has not trained: ". "++" prevents exponential backtracking.
+    r"^(node \d++((?!: ).)*: )*"
     r"(simulated: .*|the node is offline|the nodes that have the model are offline"
     r"|(the message|its reply|the message or its reply) was lost"
     r"|node \d+'s peer at \S+ is alive, but its client has not been at work for \S+ s)$"

@@ -1,6 +1,7 @@
 """Tells the user's code from frameworks and libraries, so that errors point to the user's line.
 
-It also formats short tracebacks without the frames of this package and of Flower.
+It also formats short tracebacks without the frames of this package and of Flower, and gives
+access to the stacks of other threads.
 """
 
 from __future__ import annotations
