@@ -442,7 +442,7 @@ def write_archive(path, write=write_samples):
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         write()
         with tarfile.open(path, "w:xz") as archive:
-            for file in sorted(Path().rglob("[!.]*.*")):
+            for file in sorted(filter(Path.is_file, Path().rglob("[!.]*.*"))):
                 member = tarfile.TarInfo(file.as_posix())  # without the name of a user
                 member.size = file.stat().st_size
                 with file.open("rb") as content:
