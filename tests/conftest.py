@@ -43,9 +43,9 @@ def pytest_configure(config: pytest.Config) -> None:
     paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     os.environ.update(offline_ray_variables())
-    # Ray forks to start its programs. While threads of other tests use gRPC, its fork handlers
-    # crash some of these children. It reads the variable once, so subprocesses keep the default.
-    with patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0"):
+    # Some tests fork, or call ray.init, while threads of others use gRPC, whose fork handlers then
+    # crash some children. It reads the variable once, so subprocesses keep the default.
+    with patch.dict(os.environ, GRPC_ENABLE_FORK_SUPPORT="0", GRPC_VERBOSITY="error"):
         import_module("grpc").insecure_channel("127.0.0.1:1").close()
     if len(os.environ.get("TMPDIR", "")) > 20:  # as on macOS; a socket's path has 103 bytes at most
         os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")

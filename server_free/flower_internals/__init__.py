@@ -18,6 +18,8 @@ feature looks up what it needs when it runs (:mod:`.lookup`), so a removal break
 - ``flwr-gossip join`` uses a SuperNode's client to notice a revoked invitation at once. Without
   it, that takes a minute.
 - ``join --app`` wraps the function in which a SuperNode takes a run. Without it, nothing runs.
+- ``join`` and ``supernode`` wrap the SuperNode's functions that take and answer a message. Without
+  them, they warn, and only ``gossip_mod`` checks the sender.
 - A real site wraps two names with which Flower's ClientApp process replies. Without them, it warns,
   and withholds only the error texts that pass ``gossip_mod`` or the guard of ``join --app``.
 - Leases are extended only if a SuperLink starts its ServerApps as :mod:`.other_runs` expects.

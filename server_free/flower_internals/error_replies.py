@@ -1,4 +1,4 @@
-"""Recognizes and creates the error replies that Flower sends in place of a ClientApp's reply."""
+"""Recognizes a message's sender, and the errors that Flower sends in place of a reply."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ REFUSES = (
     "names the files or keys that differ"
 )
 """The text that follows a site's name in a message, if the site replied with ``INVALID_FAB``."""
+
+_SUPERLINK = 1
+"""The node id of the ServerApp's messages. Messages that never pass a SuperLink may have 0."""
 
 
 class ErrorCode:
@@ -23,6 +26,16 @@ class ErrorCode:
     MOD_FAILED_PRECONDITION = 6
     INVALID_FAB = 7
     CLIENT_APP_CRASHED = 8
+
+
+def is_from_other_node(message: Message) -> bool:
+    """Return whether a SuperNode has sent a message, and not the ServerApp."""
+    return message.metadata.src_node_id > _SUPERLINK
+
+
+def crashed() -> Error:
+    """Return the error for a ClientApp that has died. Up to 1.42, Flower itself sends one."""
+    return Error(ErrorCode.CLIENT_APP_CRASHED, "its process has died")
 
 
 def refuses_app(reply: Message) -> bool:

@@ -9,3 +9,9 @@ Another transport needs both sides: a class with the methods of ``PeerClient``
 (``client/interface.py``), created in ``client/connect.py``, and a host that serves a ``Mailbox``
 (``server/mailbox.py``).
 """
+
+import os
+
+# Before gRPC starts. It would log each fork, and each failed handshake, whether from a stranger or
+# from a ServerApp that calls before the client has opened its inbox for orders.
+os.environ.setdefault("GRPC_VERBOSITY", "error")

@@ -20,7 +20,6 @@ import os
 import socket
 import sys
 import time
-import warnings
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -43,10 +42,9 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import Answer, ModelId, NotComing, NotReady, Ready
 from flwr_gossip.server_free.support.child_imports import without_shadowing
 from flwr_gossip.server_free.support.logs import WaitLog, log, sanitize
-from flwr_gossip.server_free.support.offline_ray import offline_ray
 from flwr_gossip.server_free.support.platforms import machine_bytes
-from flwr_gossip.server_free.support.termination import hangup_blocked
 
+from . import local_ray
 from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.networks import Network
 
@@ -487,7 +485,7 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
         _init_ray(without_shadowing(sys.path), {}, options)
         return
     folder = str(app_folder.resolve())
-    if (options.get("address") or os.environ.get("RAY_ADDRESS") or "local") == "local":
+    if local_ray.is_local(options):
         in_place = {"worker_process_setup_hook": lambda: os.chdir(folder)}
         paths = without_shadowing([folder, *sys.path])
         # Ray puts the current folder first in its workers' path, which must not undo this order.
@@ -510,10 +508,7 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
 def _init_ray(paths: Sequence[str], environment: dict[str, Any], options: dict[str, Any]) -> None:
     # The app may come from a folder that only this process has in its search path.
     environment = {"env_vars": {"PYTHONPATH": os.pathsep.join(paths)}, **environment}
-    with offline_ray(), hangup_blocked(), warnings.catch_warnings():
-        # About a coming change that does not concern the user.
-        warnings.simplefilter("ignore", FutureWarning)
-        ray.init(runtime_env=environment, logging_level=WARNING, **options)
+    local_ray.connect(options, environment)
 
 
 def _num_shards(requested: int | None, num_nodes: int, cpus: float, gpus: float) -> int:

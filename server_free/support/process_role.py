@@ -6,5 +6,14 @@ import sys
 
 def is_under_supernode() -> bool:
     """Return whether a SuperNode's ClientApp runs in this process. A simulation's never does."""
+    return "flwr-clientapp" in _command_words()
+
+
+def is_under_superlink() -> bool:
+    """Return whether a SuperLink has started this process for a ServerApp or a simulation."""
+    return not _command_words().isdisjoint({"flwr-serverapp", "flwr-simulation"})
+
+
+def _command_words() -> set[str]:
     # Not sys.argv, which apps and scripts replace.
-    return "flwr-clientapp" in map(os.path.basename, sys.orig_argv)
+    return set(map(os.path.basename, sys.orig_argv))

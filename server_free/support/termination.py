@@ -58,19 +58,6 @@ def on_termination(stop: Callable[[], None]) -> Iterator[None]:
                 signal.signal(number, old_handler)
 
 
-@contextmanager
-def hangup_blocked() -> Iterator[None]:
-    """Let the processes that start in the block outlive the terminal; they inherit the mask."""
-    if not _HANGUP:
-        yield
-        return
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [_HANGUP])
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
 def interrupt() -> None:
     """Do what Ctrl-C does by default."""
     raise KeyboardInterrupt

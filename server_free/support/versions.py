@@ -13,7 +13,7 @@ from pathlib import Path
 
 from .logs import sanitize
 
-TESTED_FLOWER = ">=1.38,<1.43"
+TESTED_FLOWER = ">=1.38,<1.48"
 """The releases of Flower that the tests have run with."""
 
 

@@ -9,7 +9,8 @@ With ``Gossip`` all nodes train in each round, and with ``Teleportation`` a few.
 keeps the exact result of your strategy. ``InProcessGrid`` and ``Network`` simulate the nodes.
 
 Names are imported when they are first used, so ``import flwr_gossip`` costs next to nothing. In a
-SuperNode's ClientApp, it also keeps the texts of the app's errors at the site.
+SuperNode's ClientApp, it also keeps the texts of the app's errors at the site. In a SuperLink's
+ServerApp, it lets ``flwr stop`` end the process.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from .server_free.support.process_role import is_under_supernode as _is_under_supernode
+from .server_free.support import process_role as _process_role
 
 if TYPE_CHECKING:
     from .clients import gossip_mod
@@ -66,5 +67,7 @@ def __dir__() -> list[str]:
 
 
 # Under Flower's own SuperNode, this import is our first chance, and the app's next line may fail.
-if _is_under_supernode():
+if _process_role.is_under_supernode():
     import_module(".clients.user.withheld_errors", __name__).screen_flowers_replies()
+elif _process_role.is_under_superlink():  # the app may hang before it starts a strategy
+    import_module(".server_free.flower_internals.endings", __name__).signal_refusals()

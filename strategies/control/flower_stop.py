@@ -1,7 +1,7 @@
 """Turns ``flwr stop`` into a request to :class:`.Stop`, so that the run still returns its model.
 
-After the stop, the SuperLink refuses all calls of the ServerApp, and Flower's SIGINT handler would
-end the process within five seconds; see :mod:`...server_free.flower_internals.endings`. Flower
+After the stop, the SuperLink refuses all calls of the ServerApp. A refusal leads to SIGINT, whose
+handler would end the process within five seconds; see ``flower_internals/endings.py``. Flower
 leaves the ClientApps running, so they would keep training for nobody. Their leases do not need the
 SuperLink, so this module defers the signal while the run ends early over the leases.
 """
@@ -23,10 +23,10 @@ from flwr_gossip.server_free.flower_internals import is_flowers_handler, is_refu
 
 from .channel import Channel, is_own_grid
 from .grid import Hooks, using
-from .stopping import Stop
+from .stopping import Interrupted, Stop
 
 _ANSWER_S = 8.0
-"""Timeout for the SuperLink's refusal. Flower sleeps for six seconds in the first refused call."""
+"""Timeout for the SuperLink's refusal. Up to Flower 1.42, the first one takes six seconds."""
 
 
 class FlowerStop(Channel):
@@ -44,9 +44,11 @@ class FlowerStop(Channel):
         self._gives_way = False
 
     def __call__(self, signum: int, frame: FrameType | None) -> None:
-        """Handle SIGINT, which Flower raises after a stop, but also if the parent process dies."""
+        """Handle SIGINT, which comes after a stop, after a hang, and if the parent process dies."""
         if self._gives_way or self.stop.is_aborted:
             self._flower_handler(signum, frame)
+        elif self.stop.is_hanging:
+            raise Interrupted
         elif self.stop.is_revoked:
             return  # other threads of Flower may notice the stop too
         elif not self.stop.keeps_model or os.getppid() != self._parent:

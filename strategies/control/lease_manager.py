@@ -45,7 +45,7 @@ _STEADY_S = 2.0
 _NODES_S = 2.0
 """Seconds for which the node list is cached. Flower takes a minute to detect an offline node."""
 
-_LOST = "its SuperNode was restarted, or Flower has lost a message"
+_LOST = "its ClientApp has died, its SuperNode was restarted, or Flower has lost a message"
 
 
 class LeaseManager:

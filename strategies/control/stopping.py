@@ -12,8 +12,10 @@ and ``abort`` that the commands write, and ``flwr stop`` (see :mod:`.flower_stop
 force if it must. Nothing more is written to the checkpoint.
 
 After ``flwr stop``, the user may have no way to abort. So if the project's code then keeps the
-sites idle, the ServerApp fetches the model and frees them. Should that code return after all, the
-run ends with this model. Code in the middle of a round, which has no model yet, gets more time.
+sites idle, the ServerApp fetches the model and frees them. Code in the middle of a round, which has
+no model yet, keeps them for two minutes. Any code that has not returned by then *hangs*, and is
+interrupted by a signal, so that the run ends with the fetched model. If the code ignores that, the
+run is aborted.
 
 To end a running segment early, the ServerApp calls the peers, directly or through the relay. It
 briefly holds the clients, asks for their progress, and ends the segment with the first round that
@@ -43,6 +45,7 @@ from flwr_gossip.server_free.support.logs import log, time_text
 from flwr_gossip.server_free.support.termination import on_termination
 
 OWN_CODE = "the ServerApp's own code, such as evaluate_fn"
+_REPLAY = "Flower's loop to go through the rounds that the sites have finished"
 
 _POLL_S = 0.2
 _PATIENCE_S = 4.0
@@ -52,8 +55,10 @@ _WAITING_S, _NUM_POLLS = 2.0, 3
 """Project code waits for nodes if it asks for them this long and often within one step."""
 _IDLE_S = 15.0
 """Seconds for which the project's code may keep the sites idle after ``flwr stop``."""
-_MID_ROUND_S = 120.0
-"""The same if freeing the sites loses the model, as before the round is aggregated."""
+_HANG_S = 120.0
+"""Seconds until that code is interrupted, and the sites are freed even if this loses the model."""
+_IGNORED_S = 15.0
+"""Seconds until a run is aborted whose code goes on hanging despite the interruption."""
 _BYTES_PER_S = 20e6
 """Extends these times for a large model, since this package's own work on it looks the same."""
 _SHORTEN_S = 15.0
@@ -115,7 +120,8 @@ class Stop:
         self._is_freeing = self._has_freed = self._is_mid_round = False
         self._awaited, self._awaited_since = OWN_CODE, time.monotonic()
         self._num_polls, self._polled_since = 0, math.inf
-        self._noticed_at = self._abort_at = math.inf
+        self._noticed_at = self._abort_at = self._interrupted_at = math.inf
+        self._replayed_at = -math.inf
         self._report_after_s = 0.0
         self._published = ""
         self._has_ended = threading.Event()
@@ -207,6 +213,11 @@ class Stop:
         with self._orders:
             return self._has_freed
 
+    @property
+    def is_hanging(self) -> bool:
+        """True if the project's code is to be interrupted, and the run has not got further."""
+        return self._run is not None and self._awaited_since <= self._interrupted_at < math.inf
+
     def check(self) -> None:
         """Raise unless the run may go on waiting for its nodes."""
         if self.is_aborted:
@@ -260,7 +271,7 @@ class Stop:
     def still_waiting_for(self, awaited: str) -> None:
         """Update whom the run is waiting for."""
         self._awaited_since = time.monotonic()
-        self._awaited = awaited
+        self._awaited, self._replayed_at = awaited, -math.inf
 
     def poll(self) -> None:
         """Note that the project's code asks for nodes; interrupt it if it waits despite a stop."""
@@ -274,9 +285,14 @@ class Stop:
             self.end_step()
             raise Interrupted
 
-    def end_step(self) -> None:
-        """Note that the run has got further, so that earlier polls were no wait."""
+    def end_step(self, is_replay: bool = False) -> None:
+        """Note that the run has got further, so that earlier polls were no wait, and nothing hangs.
+
+        ``is_replay`` is True for a step of Flower's loop in a round that the sites are past.
+        """
         self._num_polls, self._polled_since = 0, math.inf
+        self._awaited_since = time.monotonic()
+        self._replayed_at = self._awaited_since if is_replay else -math.inf
 
     # ----- the watching thread
 
@@ -304,19 +320,31 @@ class Stop:
                 self._publish("")
         waited_s = now - self._noticed_at
         if waited_s >= _PATIENCE_S and not self.is_starting:
-            if self._is_asked and self._awaited != self._published:
-                self._publish(self._awaited)
+            # A step of a replay takes long only if the project's code runs in it.
+            awaited = _REPLAY if now < self._replayed_at + _PATIENCE_S else self._awaited
+            if self._is_asked and awaited != self._published:
+                self._publish(awaited)
             if waited_s >= self._report_after_s:
                 self._report_after_s = max(_REMINDER_S, 2 * waited_s)
                 text = "After %s, the stop is still waiting for %s. %s"
-                log(WARNING, text, time_text(waited_s), self._awaited, _HOW_TO_ABORT)
+                log(WARNING, text, time_text(waited_s), awaited, _HOW_TO_ABORT)
         run = self._run
-        if run and self.is_revoked and self._awaited is OWN_CODE and not self._is_freeing:
-            idle_s = now - max(self._noticed_at, self._awaited_since)
-            limit_s = _MID_ROUND_S if self._is_mid_round else _IDLE_S
-            if idle_s >= limit_s + run.model_bytes / _BYTES_PER_S:
-                self._is_freeing = True
-                _start_thread(lambda: self._free_sites(run))  # this thread must notice an abort
+        if run and self.is_revoked and self._awaited is OWN_CODE:
+            self._limit_own_code(run, now)
+
+    def _limit_own_code(self, run: Stoppable, now: float) -> None:
+        """Free the sites, interrupt the project's code and abort, each when its time has come."""
+        idle_s = now - max(self._noticed_at, self._awaited_since) - run.model_bytes / _BYTES_PER_S
+        if self.is_hanging:
+            if now >= self._interrupted_at + _IGNORED_S:
+                self._abort_at = now
+        elif self._has_freed and idle_s >= _HANG_S:
+            self._interrupted_at = now
+            log(WARNING, "The stop interrupts %s, which has not returned.", OWN_CODE)
+            os.kill(self._pid, signal.SIGINT)  # see FlowerStop
+        elif not self._is_freeing and idle_s >= (_HANG_S if self._is_mid_round else _IDLE_S):
+            self._is_freeing = True
+            _start_thread(lambda: self._free_sites(run))  # this thread must notice an abort
 
     def _publish(self, awaited: str) -> None:
         """Show the stop in all folders, so that all commands know of it, and whom it awaits."""

@@ -308,6 +308,7 @@ class SegmentLoop:
     def complete(self, is_done: bool = False) -> None:
         """End the run if requested, and have the segment logged, recorded and checkpointed."""
         run, state = self.run, self.run.state
+        run.stop.end_step()
         if run.stop.has_freed_sites:
             self._end_without_sites()
             return

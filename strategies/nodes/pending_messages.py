@@ -6,6 +6,7 @@ Messages travel over a node's lease if it has one, and otherwise through Flower'
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -41,6 +42,7 @@ class PendingMessages:
     refusing: set[int] = field(default_factory=set)
     """The nodes that have refused the run's app, and have been online ever since."""
     _next_check: float = 0.0
+    _pushed_at: dict[int, float] = field(default_factory=dict)  # Flower node id -> latest push
     _interim: list[Message] = field(default_factory=list)
 
     @property
@@ -66,9 +68,24 @@ class PendingMessages:
         for message in messages:
             if message.metadata.message_id in accepted:
                 self.messages[message.metadata.message_id] = message
+                self._pushed_at[message.metadata.dst_node_id] = time.monotonic()
             else:
                 refused.append(message)
         return refused
+
+    def overdue(self, first_s: float) -> list[int]:
+        """Return the nodes to ask again: after ``first_s``, which doubles with each repetition.
+
+        Flower hands out a message once. It may go to a connection that the SuperNode has given up
+        in an outage, or to a ClientApp that dies, for which Flower 1.47 sends no reply.
+        """
+        now = time.monotonic()
+        counts = Counter(message.metadata.dst_node_id for message in self.messages.values())
+        return [
+            node_id
+            for node_id, count in counts.items()
+            if now >= self._pushed_at.get(node_id, now) + first_s * 2 ** (count - 1)
+        ]
 
     def add(self, message: Message) -> None:
         """Wait for the reply to a message that was sent earlier."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +15,7 @@ from flwr.app import (
     Context,
     Error,
     Message,
+    Metadata,
     MetricRecord,
     RecordDict,
 )
@@ -405,3 +407,14 @@ def test_two_returned_arrays_never_take_one_place() -> None:
 def test_an_array_with_its_name_but_another_shape_has_no_place() -> None:
     with pytest.raises(OtherShapes):
         completed({"w": np.ones(3)}, {"w": np.ones(2)}, ArrayLayout())
+
+
+@pytest.mark.parametrize("kind", ["train", "evaluate", "query"])
+@pytest.mark.parametrize(("sender", "is_obeyed"), [(1, True), (2, False), (2**64 - 1, False)])
+def test_only_the_server_app_is_obeyed(kind: str, sender: int, is_obeyed: bool) -> None:
+    app, calls = ClientApp(mods=[gossip_mod]), []
+    getattr(app, kind)()(lambda msg, _: calls.append(msg) or Message(RecordDict(), reply_to=msg))
+    metadata = Metadata(7, "id", sender, 1001, "", "", time.time(), 600, kind)
+    message = Message(content=RecordDict(), metadata=metadata)
+    reply = app(message, Context(7, 1001, {}, RecordDict(), {}))
+    assert bool(calls) == reply.has_content() == is_obeyed

@@ -13,7 +13,7 @@ import pytest
 
 from harness.local_processes import free_port, private_folder, read
 from support.commands import CALL_S, ONLINE, READY, Operator, wait_for
-from support.local_servers import ONE_PORT
+from support.local_servers import FLOWER
 from support.needs_nginx import require_nginx
 from support.script_projects import write
 
@@ -108,7 +108,34 @@ def test_a_stopped_local_run_continues_to_the_digest_of_an_unbroken_one():
         assert stopped != continued == digest(*user.call("simulate", "app", "--nodes", "2"))
 
 
-@pytest.mark.skipif(not ONE_PORT, reason="a revocation takes this Flower a minute to show")
+SLOW_DEVICE = """
+import os, sys, time
+if sys.argv[0].endswith("flwr-clientapp"):
+    with open("starts.txt", "a+") as starts:
+        print(os.environ["FLWR_HOME"], file=starts)
+        starts.seek(0)
+        number = starts.read().splitlines().count(os.environ["FLWR_HOME"])
+    if os.environ["FLWR_HOME"].rpartition("/")[2].startswith("site-0") and number == 1:
+        time.sleep(45)
+    if os.environ["FLWR_HOME"].rpartition("/")[2].startswith("site-1") and number == 1:
+        os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.skipif(FLOWER < (1, 47), reason="this Flower's SuperNode is restarted after a death")
+def test_a_run_goes_on_if_one_app_starts_slowly_and_another_dies_at_its_start():
+    with private_folder() as folder:
+        write(folder / "device", {"sitecustomize.py": SLOW_DEVICE})
+        user = Operator(folder, variables={"PYTHONPATH": str(folder / "device")})
+        user.call("new", "my-app")
+        code, log = user.call("run", "my-app", "--local", "3")
+        assert code == 0 and "Traceback" not in log and "task-token" not in log
+        assert log.count("site-0: The ClientApp needs over 30 s") == 1
+        assert log.count("site-1: The ClientApp has died") == 1
+        assert "site-1 could not start its ClientApp" in log
+
+
+@pytest.mark.skipif(FLOWER < (1, 47), reason="a coordinator refuses this Flower")
 def test_a_coordinator_outlives_a_crash_and_keeps_its_sites_and_revocations():
     require_nginx()
     with ExitStack() as stack:

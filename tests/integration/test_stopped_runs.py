@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from flwr_gossip.server_free.runs.writer import is_held
+from flwr_gossip.server_free.support.process_tree import process_tree
 from harness.local_processes import Program, program_path, read, start
 from support.local_flower import SuperLink
 from support.local_servers import environment
@@ -89,3 +90,11 @@ def test_flwr_stop_frees_the_sites_during_an_evaluation(reach: Reach, deployment
     assert command.process.wait(WAIT_S) == 0, read(command.log)
     assert float(read(tmp_path / "result")) == pytest.approx(2.0)
     assert (tmp_path / "run" / "model.safetensors").exists()
+
+
+def test_flwr_stop_ends_a_server_app_that_hangs_before_its_strategy(reach, deployment, tmp_path):
+    command = reach("preparing")
+    (pid,) = (int(file.name.partition("-")[2]) for file in tmp_path.glob("server-*"))
+    call(deployment, "flwr", "stop", re.findall(r"Started run (\d+)", read(command.log))[0], "here")
+    wait_until(lambda: all(process.state == "Z" for process in process_tree(pid)[:1]))
+    assert (tmp_path / "hold").exists()

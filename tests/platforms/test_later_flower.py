@@ -90,7 +90,7 @@ def test_a_loop_that_polls_keeps_its_timeout_and_pays_for_no_pause(
 )
 @pytest.mark.parametrize(
     ("version", "count"),
-    [("1.38.0", 0), ("1.42.1", 0), ("1.43.0.dev1", 1), ("1.45.0", 1), ("of unknown version", 1)],
+    [("1.38.0", 0), ("1.47.1", 0), ("1.48.0.dev1", 1), ("1.48.0", 1), ("of unknown version", 1)],
 )
 def test_a_command_names_an_untested_flower_once(command, version, count, monkeypatch, tmp_path):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path))

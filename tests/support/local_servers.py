@@ -31,8 +31,9 @@ Value = str | int | float | bool
 READY_S = 180.0
 STARTS = 3  # attempts to start a server, each on another port, as another program may take one
 
+FLOWER = tuple(map(int, version("flwr").split(".")[:2]))
 # Flower 1.38 and 1.39 have separate ports for SuperNodes and for `flwr run`.
-ONE_PORT = tuple(map(int, version("flwr").split(".")[:2])) >= (1, 40)
+ONE_PORT = FLOWER >= (1, 40)
 
 QUIET = {
     "FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION": "1",

@@ -24,12 +24,12 @@ from typing import Any, cast
 
 from flwr.app import Array, ArrayRecord, Context, Error, Message
 from flwr.clientapp import ClientApp
-from flwr.common.constant import ErrorCode
 from flwr.common.serde import message_from_proto, message_to_proto
 from flwr.proto.message_pb2 import Message as ProtoMessage
 
 from flwr_gossip.clients.user.records import records_of
 from flwr_gossip.server_free.files import TemporaryFolder
+from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from harness.local_processes import free_port

@@ -1,9 +1,7 @@
 """Runs on real peers that version 0.15 left in the middle of an order, with the peers' stores.
 
-    PYTHONPATH=tests python -m support.stored_orders
-
-Only the package of commit 488844f can write ``ARCHIVE``, which never changes. Never change a
-scenario.
+The package of commit 488844f wrote ``ARCHIVE``, with this module as it was in commit 143b1f43. The
+archive never changes. Never change a scenario.
 
 The sites differ in size, and keep a counter in ``Context.state`` that steers their training. The
 power fails in round ``CUT``, at the ServerApp and all sites. Without an ``evaluate_fn``, that is
@@ -11,21 +9,16 @@ the third round of an order of four. "before" means that all sites have trained 
 have not begun its sum; "after", that they have its mean, but the ServerApp has not recorded it.
 """
 
-import json
-import pickle
-import shutil
-import threading
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from unittest.mock import patch
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
 from flwr_gossip import Gossip, InProcessGrid, Teleportation, gossip_mod, serverless
-from support.apps import Crash, CrashingApp
-from support.stored_data import NODES, STORED, about_run, peer, write_archive
+from support.stored_data import NODES, peer
 
 ARCHIVE = "0.15.0+488844f-orders"
 ROUNDS, CUT = 10, 7
@@ -59,7 +52,7 @@ SCENARIOS = [
 
 
 def client_app(before_train):
-    app = CrashingApp(mods=[gossip_mod])
+    app = ClientApp(mods=[gossip_mod])
 
     def gaps(msg, context):
         site = 1 + context.node_config["partition-id"]
@@ -87,7 +80,7 @@ def client_app(before_train):
     return app
 
 
-def train(scenario, place, before_train=lambda round: None, **options):
+def train(scenario, place, before_train, **options):
     """Run a scenario, with the stores of its peers in ``place``."""
 
     def evaluate_fn(round, arrays):
@@ -119,59 +112,3 @@ def about_result(result):
         "evaluated": sorted(result.evaluate_metrics_clientapp),
         "missing": len(result.missing_models),
     }
-
-
-@contextmanager
-def power_cut(moment):
-    """Yield the function that a site calls before it trains."""
-    from flwr_gossip.addons.secure.client import means, sums
-    from flwr_gossip.strategies.control.machine.lease_config import LeaseConfig
-    from support.stateful_sites import Killed, mortal
-
-    masked_mean, all_sites, cuts = sums.masked_mean, threading.Barrier(NODES, timeout=100), []
-
-    def summed(addend, params, transport):
-        if transport.round != CUT:
-            return masked_mean(addend, params, transport)
-        outcome = masked_mean(addend, params, transport) if moment == "after" else None
-        all_sites.wait()
-        cuts.append(moment)
-        is_dead.set()
-        if outcome is None:
-            raise Crash("the machine is off")
-        return outcome
-
-    def before_train(round):
-        if moment == "training" and round == CUT:
-            cuts.append(moment)
-            is_dead.set()
-        if is_dead.is_set():
-            raise Crash("the machine is off")
-
-    with (
-        patch.object(sums, "masked_mean", summed),
-        patch.object(means, "masked_mean", summed),
-        patch.object(LeaseConfig, "hung_up_s", 2.0),
-        mortal(lambda _: False) as is_dead,
-        suppress(Killed),
-    ):
-        yield before_train
-    assert cuts
-
-
-def write_samples():
-    """Write the samples into the current folder."""
-    results = {}
-    for name in SCENARIOS:
-        with power_cut(name.split(".")[2]) as before_train:
-            train(name, f"{name}/peers", before_train, checkpoint=f"{name}/checkpoint")
-        result = train(name, f"finished/{name}", folder=f"runs/{name}")
-        results[name] = about_result(result)
-        Path(f"runs/{name}/result.pickle").write_bytes(pickle.dumps(result))
-    shutil.rmtree("finished")
-    runs = {folder.name: about_run(folder) for folder in Path("runs").iterdir()}
-    Path("expected.json").write_text(json.dumps({"results": results, "runs": runs}))
-
-
-if __name__ == "__main__":
-    write_archive(STORED.absolute() / f"{ARCHIVE}.tar.xz", write_samples)

@@ -9,27 +9,11 @@ Flower starts. So this folder goes on ``PYTHONPATH``, where Python finds its ``s
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager
 
-__all__ = ["offline_ray", "offline_ray_variables"]
+__all__ = ["offline_ray_variables"]
 
 
 def offline_ray_variables() -> dict[str, str]:
     """Return the environment variables for a program that starts Ray, or whose children do."""
     paths = [os.path.dirname(__file__), os.environ.get("PYTHONPATH")]
     return {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
-
-
-@contextmanager
-def offline_ray() -> Iterator[None]:
-    """Set :func:`offline_ray_variables` in this process for the duration of a block."""
-    previous = os.environ.get("PYTHONPATH")
-    os.environ.update(offline_ray_variables())
-    try:
-        yield
-    finally:
-        if previous is None:
-            del os.environ["PYTHONPATH"]
-        else:
-            os.environ["PYTHONPATH"] = previous

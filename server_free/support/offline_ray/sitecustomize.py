@@ -1,6 +1,6 @@
 """Shows Ray's dashboard process an empty cluster file, so that it does not look for a cloud.
 
-Python imports this module at startup, because ``offline_ray`` puts its folder on ``PYTHONPATH``.
+Python imports this module at startup, because its folder is on the ``PYTHONPATH`` of Ray.
 """
 
 import os

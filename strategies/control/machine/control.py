@@ -24,6 +24,7 @@ from flwr.app import ArrayRecord, Error
 
 from flwr_gossip.server_free.arrays.speeds import SLOW_BYTES_PER_S
 from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.flower_internals.error_replies import crashed
 from flwr_gossip.server_free.messages import MAX_COUNT, MAX_TEXT
 from flwr_gossip.server_free.messages.leases import LeaseReply
 from flwr_gossip.server_free.peers.orders.events import Connected, Event, Gone, Unanswered
@@ -307,6 +308,7 @@ class Control:
             self._actions.append(Hurry())
         elif isinstance(event, Gone):  # Flower's reply will say why
             if event.crashed:  # that reply may take a minute, during which further orders are built
+                lease.has_crashed = True
                 self._crashed.add(event.node)
                 self.detector.add_crash(event.node)
             self._hang_up(event.node, lease)
@@ -442,8 +444,8 @@ class Control:
 
     def take_crashed(self) -> set[int]:
         """Return the nodes that have lost their ``Context.state`` since the last call."""
-        crashed, self._crashed = self._crashed, set()
-        return crashed
+        node_ids, self._crashed = self._crashed, set()
+        return node_ids
 
     # ----- silence
 
@@ -488,6 +490,8 @@ class Control:
 
     def _after_error(self, node_id: int, lease: Lease, error: Error) -> Lease | None:
         """Handle Flower's error reply to a lease, and return the next lease, if any."""
+        if lease.has_crashed and error.code == ErrorCode.MESSAGE_UNAVAILABLE:
+            error = crashed()  # Flower 1.47 sends no reply then, so a probe has found the loss
         if _is_only_lost(error, self.detector.is_lost(node_id)):
             if lease.is_silent:  # its machine may have restarted
                 self._crashed.add(node_id)

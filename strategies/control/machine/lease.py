@@ -64,6 +64,8 @@ class Lease:
     """True if the lease has begun, and its connection is silent."""
     was_silent: bool = False
     """True if the connection has ever been silent."""
+    has_crashed: bool = False
+    """True if the peer has seen the client die."""
     is_dismissed: bool = False
     """True if the run has gone on without the reply to the running message."""
     is_ahead: bool = False

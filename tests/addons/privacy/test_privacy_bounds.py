@@ -603,3 +603,32 @@ def test_a_node_that_trains_on_after_a_stop_has_no_finite_epsilon(
     result = play(strategy, app, 4, 2, to_record({"w": np.zeros(2)}), grid={"max_workers": 4})
     assert result.epsilon["Opacus"][first] < inf
     assert result.epsilon["Opacus"][second] == inf
+
+
+@pytest.mark.parametrize("sensitivity", [0.0, 1e-9])
+def test_flowers_mod_clips_a_model_that_has_integers_and_bools(sensitivity: float) -> None:
+    def train(model: Arrays, node: int, round: int) -> Arrays:
+        assert (model["mask"].tolist(), model["ids"].tolist()) == ([True, False], [3, 4])
+        return model | {"w": model["w"] + 5, "bn.num_batches_tracked": np.array(7 + round)}
+
+    others = {"mask": np.array([True, False]), "ids": np.array([3, 4])}
+    start = to_record({"w": np.zeros(1), "bn.num_batches_tracked": np.array(7), **others})
+    with InProcessGrid(app_of(train, [LocalDpMod(1.0, sensitivity, 1.0, 1e-5)]), 2) as grid:
+        result = Gossip().start(grid, start, 2)
+    model = from_record(result.arrays)
+    assert not result.failures and model["w"] == pytest.approx([2.0], abs=1e-6)
+    assert model["bn.num_batches_tracked"] == (7 if sensitivity else 9)
+    assert all(np.array_equal(model[name], array) for name, array in others.items())
+
+
+def test_a_subclass_that_changes_a_record_in_place_keeps_that_change() -> None:
+    class Zeroes(LocalDpMod):
+        def __call__(self, msg: Message, ctxt: Context, call_next: Any) -> Message:
+            reply = call_next(msg, ctxt)
+            reply.content["arrays"]["w"] = to_record({"w": np.zeros(1)})["w"]
+            return reply
+
+    app = app_of(lambda model, *_: model | {"w": model["w"] + 5}, [Zeroes(1.0, 2.0, 1.0, 1e-5)])
+    with InProcessGrid(app, 2) as grid:
+        result = Gossip().start(grid, to_record({"w": np.ones(1), "ids": np.array([3])}), 1)
+    assert [array.tolist() for array in from_record(result.arrays).values()] == [[0.0], [3]]

@@ -40,7 +40,9 @@ def main(grid: Grid, context: Context) -> None:
         if server_round == 2:
             hold("evaluating")
 
+    (folder / f"server-{os.getpid()}").touch()
     hold("waiting")
+    hold("preparing")
     strategy = serverless(FedAvg(fraction_evaluate=0.0), folder=folder / "run")
     result = strategy.start(grid, ArrayRecord([np.zeros(1)]), 1000, evaluate_fn=evaluate)
     (folder / "result").write_text(str(result.arrays.to_numpy_ndarrays()[0][0]))

@@ -8,13 +8,17 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import ray
 
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.simulation import local_ray
 from flwr_gossip.server_free.simulation.sharded import start_ray
+from flwr_gossip.server_free.support.process_tree import process_tree
 from support import local_servers
+from support.patience import wait_until
 
 pytestmark = pytest.mark.slow  # needs Ray
 
@@ -28,6 +32,7 @@ def environments(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Any]]:
     monkeypatch.setattr(ray, "init", lambda runtime_env, **_: found.append(runtime_env))
     monkeypatch.setattr(ray, "shutdown", lambda: None)
     monkeypatch.setattr(ray, "nodes", lambda: [{}])
+    monkeypatch.setattr(local_ray, "_launch", lambda options: (Mock(), "127.0.0.1:6379"))
     return found
 
 
@@ -135,3 +140,41 @@ def test_ray_asks_no_cloud_and_leaves_the_home_folder_alone(start, tmp_path, mon
         subprocess.run(command, env=variables | {"RAY_TMPDIR": short}, check=True, timeout=280)
     assert (tmp_path / "notes").read_text().split() == ["mocked"]
     assert not list((tmp_path / "home").iterdir())
+
+
+AFTER_GRPC = """
+import os, signal, sys, time, grpc, ray
+from flwr_gossip.server_free.simulation.sharded import start_ray
+from flwr_gossip.server_free.support.process_tree import process_tree
+
+channel, forks = grpc.insecure_channel("127.0.0.1:1"), []
+channel.subscribe(lambda state: None)
+os.register_at_fork(before=lambda: forks.append(1))
+start_ray(address="local", num_cpus=1, object_store_memory=100_000_000, include_dashboard=False)
+assert ray.get(ray.remote(lambda: 7).remote()) == 7
+assert not forks  # the child of each would run gRPC's fork handlers
+print(*(process.pid for process in process_tree(os.getpid())[1:]), flush=True)
+if sys.argv[1] == "kill":
+    os.kill(os.getpid(), signal.SIGKILL)
+if sys.argv[1] == "shutdown":
+    ray.shutdown()
+    while process_tree(os.getpid())[1:]:
+        time.sleep(0.1)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="lists processes")
+@pytest.mark.parametrize("ending", ["exit", "shutdown", "kill"])
+def test_a_process_that_has_used_grpc_starts_ray_without_a_fork_and_ends_it(ending):
+    with TemporaryDirectory() as short:
+        command = [sys.executable, "-c", AFTER_GRPC, ending]
+        variables = os.environ | {"RAY_TMPDIR": short}
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=200)
+        assert done.returncode == (-9 if ending == "kill" else 0), done.stderr
+        pids = [int(pid) for pid in done.stdout.split()]
+        assert len(pids) > 2
+
+        def has_ended(pid):
+            return all(process.state == "Z" for process in process_tree(pid)[:1])
+
+        wait_until(lambda: all(map(has_ended, pids)))

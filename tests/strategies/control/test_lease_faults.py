@@ -23,6 +23,7 @@ from flwr_gossip.strategies.control.machine.actions import (
     AskWho,
     HangUp,
     LeaseSite,
+    Log,
     PackedMessage,
     RecordOutage,
     Send,
@@ -132,6 +133,19 @@ def test_a_silent_client_whose_lease_is_lost_counts_as_crashed(live):
     live.add_event(Unanswered(0, "no answer"))
     live.add_ending(0, 1, Error(ErrorCode.MESSAGE_UNAVAILABLE, "restarted"))
     assert live.take_crashed() == {0}
+
+
+@pytest.mark.parametrize("code", [ErrorCode.CLIENT_APP_CRASHED, ErrorCode.MESSAGE_UNAVAILABLE])
+def test_a_crash_is_called_so_whether_or_not_flower_replies(live, code):
+    live.send(ORDER)
+    live.add_event(ClientReport(0, 1, b"reply", is_final=True))
+    live.send(ORDER._replace(id="next"))
+    live.add_event(Gone(0, crashed=True, reason=""))
+    live.add_ending(0, 1, Error(code, "by Flower, or after a probe"))
+    actions = list(live.take_actions())
+    *_, answer = (one for one in actions if isinstance(one, Answer))
+    assert (answer.message_id, answer.reply.code) == ("next", ErrorCode.CLIENT_APP_CRASHED)
+    assert any("north has died" in one.text for one in actions if isinstance(one, Log))
 
 
 def test_no_lease_is_asked_for_after_the_end():

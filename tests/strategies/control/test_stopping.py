@@ -7,7 +7,7 @@ starting              ``RunStopped`` at once
 waiting for nodes     the model, at once
 training              the model, after the round
 train function hangs  names the node              a second stop aborts
-evaluate_fn hangs     names the ServerApp's code  so does this; ``flwr stop`` frees the sites
+evaluate_fn hangs     names the ServerApp's code  so does this; ``flwr stop`` interrupts it
 ====================  ==========================  =========================================
 """
 
@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -36,7 +37,14 @@ from flwr_gossip.server_free.errors import RunStopped
 from flwr_gossip.server_free.flower_internals import old
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies.control import stopping
-from flwr_gossip.strategies.control.stopping import OWN_CODE, Stop, Stoppable, current_stop
+from flwr_gossip.strategies.control.flower_stop import FlowerStop
+from flwr_gossip.strategies.control.stopping import (
+    OWN_CODE,
+    Interrupted,
+    Stop,
+    Stoppable,
+    current_stop,
+)
 from flwr_gossip.tools.cli import stop as command
 from support.apps import initial as first_model
 from support.apps import over_grpc, peers, quadratic_app
@@ -65,6 +73,7 @@ class Scene:
         self.evaluate: Callable[[int, Any], None] = lambda round, model: None
         self.grid: dict[str, Any] = {}
         self.state = Stop()
+        self.on_exit = Mock(side_effect=SystemExit)  # Flower's handler of SIGINT
 
     def stop(self) -> None:
         if self.way == CTRL_C:
@@ -74,6 +83,14 @@ class Scene:
         else:  # test_flower_stop.py has the way from the SuperLink's refusal to here
             self.state.revoke()
         wait_until(self.state.is_requested)
+
+    def hang(self, monkeypatch: Any) -> None:
+        """Hang in the ServerApp's code after ``flwr stop``, whose time limits are over."""
+        signal.signal(signal.SIGINT, FlowerStop(Mock(), self.on_exit, self.state))
+        monkeypatch.setattr(stopping, "_IDLE_S", 0.0)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(stopping, "_HANG_S", 0.0)
+            wait_until(lambda: False)
 
     def play(self, kind: str, inner: Any = None, **options: Any) -> Any:
         options = {"folder": self.folder, "checkpoint": self.checkpoint} | options
@@ -127,7 +144,8 @@ def scene(request: Any, tmp_path: Path, monkeypatch: Any, caplog: Any) -> Iterat
     monkeypatch.setattr(stopping, "_WAITING_S", 0.0)
     for limit in ("_PATIENCE_S", "_SHORTEN_S", "_UNWIND_S", "_EXIT_S", "_IDLE_S", "_AFTERWARDS_S"):
         monkeypatch.setattr(stopping, limit, 3600.0)
-    monkeypatch.setattr(stopping, "_MID_ROUND_S", 3600.0)
+    monkeypatch.setattr(stopping, "_HANG_S", 3600.0)
+    monkeypatch.setattr(stopping, "_IGNORED_S", 3600.0)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell may ignore it
     scene = Scene(tmp_path, request.param)
     yield scene
@@ -287,8 +305,7 @@ def test_a_lost_run_waits_longer_for_an_aggregation(scene: Scene, hangs, monkeyp
                 scene.stop()
                 wait_until(lambda: scene.state._is_mid_round)
                 if hangs:
-                    monkeypatch.setattr(stopping, "_MID_ROUND_S", 0.0)
-                    wait_until(lambda: not scene.state.client_calls())
+                    scene.hang(monkeypatch)
             return super().aggregate_train(server_round, replies)
 
     with peers(NODES) as hosts:
@@ -314,6 +331,52 @@ def test_a_lost_run_keeps_the_model_despite_a_slow_on_round(scene: Scene, monkey
     with peers(NODES) as hosts, InProcessGrid(quadratic_app(), NODES, **over_grpc(hosts)) as grid:
         result = Gossip(fraction_evaluate=0.0).start(grid, first_model(), 1000, on_round=on_round)
     assert STOP_IN <= result.served_round == result.plan.num_rounds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("scene", [FLWR_STOP], indirect=True)
+def test_a_lost_run_interrupts_a_hanging_evaluation_and_keeps_its_model(
+    scene: Scene, kind: str, monkeypatch, caplog
+) -> None:
+    def evaluate(round: int, model: Any) -> None:
+        if round == STOP_IN:
+            scene.stop()
+            scene.hang(monkeypatch)
+
+    scene.evaluate = evaluate
+    with peers(NODES) as hosts:
+        scene.grid = over_grpc(hosts)
+        scene.assert_is_stopped(scene.play(kind), caplog.text)
+    assert caplog.text.count("The stop interrupts") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scene", [FLWR_STOP], indirect=True)
+def test_a_lost_run_is_aborted_if_its_code_ignores_the_interruption(scene: Scene, monkeypatch):
+    def evaluate(round: int, model: Any) -> None:
+        if round == STOP_IN:
+            scene.stop()
+            with pytest.raises(Interrupted):
+                scene.hang(monkeypatch)
+            monkeypatch.setattr(stopping, "_IGNORED_S", 0.0)
+            wait_until(lambda: False)
+
+    scene.evaluate = evaluate
+    with peers(NODES) as hosts, pytest.raises(SystemExit):
+        scene.grid = over_grpc(hosts)
+        scene.play(GOSSIP)
+    assert scene.state.is_aborted
+
+
+@pytest.mark.parametrize(("step_s", "is_own_code"), [(0.1, False), (10.0, True)])
+def test_a_replay_of_finished_rounds_is_not_called_own_code(step_s, is_own_code, caplog) -> None:
+    stop = Stop()
+    stop.is_starting, stop._noticed_at = False, time.monotonic() - 60
+    stop.end_step(is_replay=True)
+    stop._follow_stop(time.monotonic() + step_s)
+    assert "still waiting for" in caplog.text
+    assert (OWN_CODE in caplog.text) == is_own_code
 
 
 def test_a_run_does_not_go_on_while_its_model_is_rescued() -> None:

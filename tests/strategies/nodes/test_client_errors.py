@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from flwr.app import Error
-from flwr.common.constant import ErrorCode
 
+from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.strategies.nodes.client_errors import at_first_contact, reason_of
 
 RAY = """<class 'ray.exceptions.RayTaskError(ClientAppException)'>:<'\

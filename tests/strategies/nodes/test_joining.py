@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from flwr.app import ConfigRecord, Error, Message, RecordDict
-from flwr.common.constant import ErrorCode
 
 from flwr_gossip.server_free.errors import GossipError, ModError, RosterError
+from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import RECORD, JoinReply
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies.nodes.joining import (

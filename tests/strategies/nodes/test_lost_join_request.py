@@ -1,4 +1,4 @@
-"""Test the return of a node whose request to join again is lost, slow or outdated."""
+"""A node joins or returns although its join request is lost, slow or outdated."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult
-from flwr_gossip.strategies.nodes import arrivals
-from support.apps import Crash, CrashingApp, initial
+from flwr_gossip.strategies.nodes import arrivals, joining, pending_messages
+from flwr_gossip.strategies.nodes.joining import join_request
+from support.apps import Crash, CrashingApp, initial, quadratic_app
 
 
 class Failing(InProcessGrid):
@@ -50,9 +51,14 @@ class Lossy(Failing):
 
 
 def test_an_unanswered_join_request_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arrivals, "_REPEAT_S", 1e-9)
+    def pass_time(round: int, result: GossipResult) -> None:
+        clock.now = arrivals._REPEAT_S * (round >= 3)
+
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(pending_messages, "time", clock)
     with Lossy() as grid:
-        result = Gossip("ring", fraction_evaluate=0.0).start(grid, initial(), num_rounds=8)
+        strategy = Gossip("ring", fraction_evaluate=0.0)
+        result = strategy.start(grid, initial(), num_rounds=8, on_round=pass_time)
     assert len(grid.asked) > 1
     assert 2 not in result.plan.active(3)
     assert 2 in result.plan.active(8)
@@ -66,6 +72,7 @@ def test_a_site_that_takes_twenty_seconds_for_a_message_is_asked_once(
 
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(arrivals, "time", clock)
+    monkeypatch.setattr(pending_messages, "time", clock)
     with Lossy() as grid:
         Gossip("ring", fraction_evaluate=0.0).start(grid, initial(), 8, on_round=pass_time)
     assert len(grid.asked) == 1
@@ -89,3 +96,25 @@ def test_a_node_that_is_gone_again_since_its_reply_gets_no_rounds() -> None:
     assert grid.has_left
     assert len(grid.asked) == 1
     assert all(2 not in result.plan.active(round) for round in range(3, 9))
+
+
+@pytest.mark.parametrize("num_lost", [1, 2])
+def test_a_run_asks_again_if_an_app_has_died_at_its_start(num_lost, monkeypatch, caplog) -> None:
+    class Dying(InProcessGrid):
+        def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+            for reply in super().pull_messages(message_ids):
+                if reply.metadata.src_node_id == 1001 and len(lost) < num_lost:
+                    lost.append(reply)  # as Flower 1.47, which sends no error in its place
+                else:
+                    yield reply
+
+    lost: list[Message] = []
+    caplog.set_level("INFO", "flwr")
+    monkeypatch.setattr(joining, "_is_local", lambda grid: False)
+    monkeypatch.setattr(joining, "_REPEAT_S", 0.01)
+    monkeypatch.setattr(joining, "join_request", lambda id, ttl_s=None: join_request(id))
+    with Dying(quadratic_app(), 3) as grid:
+        members = joining.assemble(grid, None, 3600.0)
+    assert [member.node_id for member in members] == [1000, 1001, 1002]
+    assert len(lost) == num_lost
+    assert "again. If a ClientApp has died at its start" in caplog.text

@@ -48,6 +48,7 @@ def home(tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("flwr_gossip.tools.deploy.commands.untested_flower", lambda: "")
+    monkeypatch.setattr(coordinator, "flower_version", lambda: "1.47.0")
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
     return tmp_path / "home"
@@ -169,8 +170,15 @@ def test_mistakes_are_refused_before_anything_starts(invitation, words, error):
     assert not sites.has_coordinator()
 
 
+@pytest.mark.parametrize("version", ["1.38.0", "1.42.0", "1.43.0.dev1"])
+def test_a_coordinator_refuses_a_superlink_that_does_not_check_senders(version, monkeypatch, home):
+    monkeypatch.setattr(coordinator, "flower_version", lambda: version)
+    said = refusal("coordinator", "127.0.0.1", "--sites=a")
+    assert version in said and 'pip install --upgrade "flwr>=1.47"' in said
+    assert not sites.has_coordinator() and not list(Path().glob("*.invite"))
+
+
 def test_without_nginx_the_superlink_is_not_exposed_instead(monkeypatch):
-    monkeypatch.setattr(coordinator, "flower_version", lambda: "1.42.0")
     monkeypatch.setattr(coordinator.shutil, "which", lambda name, path=None: None)
     words = [f"127.0.0.1:{free_port()}", f"--relay=127.0.0.1:{free_port()}", "--sites=a"]
     assert "apt-get install nginx" in refusal("coordinator", *words)

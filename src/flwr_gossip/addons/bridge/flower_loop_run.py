@@ -194,13 +194,19 @@ class FlowerLoopRun:
             self.rounds.complete(is_done)
 
     def unless_interrupted(self, call: Callable[[], T], fallback: T) -> T:
-        """Return the result of ``call``; if a stop interrupts its wait for nodes, end the run."""
+        """Return the result of ``call``; if a stop interrupts it, end the run."""
         try:
             return call()
         except Interrupted:
+            self.run.stop.end_step()
             if not self.run.state.is_over:
                 self._complete(is_done=True)
             return fallback
+
+    def step(self, call: Callable[[], T], fallback: T) -> T:
+        """Run a method of the old API, whose loop is outside :meth:`guarded`."""
+        with self.guarded():
+            return self.unless_interrupted(call, fallback)
 
     def _restore_project_state(self, current_model: Callable[[], Any]) -> None:
         """Restore the checkpointed state of the project's code, before any of it runs again."""
@@ -262,7 +268,7 @@ class FlowerLoopRun:
         self.refusals.check()
         if not self.is_open:
             return False
-        self.run.stop.end_step()
+        self.run.stop.end_step(is_replay=round < self.run.state.last)
         if self.run.stop.has_freed_sites:
             self._complete()
             return False

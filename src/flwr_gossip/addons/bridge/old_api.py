@@ -179,8 +179,9 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def evaluate(self, server_round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the model."""
         run = self._running(parameters)
-        with run.flower_run.guarded():
-            return run.evaluate(server_round, run.caller.model(parameters))
+        return run.flower_run.step(
+            lambda: run.evaluate(server_round, run.caller.model(parameters)), None
+        )
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Train a round, and return client proxies that already hold their results."""
@@ -191,8 +192,10 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the next model and the strategy's metrics."""
         run = self._running(None)
-        with run.flower_run.guarded():
-            return run.aggregate_fit(server_round, _as_sent(results), _in_order(failures))
+        return run.flower_run.step(
+            lambda: run.aggregate_fit(server_round, _as_sent(results), _in_order(failures)),
+            (None, {}),
+        )
 
     def configure_evaluate(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Evaluate at the nodes, and return client proxies that already hold their results."""
@@ -206,8 +209,10 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the strategy's loss and metrics."""
         run = self._running(None)
-        with run.flower_run.guarded():
-            return run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures))
+        return run.flower_run.step(
+            lambda: run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures)),
+            (None, {}),
+        )
 
     def _running(self, parameters: Any) -> _Run:
         """Return the calling loop's run, which its first call with a model opens."""

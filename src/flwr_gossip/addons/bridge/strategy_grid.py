@@ -134,7 +134,7 @@ class StrategyGrid:
         forwarded = [id for id in ids if id not in self._pending_replies]
         replies = [self._pending_replies.pop(id) for id in ids if id in self._pending_replies]
         if requested is None and not replies:
-            return self._check_forwarded(self._grid.pull_messages())  # type: ignore[call-arg]
+            return self._check_forwarded(self._grid.pull_messages())
         return replies + self._check_forwarded(
             self._grid.pull_messages(forwarded) if forwarded else ()
         )

@@ -1,7 +1,7 @@
 """Supervises the programs of ``flwr-gossip coordinator``: Flower's SuperLink, nginx and the relay.
 
-From Flower 1.40 on, nginx is a reverse proxy that keeps outsiders from submitting runs to the
-SuperLink. The relay forwards models between sites that cannot connect directly.
+nginx is a reverse proxy that keeps outsiders from submitting runs to the SuperLink. The relay
+forwards models between sites that cannot connect directly.
 """
 
 from __future__ import annotations
@@ -50,6 +50,11 @@ _RENEWAL_CHECK_S = 3600.0
 _ACTIVATION = re.compile(r"\[Fleet\.\w+\] (Activated|Deactivated) node_id=(\d+)")
 
 _RUNNING = "a coordinator is running already: {}. To add a site, run: flwr-gossip sites --add NAME"
+_OLD_FLOWER = (
+    "a coordinator needs Flower 1.47 or newer, and this is {}, whose SuperLink lets a site pose as "
+    'the ServerApp. Run pip install --upgrade "flwr>=1.47" here and at the sites, and repeat this '
+    "command. The invitations and any stopped run are kept."
+)
 _NO_NGINX = (
     "nginx is not installed. Without it, whoever reaches the SuperLink could run any code at all "
     "sites. Install it (apt-get install nginx, dnf install nginx, or without root: conda install "
@@ -79,7 +84,7 @@ class Coordinator:
         The folder for their invitations.
     is_trial : bool (default: False)
         True if the sites are on this machine too. Their user can reach the SuperLink anyway, so
-        they do without nginx.
+        they do without nginx, and with any release of Flower.
     """
 
     address: HostPort
@@ -91,6 +96,8 @@ class Coordinator:
 
     def serve(self, stop: threading.Event, on_ready: Callable[[], None]) -> None:
         """Start all programs, invite the new sites, and supervise the programs until ``stop``."""
+        if _is_flower_before("1.47") and not self.is_trial:
+            raise RunError(_OLD_FLOWER.format(flower_version()))
         folder = private_folder(sites.coordinator_folder(), "the coordinator's folder")
         running = private_folder(folder / sites.RUNNING, "the coordinator's folder")
         with locked(running, 3.0, _RUNNING), ExitStack() as stack:
@@ -152,7 +159,7 @@ class Coordinator:
         check_can_listen(public, "HOST")
         check_can_listen(relay, "--relay")
 
-        has_one_port = flower_version() not in SpecifierSet("<1.40", prereleases=True)
+        has_one_port = not _is_flower_before("1.40")
         preferred_port = 0 if public.port + 1 == relay.port else public.port + 1
         private = HostPort("127.0.0.1", free_port(preferred_port))
         if self.is_trial and has_one_port:
@@ -169,7 +176,7 @@ class Coordinator:
             _Server("SuperLink", superlink, private, partial(probes.ask_superlink, Path(ca))),
             _Server("relay", [find_program("flwr-gossip"), "relay", f"--listen={relay}"], relay),
         ]
-        if has_one_port and not self.is_trial:
+        if not self.is_trial:
             servers.append(_nginx(folder / sites.RUNNING / "nginx", public, private))
         return servers
 
@@ -230,6 +237,10 @@ class Coordinator:
                     due[name] = time.monotonic() + pause_s
                     ending = program.ending()
                     self.echo(f"Starting it again in {pause_s:.0f} s: the program {name} {ending}")
+
+
+def _is_flower_before(release: str) -> bool:
+    return flower_version() in SpecifierSet(f"<{release}", prereleases=True)
 
 
 @cache
