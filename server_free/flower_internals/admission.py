@@ -13,6 +13,7 @@ import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import replace
+from functools import wraps
 from inspect import signature
 from typing import Any, NamedTuple
 
@@ -86,6 +87,7 @@ def admit_runs(
     """Patch this process's SuperNode to run ``approved`` in the runs that ``decide`` admits."""
     pull = getattr(supernode_module(), FUNCTION)
 
+    @wraps(pull)  # the site's other patch checks its parameters too
     def pull_approved(*, receive: Any, get_run: Any, get_fab: Any, **kwargs: Any) -> Any:
         bundles = {}
 

@@ -42,7 +42,7 @@ sys.stdin.read()
 
 
 def connect(options: Mapping[str, Any], runtime_env: dict[str, Any]) -> None:
-    """Do what ``ray.init(**options)`` does; raise ``RunError`` if a local Ray does not start."""
+    """Connect to the Ray that ``ray.init(**options)`` finds or starts, or raise ``RunError``."""
     init = partial(ray.init, runtime_env=runtime_env, logging_level=WARNING)
     with warnings.catch_warnings():
         # About a coming change that does not concern the user.

@@ -476,8 +476,8 @@ def start_ray(app_folder: Path | None = None, **options: Any) -> None:
     """Connect to the cluster of ``RAY_ADDRESS``, or start Ray on this machine; once per process.
 
     The shards work in the ``app_folder``. On a cluster they get a copy, without its runs and the
-    files in its ``.gitignore``; ``PlanError`` is raised if that fails. The ``options`` are those of
-    ``ray.init``.
+    files in its ``.gitignore``; ``PlanError`` is raised if that fails. The ``options`` are those
+    with which ``ray.init`` finds or starts Ray, such as ``address`` and ``num_cpus``.
     """
     if ray.is_initialized():
         return

@@ -9,9 +9,9 @@ def is_under_supernode() -> bool:
     return "flwr-clientapp" in _command_words()
 
 
-def is_under_superlink() -> bool:
-    """Return whether a SuperLink has started this process for a ServerApp or a simulation."""
-    return not _command_words().isdisjoint({"flwr-serverapp", "flwr-simulation"})
+def is_flowers_app() -> bool:
+    """Return whether Flower has started this process for an app or a simulation."""
+    return not _command_words().isdisjoint({"flwr-clientapp", "flwr-serverapp", "flwr-simulation"})
 
 
 def _command_words() -> set[str]:

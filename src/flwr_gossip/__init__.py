@@ -9,8 +9,8 @@ With ``Gossip`` all nodes train in each round, and with ``Teleportation`` a few.
 keeps the exact result of your strategy. ``InProcessGrid`` and ``Network`` simulate the nodes.
 
 Names are imported when they are first used, so ``import flwr_gossip`` costs next to nothing. In a
-SuperNode's ClientApp, it also keeps the texts of the app's errors at the site. In a SuperLink's
-ServerApp, it lets ``flwr stop`` end the process.
+SuperNode's ClientApp, it also keeps the texts of the app's errors at the site. In any app's
+process, it lets Flower end that process, as after ``flwr stop``.
 """
 
 from __future__ import annotations
@@ -69,5 +69,6 @@ def __dir__() -> list[str]:
 # Under Flower's own SuperNode, this import is our first chance, and the app's next line may fail.
 if _process_role.is_under_supernode():
     import_module(".clients.user.withheld_errors", __name__).screen_flowers_replies()
-elif _process_role.is_under_superlink():  # the app may hang before it starts a strategy
+# At import, since an app may hang before it starts a strategy.
+if _process_role.is_flowers_app():
     import_module(".server_free.flower_internals.endings", __name__).signal_refusals()

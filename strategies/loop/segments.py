@@ -160,7 +160,10 @@ class SegmentLoop:
         except (Interrupted, RunStopped):
             if not self.run.stop.keeps_model:
                 raise
-            self.complete(is_done=True)
+            try:
+                self.complete(is_done=True)
+            except Interrupted:  # the last evaluation hangs
+                self.complete()
 
     def rescue(self) -> None:
         """Fetch the mean of a plan's latest round, before the sites are freed."""

@@ -122,7 +122,6 @@ if sys.argv[0].endswith("flwr-clientapp"):
 """
 
 
-@pytest.mark.skipif(FLOWER < (1, 47), reason="this Flower's SuperNode is restarted after a death")
 def test_a_run_goes_on_if_one_app_starts_slowly_and_another_dies_at_its_start():
     with private_folder() as folder:
         write(folder / "device", {"sitecustomize.py": SLOW_DEVICE})

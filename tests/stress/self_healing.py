@@ -10,7 +10,7 @@ Three further cases send no signal: "busy-database" locks the SuperLink's databa
 "long-training" makes the round last 200 s, and "coordinator-away" stops that command for as long.
 In these, no site may be restarted. In "half-reply", a ClientApp dies while it hands over a reply.
 
-It needs Linux, nginx and Flower 1.40 or newer, and about 1.5 GB of memory for each job.
+It needs Linux, nginx and Flower 1.47 or newer, and about 1.5 GB of memory for each job.
 """
 
 from __future__ import annotations

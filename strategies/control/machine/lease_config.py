@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 LEASE_S = 600.0
 """Seconds after which the leases end, so that other runs get their turn, and Flower saves each
-node's ``Context.state``. New ones cost 6 to 10 s."""
+node's ``Context.state``. New ones cost a Flower message."""
 
 LONGEST_LEASE_S = 3600.0
 LEASE_PER_START = 30

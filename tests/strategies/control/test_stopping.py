@@ -72,6 +72,7 @@ class Scene:
         self.before_train: Callable[[int, int], None] = lambda node, round: None
         self.evaluate: Callable[[int, Any], None] = lambda round, model: None
         self.grid: dict[str, Any] = {}
+        self.start: dict[str, Any] = {}
         self.state = Stop()
         self.on_exit = Mock(side_effect=SystemExit)  # Flower's handler of SIGINT
 
@@ -95,7 +96,7 @@ class Scene:
     def play(self, kind: str, inner: Any = None, **options: Any) -> Any:
         options = {"folder": self.folder, "checkpoint": self.checkpoint} | options
         app = quadratic_app(before_train=self.before_train)
-        start: dict[str, Any] = {"evaluate_fn": self._evaluate}
+        start: dict[str, Any] = {"evaluate_fn": self._evaluate, **self.start}
         model = first_model()
         if kind == GOSSIP:
             options |= {"fraction_evaluate": 0.0, "evaluate_every": 1}
@@ -349,6 +350,26 @@ def test_a_lost_run_interrupts_a_hanging_evaluation_and_keeps_its_model(
         scene.grid = over_grpc(hosts)
         scene.assert_is_stopped(scene.play(kind), caplog.text)
     assert caplog.text.count("The stop interrupts") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [GOSSIP, MESSAGE_API])
+@pytest.mark.parametrize("scene", [FLWR_STOP], indirect=True)
+def test_a_run_keeps_its_model_if_its_code_hangs_while_a_stop_ends_a_wait(scene, kind, monkeypatch):
+    def evaluate(round: int, model: Any) -> None:
+        if round == STOP_IN and not scene.state.is_requested():
+            scene.stop()
+            raise Interrupted  # as if it had waited for nodes
+
+    def on_round(round: int, _: Any) -> None:
+        if round == STOP_IN:
+            scene.hang(monkeypatch)
+
+    scene.evaluate, scene.start = evaluate, {"on_round": on_round}
+    with peers(NODES) as hosts:
+        scene.grid = over_grpc(hosts)
+        assert scene.play(kind).served_round == STOP_IN
+    assert scene.state.has_freed_sites and read_run(scene.folder).model is not None
 
 
 @pytest.mark.slow

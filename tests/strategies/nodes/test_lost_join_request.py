@@ -12,7 +12,6 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult
 from flwr_gossip.strategies.nodes import arrivals, joining, pending_messages
-from flwr_gossip.strategies.nodes.joining import join_request
 from support.apps import Crash, CrashingApp, initial, quadratic_app
 
 
@@ -112,7 +111,6 @@ def test_a_run_asks_again_if_an_app_has_died_at_its_start(num_lost, monkeypatch,
     caplog.set_level("INFO", "flwr")
     monkeypatch.setattr(joining, "_is_local", lambda grid: False)
     monkeypatch.setattr(joining, "_REPEAT_S", 0.01)
-    monkeypatch.setattr(joining, "join_request", lambda id, ttl_s=None: join_request(id))
     with Dying(quadratic_app(), 3) as grid:
         members = joining.assemble(grid, None, 3600.0)
     assert [member.node_id for member in members] == [1000, 1001, 1002]

@@ -21,6 +21,7 @@ from flwr.supernode.nodestate import NodeStateFactory
 
 from flwr_gossip.clients.startup import startup_variables
 from flwr_gossip.server_free.flower_internals import ErrorCode
+from flwr_gossip.server_free.flower_internals.admission import admit_runs, sign
 from flwr_gossip.server_free.flower_internals.supernode import SuperNodeLoop
 from flwr_gossip.server_free.support.process_tree import ProcessStatus
 from flwr_gossip.tools.deploy import app_starts
@@ -39,13 +40,14 @@ def message_from(sender):
 
 
 class Node:
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, approve=lambda: None):
         for name in ("_pull_and_store_message", "_push_messages"):  # to undo the patch
             monkeypatch.setattr(flower, name, getattr(flower, name))
         monkeypatch.setattr(flower, "get_fused_config_from_fab", lambda *_: {})
         now, self.skipped = in_memory_corestate.now, timedelta()
         monkeypatch.setattr(in_memory_corestate, "now", lambda: now() + self.skipped)
         self.loop, stores = SuperNodeLoop(), ObjectStoreFactory()
+        approve()
         self.loop.patch()
         self.state, self.store = NodeStateFactory(stores).state(), stores.store()
         self.state.set_node_id(THIS_SITE)
@@ -112,12 +114,20 @@ def test_another_sites_message_starts_no_app_and_blocks_nothing(node, claimed):
     assert len(node.state.get_tasks()) == 1
 
 
+def test_a_site_with_an_approved_app_checks_the_sender_too(monkeypatch, caplog):
+    decide = Mock()
+    node = Node(monkeypatch, lambda: admit_runs(sign(b"", "us/app", "1.0"), decide))
+    node.offer(message_from(OTHER_SITE), message_from(SERVER_APP))
+    assert node.pull() is None
+    assert not (node.waiting or decide.called or "removed or changed" in caplog.text)
+
+
 @pytest.mark.slow
 def test_the_supernode_of_the_command_supernode_has_the_same_loop(tmp_path):
     script = tmp_path / "flower-supernode"
     script.write_text(
         "from flwr.supernode.start_client_internal import _pull_and_store_message as pull\n"
-        "print(pull.__module__)"
+        "print(pull.func.__module__)"
     )
     variables = os.environ | startup_variables()
     said = subprocess.check_output([sys.executable, script], env=variables, text=True)
@@ -161,5 +171,4 @@ def test_an_app_that_never_imports_flower_is_not_launched_again(node, hangs, mon
     assert [task.status.status for task in node.state.get_tasks()] == ["finished"]
     assert ("is ended" if hangs else "has died") in node.said[-1]
     assert [call.args[0] for call in app_starts.os.kill.call_args_list] == [3] * hangs
-    if FLOWER >= (1, 47):
-        assert [reply.error.code for reply in node.push()] == [ErrorCode.CLIENT_APP_CRASHED]
+    assert [reply.error.code for reply in node.push()] == [ErrorCode.CLIENT_APP_CRASHED]

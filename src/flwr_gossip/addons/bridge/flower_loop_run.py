@@ -198,9 +198,10 @@ class FlowerLoopRun:
         try:
             return call()
         except Interrupted:
+            with suppress(Interrupted):  # if the last evaluation hangs, ``close`` ends the run
+                if not self.run.state.is_over:
+                    self._complete(is_done=True)
             self.run.stop.end_step()
-            if not self.run.state.is_over:
-                self._complete(is_done=True)
             return fallback
 
     def step(self, call: Callable[[], T], fallback: T) -> T:
@@ -458,7 +459,10 @@ class FlowerLoopRun:
                 if self.run.stop.has_freed_sites:
                     self._complete()
                 else:
-                    self.rounds.close(final)
+                    try:
+                        self.rounds.close(final)
+                    except Interrupted:
+                        self._complete()
                 self.is_open = False
                 if not summarizes:
                     self._empty.end()

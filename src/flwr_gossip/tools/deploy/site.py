@@ -4,9 +4,6 @@ A line of Flower's log tells that the site is online, and a later Flower may wor
 if it has not come after a minute, the SuperNode's output is shown. ``join`` then leaves the
 SuperNode running, while ``run --local`` gives up after two minutes plus 15 s for each site.
 
-With Flower 1.38 and 1.39, ``join`` cannot recognize that its invitation was revoked. It keeps
-trying, and reports that it is refused.
-
 Once the site has been online, it keeps trying until its invitation is revoked, or the coordinator
 has lost its database, which looks the same.
 """
