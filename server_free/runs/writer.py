@@ -13,9 +13,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
+from io import FileIO
 from logging import WARNING
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
 from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.errors import PlanError, RunError, one_line
@@ -148,7 +150,8 @@ def _create_and_lock(requested: Path) -> tuple[Path, FolderLock | None]:
 class RunWriter:
     """Writes the files of a run folder.
 
-    A failure to write never ends the run: it is logged once, and no more rows are written.
+    A failure to write never ends the run: it is logged once, and the rows that are left are written
+    with the next ones.
 
     Parameters
     ----------
@@ -166,19 +169,21 @@ class RunWriter:
         self.folder, self.config = folder, config
         self._secrets = secrets_in(config, unrecorded or {})
         self._failed = False
-        self._file: TextIO | None = None
+        self._file: FileIO | None = None
+        self._unwritten = bytearray()
         with self._catch_errors():
             write_atomic(folder / CONFIG, [without_secrets(config).to_json()])
-            opened = os.open(folder / METRICS, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-            self._file = open(opened, "w", encoding="utf-8", buffering=1 << 18)  # noqa: SIM115
+        self.write([])
 
     def write(self, rows: Iterable[Row]) -> None:
-        """Append rows in a single write, and flush them."""
+        """Append rows in a single write, after any that an earlier one has left."""
         text = "".join(redact_line(to_line(row), self._secrets) for row in rows)
-        if self._file is not None and text and not self._failed:
-            with self._catch_errors():
-                self._file.write(text)
-                self._file.flush()
+        with self._catch_errors():
+            self._unwritten += text.encode()
+            if self._file is None:
+                self._file = FileIO(self.folder / METRICS, "a", opener=partial(os.open, mode=0o600))
+            while self._unwritten:  # a full disk may take only a part of a line
+                del self._unwritten[: self._file.write(self._unwritten)]
 
     def model(
         self,
@@ -246,7 +251,8 @@ class RunWriter:
             yield
         except Exception as error:  # any error, because the run matters more than its record
             if not self._failed:
-                log(WARNING, "stopped writing the run folder %s: %s", self.folder, _reason(error))
+                text = "could not write to the run folder %s: %s"
+                log(WARNING, text, self.folder, _reason(error))
             self._failed = True
 
 
