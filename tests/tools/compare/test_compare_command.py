@@ -231,6 +231,19 @@ def test_a_trial_has_the_losses_and_the_times_of_flowers_own_run(trials_of, tmp_
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("best", [1, 2, 3])
+def test_a_target_that_is_met_in_a_single_round_counts(trials_of, tmp_path, best):
+    project = write_app(tmp_path / "pull")
+    loss = "float(np.mean((arrays.to_numpy_ndarrays()[0] - 1) ** 2))"
+    bumpy = f"float(abs({loss} - {0.64**best}) > 0.03)"  # 0 only for the model of that round
+    (project / "pull.py").write_text((project / "pull.py").read_text().replace(loss, bumpy))
+    goal = Goal("loss", 0.5, is_loss=True)
+    with trials_of(project, tmp_path) as run:
+        arrival = run(SERVERLESS, goal=goal, num_rounds=6).arrival(goal)
+    assert arrival and arrival.round == best
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "entrant"),
     [

@@ -20,7 +20,6 @@ from flwr.clientapp import ClientApp
 from safetensors.numpy import load_file
 
 from flwr_gossip.addons.bridge.strategy_info import unwrapped
-from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.weighting import EQUAL
 from flwr_gossip.server_free.errors import NoRoundFits, PlanError
 from flwr_gossip.server_free.flower_internals import Mod, with_first_mods
@@ -41,9 +40,6 @@ from .curves import curve_of, replace_evaluations
 from .evaluators import Evaluator, Evaluators, Metrics
 from .probe import Probe
 from .takeover import Start, taking_over
-
-_EARLY = 0.8
-"""Up to this share of the way to the goal, half of the rounds are evaluated, to save time."""
 
 _NO_START = (
     "the ServerApp has ended without starting a strategy of Flower, so there is nothing to "
@@ -163,7 +159,6 @@ class _JudgedRun:
         self._evaluator: Evaluator | None = None
         self._names: list[str] = []
         self._metrics: dict[int, Metrics] = {}
-        self._put_off: tuple[int, Model] | None = None
         self._thread = get_ident()
         self._error: Exception | None = None
 
@@ -243,28 +238,8 @@ class _JudgedRun:
             self._names = list(model)
             if self._evaluator is None:
                 self._evaluator, self._metrics[round] = self._evaluators.choose(model)
-            elif self._is_early(round):
-                self._put_off = round, model
             else:
-                self._evaluate(self._evaluator, round, model)
-
-    def _is_early(self, round: int) -> bool:
-        """Return True for every other round while the run is still far from its goal."""
-        goal = self._trial.goal
-        if goal is None:
-            return False
-        first, previous = (self._metrics.get(r, {}).get(goal.metric) for r in (0, round - 1))
-        if first is None or previous is None or first == goal.value:
-            return False
-        return (previous - first) / (goal.value - first) < _EARLY
-
-    def _evaluate(self, evaluator: Evaluator, round: int, model: Model) -> None:
-        """Evaluate a model; if it meets the goal, also the previous model, if that was skipped."""
-        self._metrics[round] = evaluator.evaluate(round, model)
-        goal, put_off = self._trial.goal, self._put_off
-        self._put_off = None
-        if goal and put_off and goal.is_met(self._metrics[round]):
-            self._metrics[put_off[0]] = evaluator.evaluate(*put_off)
+                self._metrics[round] = self._evaluator.evaluate(round, model)
 
     def _evaluate_final(self, run: Run) -> None:
         """Evaluate the model that the run has delivered, and delete its file."""
@@ -279,7 +254,8 @@ class _JudgedRun:
             and not self._has_arrived()
             and saved.keys() == {*self._names}
         ):
-            self._evaluate(self._evaluator, round, {name: saved[name] for name in self._names})
+            model = {name: saved[name] for name in self._names}
+            self._metrics[round] = self._evaluator.evaluate(round, model)
 
     def _run_folder(self) -> Path:
         with suppress(StopIteration):
