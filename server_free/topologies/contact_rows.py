@@ -282,9 +282,9 @@ def _without_markers(source: str, trace: Trace) -> Trace:
     skipped = format_count(f"{np.count_nonzero(~is_kept):,}", "row")
     markers = " or ".join(sorted(negative.values()))
     log(WARNING, "%s: skipped %s with the id %s, which is no device.", source, skipped, markers)
-    kept, pairs = np.unique(trace.pairs[is_kept], return_inverse=True)
-    ids = [trace.ids[index] for index in kept]
-    return Trace(trace.starts[is_kept], trace.ends[is_kept], pairs.reshape(-1, 2), ids)
+    devices = [index for index in range(len(trace.ids)) if index not in negative]  # also lone ones
+    pairs = np.searchsorted(devices, trace.pairs[is_kept])
+    return Trace(trace.starts[is_kept], trace.ends[is_kept], pairs, [trace.ids[i] for i in devices])
 
 
 def _third_is_not_id(trace: Trace) -> bool:

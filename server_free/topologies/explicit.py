@@ -99,7 +99,7 @@ def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
 
 
 def from_edge_file(path: str | os.PathLike[str], num_nodes: int | None = None) -> Topology:
-    """Return the topology of an edge list, or of a GraphML, GML or Matrix Market file.
+    """Return the topology of an edge list, an adjacency matrix, GraphML, GML or Matrix Market.
 
     An edge list has an undirected edge in each line: two nodes, 0..n-1 or 1..n, such as ``0 1``.
     The weights are those of :func:`from_networkx`; weights in the file are ignored, with a warning.
@@ -183,7 +183,7 @@ def from_matrix(matrix: ArrayLike) -> Topology:
     ``W[s, r]`` is the weight that receiver s gives to sender r, and round t uses matrix (t - 1) mod
     period. All rows must sum to 1, or for ``algorithm="push-sum"`` all columns. Raises
     ``PlanError`` otherwise. The nodes have equal weight only if both do, or with push-sum. Rounding
-    errors of float32 or float16 are corrected, since they would add up over the rounds.
+    errors of the dtype or of a text file are corrected, since they would add up over the rounds.
     """
     try:
         array = np.asarray(matrix)
@@ -202,7 +202,11 @@ def from_matrix(matrix: ArrayLike) -> Topology:
     stack = array.reshape(-1, *array.shape[-2:]).astype(np.float64)
     phases = [_rows_of(dense) for dense in stack]
     tolerance = tolerance_of(array)
-    sums = _sums_of("the matrix", phases, tolerance)
+    try:
+        sums = _sums_of("the matrix", phases, tolerance)
+    except PlanError:  # not from the start, or exact rows would be changed to suit the columns
+        tolerance = tolerance_of(np.zeros(0, np.float16))
+        sums = _sums_of("the matrix", phases, tolerance)
     axes = {"rows": [2], "columns": [1], "both": [1, 2]}[sums]
     if any(np.abs(stack.sum(axis=axis) - 1.0).max() > TOLERANCE for axis in axes):
         if sums == "both":

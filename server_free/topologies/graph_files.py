@@ -1,4 +1,6 @@
-"""Reads the graph of an ``edges:FILE`` topology: an edge list, GraphML, GML or Matrix Market.
+"""Reads the graph of an ``edges:FILE`` topology, as an edge list or in another format.
+
+The others are an adjacency matrix, GraphML, GML and Matrix Market.
 
 The nodes are numbered in the order of their names. Names that differ only in a number at their end,
 such as ``n0`` to ``n11``, are sorted by that number. ``from_networkx`` does so only if the names
@@ -24,6 +26,8 @@ from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support.logs import format_list, sanitize
 from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 from flwr_gossip.server_free.support.validation import check_size
+
+from .adjacency import read_adjacency
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -55,8 +59,8 @@ def read_graph(path: str, num_nodes: int | None) -> nx.Graph[Any]:
             kind = "GML"
             graph = _parse_gml(text)
         else:
-            kind = "an edge list"
-            graph = _parse_edge_list(path, text, num_nodes)
+            kind = "an edge list or an adjacency matrix"
+            graph = read_adjacency(path, text) or _parse_edge_list(path, text, num_nodes)
     except (PlanError, MemoryError):
         raise
     except Exception as error:  # the libraries raise KeyError, TypeError and many others

@@ -145,7 +145,7 @@ class OnlineTrace:
     Parameters
     ----------
     intervals : mapping of node to iterable of (from_s, to_s)
-        Half-open intervals, in any order, that do not overlap; ``to_s`` may be infinite. A node
+        Half-open intervals, in any order, which may overlap; ``to_s`` may be infinite. A node
         with an empty list is never online. Asking for a node that is not in the mapping raises
         ``PlanError``.
     """
@@ -188,15 +188,10 @@ def _edges(node: int, intervals: Iterable[tuple[float, float]]) -> tuple[float, 
                 f"node {node} is online from {start} s to {end} s, but an interval must have 0 <= "
                 "from <= to."
             )
-        if edges and start < edges[-1]:
-            raise PlanError(
-                f"node {node} has an interval from {start} s, but an earlier one lasts until "
-                f"{edges[-1]} s. Intervals must not overlap."
-            )
         if start == end:
             continue
-        if edges and start == edges[-1]:
-            edges[-1] = end
+        if edges and start <= edges[-1]:
+            edges[-1] = max(edges[-1], end)
         else:
             edges += [start, end]
     return tuple(edges)

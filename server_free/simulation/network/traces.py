@@ -13,20 +13,25 @@ start of the run. ``from_s`` is included, ``to_s`` is not; ``inf`` means until t
     0,0,600
     0,660,inf
 
-Both may have any form that :mod:`flwr_gossip.server_free.support.tables` reads.
+Both may have any form that :mod:`flwr_gossip.server_free.support.tables` reads. As in an edge list,
+the nodes are numbers from 0 or 1, or names, which are sorted.
 """
 
 from __future__ import annotations
 
-from itertools import pairwise
+from collections.abc import Iterator
+from logging import INFO
 from math import inf
 from os import PathLike
-from typing import Any
+from typing import Any, TypeVar
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_text
-from flwr_gossip.server_free.support.tables import Row, Table
+from flwr_gossip.server_free.support.logs import log
+from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number
 from flwr_gossip.server_free.support.validation import MAX_NODES
+from flwr_gossip.server_free.topologies.contacts import UNIX_TIME_S
+from flwr_gossip.server_free.topologies.graph_files import check_spelling, in_order
 
 from .availability import OnlineTrace
 from .networks import QUANTITIES, RATES, Network
@@ -40,6 +45,9 @@ AVAILABILITY_COLUMNS = ("node", "from_s", "to_s")
 MAX_BYTES = 1 << 30
 """Enough for about 40 million intervals."""
 
+_Id = int | str
+T = TypeVar("T")
+
 
 def read_network(path: str | PathLike[str], **settings: Any) -> Network:
     """Read a network from a CSV file with one line for each node.
@@ -47,7 +55,7 @@ def read_network(path: str | PathLike[str], **settings: Any) -> Network:
     Parameters
     ----------
     path : str or path
-        A file with the nodes 0..n-1, each once, in any order.
+        A file with the nodes 0..n-1, 1..n or their names, each once, in any order.
     **settings
         Further parameters of :class:`Network`, for instance ``availability``.
 
@@ -56,12 +64,12 @@ def read_network(path: str | PathLike[str], **settings: Any) -> Network:
     PlanError
         If the file is invalid. The message names the line, the column and the allowed values.
     """
-    nodes: dict[int, dict[str, float]] = {}
-    for row in _table(path, NETWORK_COLUMNS).rows():
-        node = _node(row)
-        if node in nodes:
+    by_id: dict[_Id, dict[str, float]] = {}
+    for id, row in _rows_by_id(path, NETWORK_COLUMNS):
+        if id in by_id:
             raise row.error("node", "each node once; there is an earlier line for it")
-        nodes[node] = {column: _number(row, column) for column in QUANTITIES}
+        by_id[id] = {column: _number(row, column) for column in QUANTITIES}
+    nodes = _numbered(path, by_id)
     for node in range(len(nodes)):
         if node not in nodes:
             raise PlanError(
@@ -76,33 +84,48 @@ def read_availability(path: str | PathLike[str]) -> OnlineTrace:
     """Read the times at which nodes are online from a CSV file.
 
     Every node needs a line. For a node that is never online, ``to_s`` is equal to ``from_s``.
+    Intervals may overlap. With Unix times, the run begins when the first node is online.
+
     Raises ``PlanError`` as :func:`read_network` does.
     """
-    intervals: dict[int, list[tuple[float, float]]] = {}
-    table = _table(path, AVAILABILITY_COLUMNS)
-    for row in table.rows():
+    intervals: dict[_Id, list[tuple[float, float]]] = {}
+    for id, row in _rows_by_id(path, AVAILABILITY_COLUMNS):
         start, end = _number(row, "from_s"), _number(row, "to_s", infinite=True)
         if end < start:
             raise row.error("to_s", f"a time no earlier than from_s, which is {start:g}")
-        intervals.setdefault(_node(row), []).append((start, end))
-    try:
-        return OnlineTrace(intervals)
-    except PlanError:  # only overlaps are left; looking for their line now saves memory above
-        pairs = ((node, *pair) for node in intervals for pair in pairwise(sorted(intervals[node])))
-        node, _, later = next(pair for pair in pairs if pair[2][0] < pair[1][1])
-    *_, row = (r for r in table if _node(r) == node and r.number("from_s") == later[0])
-    raise row.error("from_s", "times that do not overlap those of the node's other lines")
+        spans = intervals.setdefault(id, [])
+        if start < end:
+            spans.append((start, end))
+    first_s = min((start for spans in intervals.values() for start, _ in spans), default=0.0)
+    if first_s > UNIX_TIME_S:
+        log(INFO, "%s has Unix times, so the run begins at its time %.15g.", path, first_s)
+        for spans in intervals.values():
+            spans[:] = [(start - first_s, end - first_s) for start, end in spans]
+    return OnlineTrace(_numbered(path, intervals))
 
 
-def _table(path: str | PathLike[str], columns: tuple[str, ...]) -> Table:
-    return Table(path, read_text(path, MAX_BYTES), columns)
+def _rows_by_id(path: str | PathLike[str], columns: tuple[str, ...]) -> Iterator[tuple[_Id, Row]]:
+    """Yield each row with its node's id. The first row decides whether the ids are names."""
+    has_names = None
+    for row in Table(path, read_text(path, MAX_BYTES), columns).rows():
+        text = row.text("node")
+        is_name = bool(text) and not (is_number(text) or ERROR_CELL.fullmatch(text))
+        has_names = is_name if has_names is None else has_names
+        if has_names and not is_name:
+            raise row.error("node", "a name, as in the first row")
+        id = text if has_names else row.whole("node")
+        if id is None or (isinstance(id, int) and id >= MAX_NODES):
+            raise row.error("node", f"an integer of at least 0 and below {MAX_NODES:,}")
+        yield id, row
 
 
-def _node(row: Row) -> int:
-    node = row.whole("node")
-    if node is None or node >= MAX_NODES:
-        raise row.error("node", f"an integer of at least 0 and below {MAX_NODES:,}")
-    return node
+def _numbered(path: str | PathLike[str], by_id: dict[_Id, T]) -> dict[int, T]:
+    """Return the values by node. Numbers are kept, unless they are 1..n."""
+    names = [id for id in by_id if isinstance(id, str)]
+    check_spelling(str(path), names)
+    if names or by_id.keys() == set(range(1, len(by_id) + 1)):
+        return {node: by_id[id] for node, id in enumerate(in_order(by_id))}
+    return {int(id): value for id, value in by_id.items()}
 
 
 def _number(row: Row, column: str, *, infinite: bool = False) -> float:

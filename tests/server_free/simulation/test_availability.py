@@ -152,7 +152,6 @@ def test_a_node_without_intervals_never_comes_and_an_unknown_one_is_an_error() -
         ([(-1, 2)], "from -1 s"),
         ([(0, math.nan)], "to nan s"),
         ([(math.inf, math.inf)], "from inf s"),
-        ([(0, 5), (4, 6)], "from 4 s, but an earlier one lasts until 5 s"),
     ],
 )
 def test_impossible_intervals_are_refused(intervals: list[tuple[float, float]], named: str) -> None:

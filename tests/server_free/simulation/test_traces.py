@@ -104,11 +104,10 @@ def test_an_error_in_a_table_names_its_place(path: Path, lines: str, named: str)
         ("0,-5,4", "line 2, column from_s: got '-5', expected a finite time of 0 or more"),
         ("0,inf,inf", "line 2, column from_s: got 'inf'"),
         ("0,0,x", "line 2, column to_s: got 'x', expected 0 or more seconds"),
-        ("x,0,1", "line 2, column node: got 'x'"),
-        (
-            "0,0,5\n1,0,5\n0,4,6",
-            "line 4, column from_s: got '4', expected times that do not overlap",
-        ),
+        ("0,0,1\nx,0,1", "line 3, column node: got 'x'"),
+        ("x,0,1\n0,0,1", "line 3, column node: got '0', expected a name"),
+        ("#N/A,0,1", "line 2, column node: got '#N/A'"),
+        ("Oslo,0,1\noslo,2,3", "has the ids 'Oslo' and 'oslo', which may be the same"),
     ],
 )
 def test_an_error_in_a_trace_names_its_place(path: Path, lines: str, named: str) -> None:
@@ -145,3 +144,21 @@ def test_reading_a_trace_is_linear_in_the_intervals_of_a_node(path: Path) -> Non
 
     calls(1)  # compiles the regular expressions
     assert calls(4_000) < 2.1 * calls(2_000)
+
+
+@pytest.mark.parametrize("ids", [("paris", "berlin", "oslo"), ("n10", "n1", "n2"), (3, 1, 2)])
+def test_nodes_are_numbered_as_in_an_edge_list(path: Path, ids: tuple) -> None:
+    rows = list(zip(ids, (3, 1, 2), strict=True))
+    path.write_text(HEADER + "".join(f"{id},{seconds},0,5,5\n" for id, seconds in rows))
+    assert list(read_network(path).compute_s) == [1, 2, 3]
+    path.write_text("node,from_s,to_s\n" + "".join(f"{id},0,{end}\n" for id, end in rows))
+    assert read_availability(path).online(np.arange(3), 0.0)[1].tolist() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("zero", [0, 1_700_000_000])
+def test_a_trace_may_overlap_and_have_unix_times(path: Path, zero: int) -> None:
+    rows = [(0, 0, 5), (0, 4, 9), (0, 5, 6), (1, 7, 8)]
+    lines = "".join(f"{node},{zero + start},{zero + end}\n" for node, start, end in rows)
+    path.write_text(f"node,from_s,to_s\n{lines}2,0,0\n")
+    is_online, until_s = read_availability(path).online(np.arange(3), 0.0)
+    assert (is_online.tolist(), until_s.tolist()) == ([True, False, False], [9, 7, np.inf])
