@@ -32,7 +32,7 @@ def test_pull_messages_takes_the_arguments_of_both() -> None:
         assert answered(grid.pull_messages(message_ids=[second])) == [second]
         assert answered(grid.pull_messages(reply_to_message_ids=[third])) == [third]
         with pytest.raises(TypeError, match="give only one"):
-            grid.pull_messages(rest, reply_to_message_ids=rest)
+            grid.pull_messages(message_ids=rest, reply_to_message_ids=rest)
         assert answered(grid.pull_messages()) == rest
         assert answered(grid.pull_messages()) == []
 

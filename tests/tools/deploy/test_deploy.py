@@ -26,6 +26,7 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.sites.invited import CoordinatorRecord, InvitedSite
+from flwr_gossip.server_free.support.versions import flower_version
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.deploy import (
     certificates,
@@ -456,7 +457,7 @@ def test_a_local_run_does_not_wait_for_good(monkeypatch, tmp_path):
 def test_the_coordinator_tells_how_to_install_its_flower(monkeypatch):
     monkeypatch.setattr(coordinator.Coordinator, "serve", lambda own, stop, ready: ready())
     said = CliRunner().invoke(app, ["coordinator", "127.0.0.1"]).stdout
-    assert re.search(f"pip install flwr(-nightly)?=={coordinator.flower_version()}", said)
+    assert re.search(f"pip install flwr(-nightly)?=={flower_version()}", said)
 
 
 def test_only_a_site_that_has_joined_before_waits_for_its_coordinator(invitation):
