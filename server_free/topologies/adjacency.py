@@ -8,19 +8,20 @@ only zeros and ones, or a diagonal of zeros, which would make the third edge's w
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import dropwhile, islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from flwr_gossip.server_free.support.tables import Table, is_number, parse_number
+from flwr_gossip.server_free.support.tables import Row, Table, column_key, is_number, parse_number
 
 if TYPE_CHECKING:
     import networkx as nx
 
 _WIDEST_EDGE = 4
 """The most numbers in an edge's line that are not suspected of being a row of a matrix."""
+_MAX_TITLE = 5
 _TRUTH = {"true": "1", "false": "0"}
 
 _Cells = list[list[str]]
@@ -34,9 +35,15 @@ def read_adjacency(path: str, text: str) -> nx.Graph[Any] | None:
     import networkx
 
     table = Table(path, text)
-    width = max((len(row.cells) for row in islice(table, 2)), default=0)
-    rows = list(islice(table, width + 2))  # an edge list may have millions
+    below_title = dropwhile(_is_title, islice(table, _MAX_TITLE))
+    top = list(islice(below_title, 2))
+    if not top:
+        return None
+    # One row more than a matrix can have, since an edge list may have millions.
+    rows = list(islice((row for row in table if row.line >= top[0].line), len(top[-1].cells) + 2))
     cells = [[_TRUTH.get(cell.casefold(), cell) for cell in row.cells] for row in rows]
+    while all(row[-1:] == [""] for row in cells):  # a separator at the end of each line
+        cells = [row[:-1] for row in cells]
     for names, matrix in _readings(cells):
         if np.isin(matrix, (0, 1)).all() or not matrix.diagonal().any():
             graph: nx.Graph[Any] = networkx.from_numpy_array(matrix, create_using=networkx.DiGraph)
@@ -52,6 +59,10 @@ def read_adjacency(path: str, text: str) -> nx.Graph[Any] | None:
     return None
 
 
+def _is_title(row: Row) -> bool:
+    return sum(map(bool, row.cells)) < 2 and not is_number(row.cells[0])
+
+
 def _readings(cells: _Cells) -> Iterator[tuple[list[str], NDArray[np.float64]]]:
     """Yield the names, if any, and the numbers for each way to read a table as a square matrix."""
     if len(cells) < 3:
@@ -60,8 +71,8 @@ def _readings(cells: _Cells) -> Iterator[tuple[list[str], NDArray[np.float64]]]:
     columns, firsts = header[-len(below) :], [row[0] for row in cells]
     ways: list[tuple[list[str], _Cells]] = []
     # A symmetric matrix without names also has its first row as its first column.
-    if columns == firsts[1:] and _are_names(columns):
-        ways.append((columns, [row[1:] for row in below]))
+    if list(map(column_key, columns)) == list(map(column_key, firsts[1:])) and _are_names(columns):
+        ways.append((firsts[1:], [row[1:] for row in below]))
     if _are_names(header):
         ways.append((header, below))
     if _are_names(firsts):

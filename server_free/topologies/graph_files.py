@@ -176,6 +176,9 @@ def _parse_edge_list(path: str, text: str, num_nodes: int | None) -> nx.Graph[An
             raise table.error(row.line, f"{row.cells[0][:40]!r} is not an edge; write two nodes")
     has_names = bool(rows) and not any(is_number(row.text(end)) for row in rows for end in _ENDS)
     nodes = [_node_name(row, end) if has_names else row.whole(end) for row in rows for end in _ENDS]
+    if len(set(nodes)) <= 2 < len(rows) and len(rows[-1].cells) > 2 and not table.header:
+        cause = "this may be an adjacency matrix, but it is not a square table of numbers"
+        raise table.error(rows[0].line, f"{cause}; correct it, or {_ADVICE}")
     count = num_nodes or len(set(nodes))
     for row in title:
         if is_number(row.cells[0]) and parse_number(row.cells[0])[0] != count:

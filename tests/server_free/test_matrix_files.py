@@ -29,6 +29,8 @@ FORMS = {
     "weights": lambda m: lines(m * 7, ";"),
     "bools": lambda m: lines(m > 0),
     "a comment": lambda m: "# my graph\n" + lines(m),
+    "a title": lambda m: "sep=,\n" + lines(m),
+    "separators at the end": lambda m: lines(m).replace("\n", ",\n"),
     "pandas": lambda m: lines([["", *range(len(m))], *indexed(range(len(m)), m)]),
     "pandas without the index": lambda m: lines([range(len(m)), *m]),
     "names": lambda m: lines([["site", *words(m)], *indexed(words(m), m)]),
@@ -63,6 +65,12 @@ def test_three_weighted_edges_are_no_matrix(header, tmp_path):
 def test_a_square_table_that_may_be_either_is_refused(tmp_path):
     (tmp_path / "graph").write_text(lines(np.ones((6, 6), int) + np.eye(6, dtype=int)))
     with pytest.raises(PlanError, match="may be an adjacency matrix"):
+        topologies.from_edge_file(tmp_path / "graph")
+
+
+def test_a_matrix_that_lacks_a_row_is_no_graph_of_two_nodes(tmp_path):
+    (tmp_path / "graph").write_text(lines(1 - np.eye(6, dtype=int)[:5]))
+    with pytest.raises(PlanError, match="adjacency matrix, but it is not a square table"):
         topologies.from_edge_file(tmp_path / "graph")
 
 

@@ -113,6 +113,8 @@ def _rows_by_id(path: str | PathLike[str], columns: tuple[str, ...]) -> Iterator
         has_names = is_name if has_names is None else has_names
         if has_names and not is_name:
             raise row.error("node", "a name, as in the first row")
+        if text.casefold() in ("total", "sum"):
+            raise row.error("node", "a node; delete this row if it adds up the others")
         id = text if has_names else row.whole("node")
         if id is None or (isinstance(id, int) and id >= MAX_NODES):
             raise row.error("node", f"an integer of at least 0 and below {MAX_NODES:,}")

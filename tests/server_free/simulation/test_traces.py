@@ -106,6 +106,7 @@ def test_an_error_in_a_table_names_its_place(path: Path, lines: str, named: str)
         ("0,0,x", "line 2, column to_s: got 'x', expected 0 or more seconds"),
         ("0,0,1\nx,0,1", "line 3, column node: got 'x'"),
         ("x,0,1\n0,0,1", "line 3, column node: got '0', expected a name"),
+        ("x,0,1\nTotal,0,1", "line 3, column node: got 'Total', expected a node; delete"),
         ("#N/A,0,1", "line 2, column node: got '#N/A'"),
         ("Oslo,0,1\noslo,2,3", "has the ids 'Oslo' and 'oslo', which may be the same"),
     ],
