@@ -19,7 +19,7 @@ the nodes are numbers from 0 or 1, or names, which are sorted.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from logging import INFO
 from math import inf
 from os import PathLike
@@ -121,7 +121,7 @@ def _rows_by_id(path: str | PathLike[str], columns: tuple[str, ...]) -> Iterator
         yield id, row
 
 
-def _numbered(path: str | PathLike[str], by_id: dict[_Id, T]) -> dict[int, T]:
+def _numbered(path: str | PathLike[str], by_id: Mapping[_Id, T]) -> dict[int, T]:
     """Return the values by node. Numbers are kept, unless they are 1..n."""
     names = [id for id in by_id if isinstance(id, str)]
     check_spelling(str(path), names)
