@@ -64,7 +64,7 @@ def recorded_run(
     ending: Callable[[BaseException | None], Ending],
     *,
     required: bool = False,
-    on_unsaved: Callable[[], None] = lambda: None,
+    on_unsaved: Callable[[FinalModel], None] = lambda model: None,
     unrecorded: Mapping[str, Any] | None = None,
 ) -> Iterator[RunWriter | None]:
     """Claim a run folder and yield its writer; afterwards, write the ending and release it.
@@ -82,7 +82,7 @@ def recorded_run(
     required : bool
         Raise ``RunError`` if the folder cannot be used. By default, that is a warning.
     on_unsaved : callable
-        Called if the ending has a model that could not be written.
+        Gets the ending's model if that is not written, also without a ``folder``.
     unrecorded : mapping, optional
         As in :class:`.RunWriter`.
     """
@@ -96,8 +96,9 @@ def recorded_run(
             writer = stack.enter_context(closing(RunWriter(claimed.path, config, unrecorded)))
 
         def end(error: BaseException | None) -> None:
-            if not _write(writer, ending(error)):
-                on_unsaved()
+            run_end = ending(error)
+            if not _write(writer, run_end) and run_end.model:
+                on_unsaved(run_end.model)
 
         try:
             yield writer

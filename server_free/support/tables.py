@@ -275,6 +275,11 @@ def is_number(text: str) -> bool:
     return not isnan(parse_number(text)[0])
 
 
+def is_total(name: str) -> bool:
+    """Return whether a row's name says that it sums up the other rows, and so is no node."""
+    return column_key(name) in ("total", "sum", "average", "mean")
+
+
 def column_key(name: str) -> str:
     """Reduce a name to lower-case letters and digits, so that ``From (s)`` matches ``from_s``."""
     return re.sub(r"[\W_]", "", name.casefold())

@@ -40,6 +40,7 @@ from flwr_gossip.server_free.runs.rows import (
     ServerEvaluationRow,
 )
 from flwr_gossip.server_free.runs.server_config import model_size, server_run_config
+from flwr_gossip.server_free.runs.unsaved import note_unsaved
 from flwr_gossip.server_free.runs.writer import FOLDER_LINE, RunWriter, default_folder
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.server_clock import OutOfTime
@@ -284,8 +285,9 @@ class ServerRecorder:
 
     def keep(self, model: Callable[[], Model]) -> None:
         """Write the final model."""
-        if self._writer:
-            self._writer.model(model, self._rows.last_round())
+        is_saved = self._writer and self._writer.model(model, self._rows.last_round())
+        if not is_saved and default_folder(""):  # or the user wants no run folders
+            note_unsaved(model)
 
     def _write(self, rows: list[Row]) -> None:
         if self._table:
@@ -353,9 +355,8 @@ def recorded_server(
             table.start()
         if writer:
             log(INFO, "%s%s", FOLDER_LINE, writer.folder)
-        if writer or table:
-            _recorders[grid._name] = ServerRecorder(rows, writer, table)
-            stack.callback(_recorders.pop, grid._name)
+        _recorders[grid._name] = ServerRecorder(rows, writer, table)
+        stack.callback(_recorders.pop, grid._name)
         yield recorder_of(grid)
 
 

@@ -30,6 +30,7 @@ from flwr_gossip.server_free.support.tables import (
     Table,
     decimal_marks,
     is_number,
+    is_total,
     parse_number,
 )
 
@@ -304,6 +305,9 @@ def _square(header: Row | None, rows: list[Row]) -> list[Row]:
         raise table.error(
             rows[0].line, f'names with a space need quotes here, as in "Site 1"; {_NEEDED}'
         )
+    for row in rows:
+        if has_names and is_total(row.cells[0]):
+            raise table.error(row.line, f"{row.cells[0]!r} is no node; delete or rename this row")
     width, expected = len(rows), f"the matrix has {len(rows)} rows"
     if header and has_names:
         width = len(rows[0].cells) - 1

@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.support.logs import log
-from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number
+from flwr_gossip.server_free.support.tables import ERROR_CELL, Row, Table, is_number, is_total
 from flwr_gossip.server_free.support.validation import MAX_NODES
 from flwr_gossip.server_free.topologies.contacts import UNIX_TIME_S
 from flwr_gossip.server_free.topologies.graph_files import check_spelling, in_order
@@ -113,7 +113,7 @@ def _rows_by_id(path: str | PathLike[str], columns: tuple[str, ...]) -> Iterator
         has_names = is_name if has_names is None else has_names
         if has_names and not is_name:
             raise row.error("node", "a name, as in the first row")
-        if text.casefold() in ("total", "sum"):
+        if is_total(text):
             raise row.error("node", "a node; delete this row if it adds up the others")
         id = text if has_names else row.whole("node")
         if id is None or (isinstance(id, int) and id >= MAX_NODES):

@@ -124,6 +124,14 @@ def test_rows_and_columns_may_differ_in_a_name(read, caplog):
     assert "only a row or only a column for 'c', 'd'" in caplog.text
 
 
+@pytest.mark.parametrize(
+    "text", ["ms,a,b\na,0,9\nb,8,0\nTotal,8,9\n", "ms,a,b,Sum\na,0,9,9\nb,8,0,8\nSum,8,9,17\n"]
+)
+def test_a_row_of_totals_is_no_node(read, text):
+    with pytest.raises(PlanError, match=r"line 4: .* is no node; delete"):
+        read(text)
+
+
 def test_what_may_be_three_pairs_gets_a_warning(read, caplog):
     read("0 1 30\n1 2 40\n2 3 20\n")
     assert "suggest three pairs" in caplog.text

@@ -99,6 +99,7 @@ def simulate_app(
         raise ValueError(
             "--shards and --gpus-per-shard need --ray, and --workers does not go with it"
         )
+    from flwr_gossip.server_free.runs.unsaved import saving_elsewhere
     from flwr_gossip.server_free.simulation.app_folder import (
         app_table,
         make_importable,
@@ -121,7 +122,7 @@ def simulate_app(
         options["node_config"] = node_configs(node_config, nodes).__getitem__
     run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
     log_style = nullcontext() if os.environ.get("FLWR_LOG_LEVEL") else short_log()
-    with escaped_logs(), log_style, on_termination(interrupt):
+    with escaped_logs(), log_style, on_termination(interrupt), saving_elsewhere():
         if ray:
             from flwr_gossip.server_free.simulation.sharded import ShardedGrid, start_ray
 
