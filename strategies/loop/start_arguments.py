@@ -61,6 +61,8 @@ class Resuming:
         The earlier run's accumulated changes.
     weighting : str
         That option of the earlier run.
+    site_metrics : bool
+        That option of the earlier run.
     predates_0_15 : bool
         Whether the training began before version 0.15, whose metrics had other definitions.
     store : Path, optional
@@ -70,6 +72,7 @@ class Resuming:
     state: RunState | None = None
     outcome: Sequence[Change] = ()
     weighting: str = ""
+    site_metrics: bool = False
     predates_0_15: bool = False
     store: Path | None = None
 

@@ -26,7 +26,7 @@ from flwr_gossip.addons.secure.noise import (
 from flwr_gossip.addons.secure.protocol import Step
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.errors import CheckpointError, ModError, PlanError
+from flwr_gossip.server_free.errors import CheckpointError, ModError, PlanError, RosterError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.sections.secure_sums import SharedNoise
 from flwr_gossip.strategies import serverless
@@ -288,7 +288,8 @@ def test_max_epsilon_ends_the_run_also_after_a_resume(grid, tmp_path):
 def test_a_run_is_resumed_only_with_the_same_noise(tmp_path):
     sites, model = Sites(moving), {"w": np.zeros(5)}
     sites.run(private(checkpoint=tmp_path), 1, model=model)
-    plain = serverless(FedAvg(fraction_evaluate=0.0), secure=True, resume=tmp_path)
+    inner = FedAvg(fraction_evaluate=0.0)
+    plain = serverless(inner, secure=True, site_metrics=True, resume=tmp_path)
     for strategy in (plain, private(1.0, resume=tmp_path)):
         with pytest.raises(CheckpointError, match=r"noise_multiplier.*run with \[2.0, 0.5\]"):
             sites.run(strategy, 2, model=model)
@@ -351,12 +352,13 @@ class Reading(FedAvg):
 
 @pytest.mark.slow
 @EVERYWHERE
-def test_train_metrics_leave_the_sites_only_on_request(grid, caplog):
+def test_with_secure_train_metrics_leave_the_sites_only_on_request(grid, caplog):
     def read(site_metrics=False, **arguments):
         inner = Reading(fraction_evaluate=0.0, **arguments)
         sites = Sites(moving, examples=lambda node: 2 + 2 * node)
         caplog.clear()
-        sites.run(private(inner=inner, site_metrics=site_metrics), 1, grid, {"w": np.zeros(5)})
+        strategy = private(inner=inner, secure=True, site_metrics=site_metrics)
+        sites.run(strategy, 1, grid, {"w": np.zeros(5)})
         return inner.read, "training get no noise" in caplog.text
 
     assert read() == ([{"metrics": {"num-examples": 1}, "about": {}}] * NODES, False)
@@ -368,6 +370,56 @@ def test_train_metrics_leave_the_sites_only_on_request(grid, caplog):
     own, warns = read(site_metrics=True)
     assert warns
     assert sorted(one["metrics"]["loss"] for one in own) == [0, 1, 2, 3]
+
+
+def by_loss(replies):
+    return sorted(replies, key=lambda records: records["metrics"]["loss"])
+
+
+@pytest.mark.slow
+@EVERYWHERE
+@pytest.mark.parametrize("kind", [FedAvg, Reading])
+def test_by_default_the_metrics_are_those_of_flower(grid, kind):
+    def run(wrap, grid):
+        inner, sites = kind(), Sites(moving, examples=lambda node: 2 + 2 * node)
+        inner.evaluate_metrics_aggr_fn = lambda records, key: MetricRecord(
+            {"worst": max(record["metrics"]["errors"] for record in records)}
+        )
+
+        @sites.app.evaluate()
+        def _evaluate(msg, ctxt):
+            metrics = {"num-examples": 5, "errors": 3 * ctxt.node_config["partition-id"]}
+            return Message(RecordDict({"metrics": MetricRecord(metrics)}), reply_to=msg)
+
+        result = sites.run(wrap(AT_SERVER(inner, 2.0, 0.5, NODES)), 2, grid, {"w": np.zeros(5)})
+        return result, by_loss(getattr(inner, "read", ()))
+
+    expected, expected_replies = run(lambda strategy: strategy, None)
+    found, replies = run(serverless, grid)
+    assert replies == expected_replies
+    assert found.evaluate_metrics_clientapp == expected.evaluate_metrics_clientapp
+    loss = expected.train_metrics_clientapp[2]["loss"]
+    assert found.train_metrics_clientapp[2]["loss"] == pytest.approx(loss)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [{}, {"secure": True}])
+def test_a_resumed_run_shows_the_metrics_that_it_began_with(first, tmp_path):
+    sites, model = Sites(moving), {"w": np.zeros(5)}
+    before, after = Reading(fraction_evaluate=0.0), Reading(fraction_evaluate=0.0)
+    sites.run(private(inner=before, checkpoint=tmp_path, **first), 1, model=model)
+    sites.run(private(inner=after, resume=tmp_path), 2, model=model)
+    assert ["loss" in records["metrics"] for records in after.read] == [not first] * NODES
+
+
+@pytest.mark.slow
+def test_sites_that_insist_need_secure_to_be_written():
+    sites, model = Sites(moving), {"w": np.zeros(5)}
+    grid = {"node_config": lambda node: {"gossip-min-group": 3}}
+    with pytest.raises(RosterError, match="write secure=True in the strategy, also with central"):
+        sites.run(private(), 1, grid, model)
+    assert not sites.given
+    assert sites.run(private(secure=True), 1, grid, model).privacy[0].epsilon == epsilons(1)
 
 
 @pytest.mark.usefixtures("no_charts")

@@ -22,7 +22,7 @@ from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.topologies import Topology
 from flwr_gossip.strategies.gossip import Gossip
 from flwr_gossip.strategies.loop.contract import HOOKS, is_replaced
-from flwr_gossip.strategies.loop.start_arguments import StartArguments
+from flwr_gossip.strategies.loop.start_arguments import Resuming, StartArguments
 from flwr_gossip.strategies.loop.steering import ConfigureRound
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.results import GossipResult, SearchResult
@@ -129,9 +129,9 @@ class WrappedStrategy(ProjectStrategy):
             return self._planner._evaluate_every(num_rounds)
         return self._average_every(num_rounds) or 1
 
-    def _keep_defaults(self, previous_plan: Plan, weighting: str) -> None:
-        super()._keep_defaults(previous_plan, weighting)
-        self._planner._keep_defaults(previous_plan, weighting)
+    def _keep_defaults(self, previous_plan: Plan, earlier: Resuming) -> None:
+        super()._keep_defaults(previous_plan, earlier)
+        self._planner._keep_defaults(previous_plan, earlier)
 
     def _follow(self, previous_plan: Plan) -> None:
         self._planner._follow(previous_plan)

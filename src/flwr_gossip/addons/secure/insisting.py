@@ -19,7 +19,10 @@ def site_objection(is_secure: bool, site_metrics: bool, weighted_by: str) -> str
     if not is_secure:
         return "this run has none: write secure=True in the strategy."
     if site_metrics:
-        return "this run asks each site for its own metrics: leave site_metrics out."
+        return (
+            "this run asks each site for its own metrics: write secure=True in the strategy, also "
+            "with central differential privacy, and leave site_metrics out."
+        )
     if weighted_by not in ("", STANDARD_COUNT):
         return (
             f"this run weights the sites by {sanitize(weighted_by)!r}, which might single one out: "

@@ -20,8 +20,8 @@ Differences from a run with Flower's server:
 - The noise comes before a server optimizer's step.
 - Integer arrays keep their initial values. So do those that you name, as in
   ``roles={"backbone.*": "constants"}``.
-- Train metrics stay at the sites, unless the strategy has a function for them or you set
-  ``site_metrics=True``.
+- If you write ``secure=True``, train metrics stay at the sites, unless the strategy has a function
+  for them or you set ``site_metrics=True``.
 
 Arrays
 ------

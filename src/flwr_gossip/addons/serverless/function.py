@@ -25,8 +25,9 @@ def serverless(
     ----------
     strategy : Strategy
         Any strategy of either of Flower's APIs that does not need the numbers in a node's model,
-        also inside Flower's ``DifferentialPrivacy...FixedClipping``. That implies ``secure``: the
-        sites clip and add the noise, with equal weights. The log says what differs from Flower.
+        also inside Flower's ``DifferentialPrivacy...FixedClipping``. That implies ``secure`` and
+        ``site_metrics``: the sites clip and add the noise, with equal weights, and report their own
+        metrics unless you write ``secure=True``. The log says what differs from Flower.
     topology : str or Topology (default: "complete")
         A sparser topology needs fewer connections, but the nodes' models then differ.
     **options

@@ -68,7 +68,11 @@ class CentralDp:
         return not is_same or wrapper.strategy is not self.strategy_info.strategy
 
     def options(self, provided: Options) -> Options:
-        """Return the options with ``secure=True``; raise ``PlanError`` for conflicting options."""
+        """Return the options with ``secure=True``; raise ``PlanError`` for conflicting options.
+
+        The noise needs secure sums only for the models. So the sites report their own metrics, as
+        they do to Flower's server, unless the user has written ``secure=True``.
+        """
         name = type(self.wrapper).__name__
         if provided.get("secure", True) is False:
             raise PlanError(
@@ -80,7 +84,7 @@ class CentralDp:
                 f"codec is {provided['codec']!r}, but the noise of {name} needs all 32 bits of a "
                 "secure sum: leave codec out."
             )
-        options: Options = {**provided, "secure": True}
+        options: Options = {"site_metrics": not provided.get("secure"), **provided, "secure": True}
         try:
             Settings.of(options)
         except PlanError as error:
@@ -127,4 +131,6 @@ class CentralDp:
             text = (
                 "The metrics and counts of the sites' %s get no noise, so epsilon leaves them out."
             )
+            if settings.site_metrics:
+                text += " To hide those of single sites, write secure=True without site_metrics."
             log(WARNING, text, " and ".join(uncovered))
