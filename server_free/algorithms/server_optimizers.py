@@ -29,8 +29,8 @@ If the nodes take the step, these points matter in a comparison with Flower:
   arrays that no training changes keep their bits. With a codec, the roles are guessed as in
   ``Gossip``, and only weights take the step.
 - Arrays have the dtype of the replies. With NumPy 2, Flower's FedAdam turns float32 into float64.
-- The hyperparameters cannot change during a run. Until it ends, your code can neither read the
-  moments nor change the model.
+- Your callbacks may change the hyperparameters, and read the optimizer's copy of the model. Until
+  the run ends, they can neither read nor change the moments, nor change the model.
 - Sums are added in another order than at a server. With Flower's default ``tau=1e-9``, the adaptive
   optimizers can amplify this rounding, as they do between two runs of Flower whose replies arrive
   in different orders.
@@ -47,11 +47,13 @@ from abc import abstractmethod
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import sqrt
-from typing import ClassVar
+from typing import ClassVar, Self
 
 import numpy as np
 
 from flwr_gossip.server_free.arrays.roles import Array
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.support.logs import sanitize
 
 from .algorithm import START, Algorithm, State, Vector
 
@@ -77,6 +79,15 @@ class ServerOptimizer(Algorithm):
         """Publish the trained model."""
         return State(trained, own=kept)
 
+    def with_settings(self, settings: Mapping[str, float]) -> Self:
+        """Return the optimizer with the ``settings`` of an order, or itself if there are none."""
+        if not settings:
+            return self
+        if settings.keys() != vars(self).keys():
+            name, given = type(self).__name__, sanitize(repr(list(settings)))
+            raise PlanError(f"the settings of {name} must be {list(vars(self))}, got {given}.")
+        return type(self)(**settings)
+
     @abstractmethod
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
         """Return one array's state after ``round``. Both states are in the order of ``own``."""
@@ -92,7 +103,9 @@ class FedAvgM(ServerOptimizer):
     def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
         """Return x and m."""
         x, m = state
-        m = max(self.server_momentum, 0.0) * m + (mean - x)
+        if self.server_momentum <= 0:  # Flower keeps m for the next round that has momentum
+            return x + self.server_learning_rate * (mean - x), m
+        m = self.server_momentum * m + (mean - x)
         return x + self.server_learning_rate * m, m
 
 

@@ -66,6 +66,11 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     Below 1, the late nodes' trained models h_i are needed as well as their updates.
     """
+    step_settings: dict[str, float] = {}
+    """The settings of the server optimizer for its step towards this mean; by default the plan's.
+
+    They belong to the mean, since the strategy may have others by the time that it is computed.
+    """
 
     @property
     def included_slots(self) -> set[int]:

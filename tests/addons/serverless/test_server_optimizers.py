@@ -5,17 +5,20 @@ import random
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, MetricRecord
 from flwr.clientapp import ClientApp
-from flwr.common import ndarrays_to_parameters
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import strategy as old
 from flwr.serverapp import strategy as new
 
 from flwr_gossip import InProcessGrid, gossip_mod
+from flwr_gossip.addons.serverless.server.model_store import ModelStore
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.session import Session
 from flwr_gossip.server_free.algorithms import server_optimizers
@@ -116,6 +119,134 @@ def test_the_old_api_ends_as_with_a_server(name):
         return Project(2, rounds=3).serve(wrap(strategy))[0]
 
     assert_close(run(serverless), run(lambda one: one))
+
+
+def schedule(strategy, round):
+    """Change each setting of an optimizer. The momentum of FedAvgM pauses for round 3."""
+    if hasattr(strategy, "eta"):
+        strategy.eta *= 0.7
+        strategy.tau *= 2
+        strategy.beta_1 *= 0.9
+    else:
+        strategy.server_learning_rate *= 0.7
+        strategy.server_momentum = 0.0 if round == 2 else 0.5
+
+
+def model_in(strategy):
+    """Return the arrays of the model that an optimizer of either API keeps."""
+    if hasattr(strategy, "current_weights"):
+        return strategy.current_weights
+    if hasattr(strategy, "initial_parameters"):
+        return parameters_to_ndarrays(strategy.initial_parameters)
+    arrays = strategy.current_arrays
+    return arrays.to_numpy_ndarrays() if isinstance(arrays, ArrayRecord) else [*arrays.values()]
+
+
+@SLOW
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.parametrize(
+    ("name", "callback", "place", "options"),
+    [
+        *((name, "evaluate_fn", "simulated", {}) for name in SETTINGS),
+        ("FedAdam", "on_round", "simulated", {}),
+        ("FedAdam", "metrics", "simulated", {}),
+        ("FedAvgM", "evaluate_fn", "simulated", {"secure": True}),
+        ("FedAdam", "evaluate_fn", "peers", {}),
+        ("FedAdam", "evaluate_fn", "masked", {}),
+        ("FedAdam", "metrics", "masked", {}),
+    ],
+)
+def test_a_callback_changes_the_settings(name, callback, place, options, tmp_path):
+    def run(wrap, project, callback):
+        strategy, rounds = make(name), count(1)
+        if callback == "metrics":
+            strategy.train_metrics_aggr_fn = lambda *_: schedule(strategy, next(rounds))
+            return project.start(wrap(strategy))
+        return project.start(
+            wrap(strategy), **{callback: lambda t, _: schedule(strategy, t) if t else None}
+        )
+
+    expected = run(lambda one: one, Project(3, 4), callback.replace("on_round", "evaluate_fn"))
+    with tls_peers(3, tmp_path) if place == "masked" else nullcontext() as hosts:
+        project = Project(3, 4, over_peers=place != "simulated", hosts=hosts)
+        with patch.object(ModelStore, "_upload_order", side_effect=AssertionError):
+            found = run(partial(serverless, **options), project, callback)
+    assert_close(found.arrays, expected.arrays)
+
+
+@SLOW
+@pytest.mark.parametrize("name", ["FedAvgM", "FedAdam"])
+@pytest.mark.parametrize("api", [old, new], ids=["old", "new"])
+def test_a_callback_reads_the_model_of_the_optimizer(api, name):
+    def run(wrap):
+        seen = []
+
+        def evaluate(round, *_):
+            schedule(strategy, round)
+            if round in (1, 3):
+                seen.append(model_in(strategy))
+
+        if api is new:
+            strategy = make(name)
+            return Project(2, 4).start(wrap(strategy), evaluate_fn=evaluate).arrays, *seen
+        strategy = getattr(old, name)(
+            initial_parameters=ndarrays_to_parameters(INITIAL),
+            evaluate_fn=evaluate,
+            fit_metrics_aggregation_fn=lambda _: schedule(strategy, 0) or {},
+            **SETTINGS[name],
+        )
+        return Project(2, 4).serve(wrap(strategy))[0], *seen
+
+    for found, expected in zip(run(serverless), run(lambda one: one), strict=True):
+        assert_close(found, expected)
+
+
+@SLOW
+@pytest.mark.parametrize("name", ["FedAvgM", "FedAdam"])
+def test_a_resumed_run_goes_on_with_the_schedule_and_the_kept_models(name, tmp_path):
+    def run(wrap, rounds):
+        strategy, kept = make(name), {}
+
+        def evaluate(round, arrays):
+            schedule(strategy, round)
+            if round == 2:
+                kept["model"] = strategy.current_arrays
+
+        result = Project(2, rounds).start(wrap(strategy), evaluate_fn=evaluate)
+        return result.arrays, model_in(SimpleNamespace(current_arrays=kept["model"]))
+
+    run(partial(serverless, checkpoint=tmp_path), 2)
+    resumed = run(partial(serverless, resume=tmp_path), 4)
+    for found, expected in zip(resumed, run(lambda one: one, 4), strict=True):
+        assert_close(found, expected)
+
+
+def test_an_unread_model_of_the_optimizer_stays_at_the_nodes():
+    with patch.object(ModelStore, "record", autospec=True, side_effect=ModelStore.record) as record:
+        Project(2, 3).start(serverless(make()), evaluate_fn=lambda *_: None)
+    assert len({call.args[1] for call in record.call_args_list}) == 1  # the final model
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda strategy: setattr(strategy, "m_t", None), "m_t"),
+        (lambda strategy: strategy.current_weights[0].fill(0), "current_weights"),
+    ],
+)
+@SLOW
+def test_a_callback_cannot_change_the_state_of_the_optimizer(change, name):
+    strategy = old.FedAdam(
+        initial_parameters=ndarrays_to_parameters(INITIAL),
+        evaluate_fn=lambda round, *_: change(strategy) if round else None,
+    )
+    with pytest.raises(PlanError, match=f"changes its optimizer's {name} in round 2"):
+        Project(2, 3).serve(serverless(strategy))
+
+
+def test_an_order_with_unknown_settings_is_refused():
+    with pytest.raises(PlanError, match=r"settings of FedAvgM must be .*got \['eta'\]"):
+        STEP.with_settings({"eta": 1.0})
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,11 @@ class MessageApiStrategy(Facade):
         arguments.pop("should_stop", None)
         real_grid, evaluate_fn = arguments.pop("grid"), arguments.get("evaluate_fn")
         has_network = getattr(real_grid, "network", None) is not None
-        setting = Setting(has_callbacks=bool(evaluate_fn or should_stop), has_network=has_network)
+        setting = Setting(
+            has_callbacks=bool(evaluate_fn or should_stop),
+            has_on_round=bool(on_round),
+            has_network=has_network,
+        )
         flower_run = FlowerLoopRun(self._new_run(setting))
         info = flower_run.strategy.strategy_info
         if "start" in info.overridden and flower_run.strategy.settings.resume:

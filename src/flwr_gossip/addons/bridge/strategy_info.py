@@ -38,6 +38,7 @@ class Setting:
 
     has_callbacks: bool = False
     """True if ``start`` was passed ``evaluate_fn`` or ``should_stop``."""
+    has_on_round: bool = False
     has_own_server: bool = False
     """True if the ``Server`` or the ``ClientManager`` is a class of the project."""
     has_own_manager: bool = False

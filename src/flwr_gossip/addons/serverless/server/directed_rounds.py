@@ -23,6 +23,7 @@ from flwr_gossip.addons.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.addons.bridge.refusals import Refusals
 from flwr_gossip.addons.bridge.rounds import Reply, Rounds, Sent, records_of
 from flwr_gossip.addons.secure.server.conduct import unequal
+from flwr_gossip.server_free.algorithms import Algorithm
 from flwr_gossip.server_free.arrays.layouts import Names
 from flwr_gossip.server_free.arrays.weighting import is_examples
 from flwr_gossip.server_free.compression.codec import NONE, Codec
@@ -38,7 +39,7 @@ from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, Pro
 from .directed_steps import Cohort, DirectedSteps, Silent
 from .known_models import KnownModels
 from .model_store import ModelRef
-from .server_steps import STEPS_AT_NODES
+from .server_steps import STEPS_AT_NODES, NodeSteps, server_optimizer
 from .step_watch import check_optimizer, check_replies, is_optimizer_step
 from .summed_models import SummedModels
 
@@ -73,10 +74,19 @@ class _Batch:
 
 
 class DirectedRounds(Rounds):
-    """Runs a strategy's train and evaluate messages; ``initial`` is the initial model's content."""
+    """Runs a strategy's train and evaluate messages.
+
+    ``initial`` is the initial model's content. ``node_steps`` is None unless the nodes take the
+    steps of the strategy's optimizer.
+    """
 
     def __init__(
-        self, strategy: ProjectStrategy, loop: SegmentLoop, refusals: Refusals, initial: Any
+        self,
+        strategy: ProjectStrategy,
+        loop: SegmentLoop,
+        refusals: Refusals,
+        initial: Any,
+        node_steps: NodeSteps | None,
     ) -> None:
         self._strategy = strategy
         self._run = run = loop.run
@@ -88,6 +98,9 @@ class DirectedRounds(Rounds):
         )
         self._store = self._steps.store
         self._known = KnownModels(self._store)
+        self._node_steps = node_steps
+        if node_steps:
+            node_steps.on_step = self._set_step
         self._trained: TrainedModels | None = None
         self._is_complete = True
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
@@ -159,7 +172,10 @@ class DirectedRounds(Rounds):
         self._means = WeakValueDictionary()
         info = self._strategy.strategy_info
         may_be_discarded = info.may_discard and len(trained) < len(sent)
-        if run.spec.is_masked and info.weighs_by_examples and not may_be_discarded:
+        # The function for the train metrics may still change the settings of this round's step.
+        may_change_step = self._node_steps and info.aggregates_train_metrics
+        is_mean_known = info.weighs_by_examples and not (may_be_discarded or may_change_step)
+        if run.spec.is_masked and is_mean_known:
             for slot in self._sum_first(round, trained):
                 del trained[slot], forms[slot]
         order_mean = partial(self._order_mean, round, run.state.names, self._means)
@@ -228,6 +244,8 @@ class DirectedRounds(Rounds):
         if state.last and is_measured and is_single:  # all nodes continue from one model
             self._run.apply(MixingChange(consensus_distance={state.last: 0.0}))
         if self._run.checkpointer.is_saving:
+            if self._node_steps:
+                self._node_steps.before_checkpoint(state.last)
             self._steps.make_resumable(self._ref_of(self._current, state.last))
         if state.is_over:
             self.finish()
@@ -285,12 +303,21 @@ class DirectedRounds(Rounds):
             return set()
         weights = {slot: float(count) for slot, count in counts.items() if count}
         mean = ModelAtNodes(round=round, weights=weights, names=self._run.state.names)
-        ref = self._store.add_mean(mean)
+        ref = self._add_mean(mean)
         lost = self._store.sum_now(ref)
         if lost == weights.keys():
             return set(trained)  # replies without examples have no mean either
         self._expected = self._means[shares_of(mean.without(lost).weights)] = ref
         return lost
+
+    def _add_mean(self, mean: ModelAtNodes) -> ModelRef:
+        ref = self._store.add_mean(mean)
+        if self._node_steps and (optimizer := server_optimizer(self._strategy.strategy_info)):
+            self._store.set_step(ref, optimizer)
+        return ref
+
+    def _set_step(self, optimizer: Algorithm) -> None:
+        self._store.set_step(self._stepped[-1], optimizer)
 
     def _adopt_last_used(self) -> None:
         if self._last_used is not None:
@@ -304,6 +331,8 @@ class DirectedRounds(Rounds):
         return Reply.failed(roster, sent.node_id, silent.overdue)
 
     def _fetch_kept(self) -> None:
+        if self._node_steps:
+            self._node_steps.release()
         if self._trained:
             self._trained.close()
         self._store.fetch_kept(without=())
@@ -401,7 +430,7 @@ class DirectedRounds(Rounds):
             action = "gives the replies other weights than their examples"
             self._refusals.refuse(action, round, _BY_EXAMPLES)
         key = shares_of(weights)
-        ref = means[key] = means.get(key) or self._store.add_mean(at_nodes)
+        ref = means[key] = means.get(key) or self._add_mean(at_nodes)
         self._unchanged.add(ref)
         if self._strategy.optimizer:
             self._stepped.append(ref)
