@@ -4,7 +4,7 @@ import copy
 import io
 import pickle
 import sys
-from functools import reduce
+from functools import partial, reduce
 
 import numpy as np
 import pytest
@@ -15,7 +15,7 @@ from flwr.server.strategy.aggregate import aggregate, aggregate_inplace
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies import Gossip, serverless
 from support.flower_projects import Project, assert_close
 
 
@@ -303,7 +303,7 @@ def some_through_another_name(models):
         lambda models: models[0][0] * models[1][0],
         lambda models: models[0][0] * np.ones((2, 3)),
         lambda models: (1.0 * models[0][0] + 0.0 * models[1][0]).sum(),
-        lambda models: np.isnan(models[0][0]),
+        lambda models: np.isnan(models[0][0] - models[1][0]),
         lambda models: np.array(models[0][0]),
         lambda models: models[0][0][0],
         lambda models: models[0][0].flatten()[0],
@@ -320,6 +320,74 @@ def test_any_other_use_of_the_numbers_is_refused(look):
     strategy = serverless(message_api(lambda models, *_: look(models)))
     with pytest.raises(PlanError, match=r"single nodes? .*in round 1 \(.*test_means_by_hand.py:"):
         Project(rounds=1).start(strategy)
+
+
+def outcomes_of(tests, wrap, project, api=message_api):
+    """Return the results of ``tests(reply's array, start's array)`` for all arrays of a run."""
+    outcomes = []
+
+    def rule(models, sizes, start):
+        for model in models:
+            outcomes.extend(
+                test(*pair) for test in tests for pair in zip(model, start, strict=True)
+            )
+        return with_sum(models, sizes, start)
+
+    run = project.start if api is message_api else project.serve
+    run(wrap(api(rule, fraction_evaluate=0.0)))
+    return outcomes
+
+
+def assert_same_outcomes(tests, wrap, project, api=message_api):
+    expected = outcomes_of(tests, lambda strategy: strategy, project, api)
+    for ours, theirs in zip(outcomes_of(tests, wrap, project, api), expected, strict=True):
+        np.testing.assert_array_equal(ours, theirs, strict=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("api", "wrap"),
+    [
+        (message_api, serverless),
+        (old_api, serverless),
+        (message_api, lambda strategy: serverless(strategy, secure=True, site_metrics=True)),
+        (message_api, lambda strategy: Gossip(strategy=strategy)),
+    ],
+)
+def test_replies_can_be_tested_for_nan_and_infinities(api, wrap):
+    tests = [
+        lambda array, _: np.isnan(array),
+        lambda array, _: np.isinf(array.flatten()),
+        lambda array, _: np.isposinf(array) | np.isneginf(array),
+        lambda array, _: np.isnan(np.stack([array, np.nan_to_num(array)])),
+        lambda array, start: np.isfinite(array - start),
+        lambda array, start: np.isnan(array + np.where(start < 0, np.nan, start)),
+    ]
+    assert_same_outcomes(tests, wrap, Project(3, rounds=2), api)
+
+
+class Masking(Project):
+    def train(self, arrays, node, round, config):
+        return [arrays[0] + node, arrays[1]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wrap", [serverless, lambda strategy: Gossip(strategy=strategy)])
+def test_only_nan_is_ruled_out_in_an_array_that_may_have_infinities(wrap):
+    project = Masking(3, rounds=1, initial=[np.zeros(3), np.array([0.0, -np.inf])])
+    tests = [lambda array, _: np.isnan(array), lambda array, _: len(array) == 2 or np.isinf(array)]
+    assert_same_outcomes(tests, wrap, project)
+    with pytest.raises(PlanError, match=r"looks for infinities .*test_means_by_hand.py:"):
+        outcomes_of([lambda array, _: np.isfinite(array)], wrap, project)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("sizes", "options"), [([0, 5, 5], {}), ([5] * 3, {"private": ["1"]})])
+def test_what_no_node_has_checked_is_not_declared_sound(sizes, options, monkeypatch):
+    monkeypatch.setattr("support.flower_projects.SIZES", sizes)
+    wrap = partial(serverless, **options)
+    with pytest.raises(PlanError, match="tests a private array or a reply without examples"):
+        outcomes_of([lambda array, _: np.isnan(array)], wrap, Project(3, rounds=1))
 
 
 def with_replies(use):

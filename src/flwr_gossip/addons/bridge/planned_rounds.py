@@ -54,7 +54,7 @@ from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, re
 from .arrays.sealed import TrainedModels, Weights
 from .project_strategy import ProjectStrategy
 from .refusals import Refusals
-from .rounds import Reply, Rounds, Sent, records_of
+from .rounds import Reply, Rounds, Sent, records_of, unchecked_in
 
 _FURTHER_MEAN = (
     "The code of %s reads the global model after round %d, between two averages. Each time, the "
@@ -230,7 +230,8 @@ class PlannedRounds(Rounds):
         examples = {node: metrics_of(reply).get(key, 1.0) for node, reply in records.items()}
         forms = {node: self._forms[node] for node in records}
         mean_of = partial(self._means.mean_of, examples)
-        self._trained = TrainedModels(round, forms, mean_of, self._refusals)
+        unchecked = unchecked_in(self._run.spec, records)
+        self._trained = TrainedModels(round, forms, mean_of, self._refusals, unchecked)
         replies = _replies_to(self._run, sent, records, self._trained)
         return [None if m.node_id in idle else r for m, r in zip(sent, replies, strict=True)]
 

@@ -13,10 +13,12 @@ from typing import Any, Protocol
 
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_gossip.server_free.flower_internals import metrics_of
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.values.order import Header, UserRecords
+from flwr_gossip.strategies.values.spec import RunSpec
 
-from .arrays.sealed import SealedTensor, TrainedModels
+from .arrays.sealed import SealedTensor, TrainedModels, Unchecked
 
 _NO_REPLY = "the node has failed or is absent; the log says why"
 
@@ -138,4 +140,16 @@ def records_of(sent: Mapping[int, Sent]) -> UserRecords:
         by_node={node: message.records for node, message in sent.items()},
         headers={node: message.header for node, message in sent.items()},
         keys=next((message.keys for message in sent.values()), None),
+    )
+
+
+def unchecked_in(spec: RunSpec, replies: Mapping[int, RecordDict]) -> Unchecked:
+    """Return the parts of a round's train replies that may have NaN or infinities."""
+    key, initial = spec.settings.weighted_by_key, spec.initial
+    return Unchecked(
+        replies={index for index, reply in replies.items() if metrics_of(reply).get(key) == 0},
+        private=set(initial.private),
+        infinite={
+            array.shape for array in spec.signature if array.name in initial.roles.infinities
+        },
     )

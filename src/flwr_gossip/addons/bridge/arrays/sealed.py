@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakValueDictionary
@@ -40,6 +40,17 @@ class Spec(NamedTuple):
     nbytes: int
 
 
+class Unchecked(NamedTuple):
+    """The exceptions to the rule that a node with NaN or infinities counts as failed."""
+
+    replies: Collection[int] = ()
+    """The indices of the replies without examples, whose models the nodes do not check."""
+    private: Collection[str] = ()
+    """The names of the arrays that stay at their nodes unchecked."""
+    infinite: Collection[tuple[int, ...]] = ()
+    """The shapes of the arrays that may have infinities. A reply may give them other names."""
+
+
 @dataclass(eq=False)
 class TrainedModels:
     """The models of one round, which stay at the nodes."""
@@ -50,6 +61,7 @@ class TrainedModels:
     order_mean: Callable[[Weights], Any]
     """Returns the content of the mean with these weights."""
     refusals: Refusals
+    unchecked: Unchecked = field(default_factory=Unchecked)
     sums: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
     """The symbolic sums that the project's code may still read, by ``id()``."""
     _cached_means: dict[object, dict[str, np.ndarray]] = field(default_factory=dict)

@@ -27,7 +27,8 @@ REDUCTIONS = tuple(_POSITIONAL)
 class StackOfReplies(NDArrayOperatorsMixin):
     """Rows of the same shape, which can be scaled and then summed or averaged along axis 0.
 
-    Any other use calls ``stop``, which ends the run with an error.
+    They can also be tested for NaN and infinities. Any other use calls ``stop``, which ends the run
+    with an error.
     """
 
     def __init__(self, rows: Sequence[Any], stop: Callable[[], NoReturn]) -> None:
@@ -73,6 +74,8 @@ class StackOfReplies(NDArrayOperatorsMixin):
         self._stop()
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
+        if ufunc in (np.isnan, np.isinf, np.isfinite) and method == "__call__" and not kwargs:
+            return np.stack([ufunc(row) for row in self._rows])
         if ufunc is not np.multiply or method != "__call__" or kwargs:
             self._stop()
         factors = np.asarray(inputs[1] if inputs[0] is self else inputs[0])

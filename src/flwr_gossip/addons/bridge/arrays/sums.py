@@ -1,9 +1,9 @@
 """Symbolic weighted sums, which let a project's strategy average replies with numpy code.
 
 The replies' arrays are *sealed*: their values stay at the nodes. A sum only tracks each reply's
-weight while it is scaled, reshaped and added to others. Any other operation needs its values. The
-nodes then compute the mean with these weights; the run stops if that could reveal a single node's
-model.
+weight while it is scaled, reshaped and added to others. A test for NaN or infinities follows from
+the nodes' own checks. Any other operation needs the values. The nodes then compute the mean with
+these weights; the run stops if that could reveal a single node's model.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from .stacks import StackOfReplies
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
 _LINEAR = (np.add, np.subtract, np.negative, np.multiply, np.true_divide)
 _RESHAPING = (np.reshape, np.ravel, np.squeeze, np.expand_dims)
+_TESTS = (np.isnan, np.isinf, np.isfinite, np.isposinf, np.isneginf)
 
 _IN_PLACE = (
     "adds the arrays of single nodes in place to an array that has another name or a view "
@@ -148,6 +149,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
         self.models.refusals.check()
+        if ufunc in _TESTS and method == "__call__" and not (kwargs or _is_mean(self)):
+            return _test(ufunc, self)
         (out, *_) = kwargs.get("out", [None])
         if type(out) is SumOfReplies and out.is_scalar:
             del kwargs["out"]
@@ -165,6 +168,11 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
             return function(*_replace_sums(args, _dummy_array), **kwargs)
+        is_reply = bool(args) and args[0] is self and not _is_mean(self)
+        if is_reply and function in _TESTS and not (args[1:] or kwargs):
+            return _test(function, self)
+        if is_reply and function is np.nan_to_num and _test(np.isfinite, self).all():
+            return self.copy() if (args[1:2] or [kwargs.get("copy", True)])[0] else self
         if function in _RESHAPING and args and not _is_mean(self):
             return self._reshape(function, *args[1:], **kwargs)
         if function is np.zeros_like and len(args) == 1 and kwargs.keys() <= {"dtype"}:
@@ -257,6 +265,23 @@ def _compute(array: SumOfReplies) -> np.ndarray:
     if array.dtype.kind in "iu":
         value = np.rint(value)  # 3 * (1 / 3) may be a little less than 1
     return np.array(value, array.dtype)
+
+
+def _test(test: Callable[[Any], Any], array: SumOfReplies) -> Any:
+    """Return the result of one of ``_TESTS`` for an array of one reply; stop if it is unknown."""
+    models, spec = array.models, array.spec
+    (index, weight), *others = array.weights.items()
+    if others or not 0 < abs(weight) < np.inf:
+        models.stop()
+    if index in models.unchecked.replies or spec.name in models.unchecked.private:
+        models.stop("tests a private array or a reply without examples for NaN or infinities")
+    # A finite term changes no result, so the offset has the answer.
+    known = _dummy_array(array) if array.offset is None else array.offset
+    may_overflow = abs(weight) > 1 or not np.can_cast(spec.dtype, array.dtype)
+    may_be_infinite = may_overflow or spec.shape in models.unchecked.infinite
+    if may_be_infinite and not (test is np.isnan and np.isfinite(known).all()):
+        models.stop("looks for infinities in an array of a single node that may have some")
+    return test(known)
 
 
 def _fits(new_sum: SumOfReplies, out: Any) -> bool:

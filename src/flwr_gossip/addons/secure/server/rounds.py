@@ -184,7 +184,8 @@ class SecureRounds(Rounds):
 
         inner = next(iter(valid.values()))[1].tensors[0].models
         mean = partial(self._checked_mean, inner, counts, shown_counts)
-        models = self._trained = TrainedModels(inner.round, inner.forms, mean, self.refusals)
+        models = TrainedModels(inner.round, inner.forms, mean, self.refusals, inner.unchecked)
+        self._trained = models
         return [
             Reply.of(records[slots[index]], models, slots[index]) if index in valid else reply
             for index, reply in enumerate(replies)

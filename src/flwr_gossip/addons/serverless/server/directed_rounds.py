@@ -21,7 +21,7 @@ from flwr_gossip.addons.bridge.arrays.deferred import is_unread
 from flwr_gossip.addons.bridge.arrays.sealed import TrainedModels, Weights, shares_of
 from flwr_gossip.addons.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.addons.bridge.refusals import Refusals
-from flwr_gossip.addons.bridge.rounds import Reply, Rounds, Sent, records_of
+from flwr_gossip.addons.bridge.rounds import Reply, Rounds, Sent, records_of, unchecked_in
 from flwr_gossip.addons.secure.server.conduct import unequal
 from flwr_gossip.server_free.algorithms import Algorithm
 from flwr_gossip.server_free.arrays.layouts import Names
@@ -179,7 +179,8 @@ class DirectedRounds(Rounds):
             for slot in self._sum_first(round, trained):
                 del trained[slot], forms[slot]
         order_mean = partial(self._order_mean, round, run.state.names, self._means)
-        models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
+        unchecked = unchecked_in(run.spec, trained)
+        models = self._trained = TrainedModels(round, forms, order_mean, self._refusals, unchecked)
         return [
             Reply.of(trained[slots[index]], models, slots[index])
             if slots.get(index) in trained
