@@ -240,11 +240,16 @@ class SegmentLoop:
         add_training(self.strategy, run, order.first, answers)
         self.check_nodes()
         evaluations = metrics.add_evaluations(answers)
-        if self.pauses:
-            mix_again(run, with_mean=policy.fetches_mean or run.state.is_over)
+        if not policy.mixes_later:
+            self.mix_for_pause()
         self.end_training()
         self.check_exchange()
         return evaluations
+
+    def mix_for_pause(self) -> None:
+        """Have the last round's models mixed, if the ServerApp needs them before the next round."""
+        if self.pauses:
+            mix_again(self.run, with_mean=self.policy.fetches_mean or self.run.state.is_over)
 
     def _with_all_holders(self, order: SegmentOrder) -> SegmentOrder:
         """Add the simulated nodes that go offline in the round, which a new plan may change."""

@@ -40,6 +40,8 @@ class Policy:
     """True if the ServerApp gets the mean model in each pause, and not only at the end."""
     evaluates_mean: bool = False
     """True if the nodes evaluate the mean model also after rounds that end with sparse mixing."""
+    mixes_later: bool = False
+    """True if the mixing of a pause needs its own order, since the weights are not known yet."""
 
     def round_by_round(self) -> Policy:
         """Return the policy with an order for each training and each evaluation."""

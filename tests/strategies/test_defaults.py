@@ -361,10 +361,66 @@ def test_a_resumed_run_keeps_the_equal_weights_of_its_strategy(tmp_path):
     np.testing.assert_allclose(shares, 1 / len(SIZES))
 
 
-@pytest.mark.parametrize("federation", [Federation(num_rounds=1), Federation(sizes=(9, 5, 0))])
-def test_a_plain_mean_that_shows_too_late_stops_the_run(federation):
-    with pytest.raises(PlanError, match=r"takes a plain mean .* write weighting='equal'"):
-        federation.run(Gossip(strategy=PlainMean()))
+def plain_in(*rounds):
+    """Return a strategy that takes a plain mean in these rounds, and else weights by examples."""
+
+    class Changing(PlainMean):
+        def aggregate_train(self, server_round, replies):
+            kind = PlainMean if server_round in rounds else FedAvg
+            return kind.aggregate_train(self, server_round, replies)
+
+    return Changing()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "first", "is_deployed"),
+    [
+        (Gossip, 1, False),
+        (Gossip, 2, False),
+        (Gossip, 3, False),
+        (Gossip, 2, True),
+        (Gossip, 3, True),
+        (lambda **options: Teleportation(6, **options), 2, True),
+    ],
+)
+def test_a_plain_mean_may_begin_in_any_round_if_all_are_exact(make, first, is_deployed):
+    federation, rounds = Federation(num_rounds=3), range(first, 4)
+    with peers(len(SIZES) * is_deployed) as hosts:
+        result = federation.run(make(strategy=plain_in(*rounds)), hosts=hosts)
+    expected = federation.run(plain_in(*rounds))
+    np.testing.assert_allclose(result.arrays["0"].numpy(), expected.arrays["0"].numpy())
+    for round, metrics in expected.evaluate_metrics_clientapp.items():
+        assert result.evaluate_metrics_clientapp[round]["own"] == pytest.approx(metrics["own"])
+    assert not str(result.verdict)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dies_in", [3, 4])
+def test_a_resumed_run_has_the_weights_of_each_round(dies_in, tmp_path):
+    def die(round, arrays):
+        if round == dies_in:
+            raise InterruptedError
+
+    federation, rounds = Federation(num_rounds=5), (3, 4, 5)
+    with pytest.raises(InterruptedError):
+        federation.run(Gossip(strategy=plain_in(*rounds), checkpoint=tmp_path), evaluate_fn=die)
+    result = federation.run(Gossip(strategy=plain_in(*rounds), resume=tmp_path))
+    np.testing.assert_allclose(result.arrays["0"].numpy(), federation.shares(plain_in(*rounds)))
+    assert not str(result.verdict)
+
+
+@pytest.mark.parametrize(
+    ("federation", "rounds", "says"),
+    [
+        (Federation(), [2], r"takes a plain mean .* write weighting='equal'"),
+        (Federation(sizes=(9, 5, 0)), [1], r"takes a plain mean .* write weighting='equal'"),
+        (Federation(num_rounds=3), [1], "later changes the weights of the replies in round 2"),
+    ],
+)
+def test_a_plain_mean_that_the_nodes_cannot_follow_stops_the_run(federation, rounds, says):
+    with pytest.raises(PlanError, match=says):
+        federation.run(Gossip(strategy=plain_in(*rounds)))
 
 
 # ----- the project's server code

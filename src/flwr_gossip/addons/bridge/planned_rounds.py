@@ -48,7 +48,7 @@ from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.planning.mean_model import is_between_averages, may_evaluate_mean
 from flwr_gossip.strategies.planning.resting import refilled
 from flwr_gossip.strategies.values.order import Policy, UserRecords
-from flwr_gossip.strategies.values.outcome import ProgressChange
+from flwr_gossip.strategies.values.outcome import Contributions, NodeChange, ProgressChange
 
 from .arrays.deferred import content_in, deferred, has_numbers_of, is_unread, record_of
 from .arrays.sealed import TrainedModels, Weights
@@ -81,6 +81,10 @@ class PlannedMeans:
         self._logged: set[str] = set()
         self._project_refs: list[weakref.ref[Any]] = []
         self._snapshots: list[tuple[Any, ArrayRecord]] = []  # each loaded content and its copy
+        # A planned run records weights only for the round in which a plain mean has shown.
+        self._is_plain = any(part.weights for part in run.state.contributions)
+        if self._is_plain:
+            strategy._weigh_equally()
 
     def mean(self, for_loop: bool = False) -> Any:
         """Return the global model as a lazy content, tracked for :meth:`fetch_kept`.
@@ -106,16 +110,28 @@ class PlannedMeans:
         is_uniform = isclose(min(weights.values()), max(weights.values()))
         if is_uniform and self._strategy.settings.weighting == EQUAL:
             return self.mean()
+        if self._is_plain:
+            self.refuse("takes a plain mean, but later changes the weights of the replies")
         scale = sum(examples.values()) / sum(weights.values())
         if all(isclose(scale * w, examples.get(i, 0.0)) for i, w in weights.items()):
             return self.mean()
         if not is_uniform:
             self.refuse("changes the weights of the replies")
-        is_unmixed = self.round == 1 and self.round not in self._run.collected.sketches
+        run = self._run
+        # After an exact mean, as before round 1, all nodes have the same model.
+        has_one_start = self.round == 1 or run.state.plan.is_complete
+        is_unmixed = self.round == run.state.last and self.round not in run.collected.sketches
         has_all_models = weights.keys() <= examples.keys()  # none is published without examples
-        if not (is_unmixed and has_all_models and self._strategy._weigh_equally()):
+        if not (
+            has_one_start and is_unmixed and has_all_models and self._strategy._weigh_equally()
+        ):
             remedy = "The nodes have counted by their examples: write weighting='equal'."
             self._refusals.refuse("takes a plain mean of the replies", self.round, remedy)
+        self._is_plain = True
+        plain = Contributions(
+            weights={self.round: dict.fromkeys(range(run.state.plan.num_slots), 1.0)}
+        )
+        run.apply(NodeChange(contributions=(plain,)))
         name = self._strategy.strategy_info.name
         log(INFO, "%s takes a plain mean, so the nodes have equal weight instead.", name)
         return self.mean()
@@ -192,6 +208,9 @@ class PlannedRounds(Rounds):
         self._policy = loop.policy.round_by_round() if run.runtime.sequential else loop.policy
         self._config = loop.arguments.train  # the latest train config
         self._is_complete = True
+        self._awaits_weights = (
+            False  # the latest segment has left the mixing of its pause for later
+        )
         self._is_saved = False  # the nodes were asked to save the final model
         # (round, whether it is an evaluation) -> node -> the records of its reply
         self._replies: dict[tuple[int, bool], dict[int, RecordDict]] = {}
@@ -237,6 +256,7 @@ class PlannedRounds(Rounds):
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies of an evaluation after the current round."""
+        self._mix_for_pause()
         run, state, round = self._run, self._run.state, self._means.round
         messages = self._by_node(sent)
         of_mean = self._evaluates_mean()
@@ -282,6 +302,7 @@ class PlannedRounds(Rounds):
 
     def complete(self, is_done: bool = False) -> None:
         """Have the segment logged and saved if the strategy has seen all its rounds."""
+        self._mix_for_pause()
         state = self._run.state
         is_due = not self._is_complete and self._means.round == state.last
         if is_due or (is_done and not (self._is_complete and state.is_over)):
@@ -370,19 +391,30 @@ class PlannedRounds(Rounds):
         policy = replace(self._policy, fetches_mean=is_needed and not run.runtime.sequential)
         if policy.by_round:
             policy = replace(policy, pauses=policy.pauses or policy.fetches_mean)
-        if last == 0 and self._strategy._weighs_by_default and policy.by_round:
+        if self._strategy._weighs_by_default and policy.by_round:
             # Nothing is mixed before the strategy has shown which weights it gives the replies.
-            policy = replace(policy, pauses=False, fetches_mean=False)
+            if run.state.plan.is_complete and not self._strategy.strategy_info.weighs_by_examples:
+                policy = replace(policy, mixes_later=True)
+            elif last == 0:
+                policy = replace(policy, pauses=False, fetches_mean=False)
         if self._loop.arguments.on_round and _loses_only_round_trips(run):
             policy = replace(policy, length=policy.length or 1)  # on_round runs in Flower's loop
         evaluations = self._loop.train(policy, lambda _: self._records(messages))
         self._is_complete = False
+        self._awaits_weights = policy.mixes_later
         trained = self._strategy.take_trained()
         self._add_forms({node for records in trained.values() for node in records})
         for round, records in trained.items():
             self._replies[round, False] = records
         for evaluated in evaluations:
             self._replies[evaluated.round, True] = _with_metrics(evaluated)
+
+    def _mix_for_pause(self) -> None:
+        """Catch up on the mixing that has waited for the strategy's weights."""
+        if self._awaits_weights:
+            self._awaits_weights = False
+            self._loop.mix_for_pause()
+            self._loop.check_exchange()
 
     def _add_forms(self, nodes: set[int]) -> None:
         """Record the form (array names, dtypes and shapes) of these nodes' models.
