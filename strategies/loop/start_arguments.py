@@ -59,10 +59,8 @@ class Resuming:
         The earlier run's state.
     outcome : sequence of Change
         The earlier run's accumulated changes.
-    weighting : str
-        That option of the earlier run.
-    site_metrics : bool
-        That option of the earlier run.
+    weighting, site_metrics, seed
+        These options of the earlier run.
     predates_0_15 : bool
         Whether the training began before version 0.15, whose metrics had other definitions.
     store : Path, optional
@@ -73,6 +71,7 @@ class Resuming:
     outcome: Sequence[Change] = ()
     weighting: str = ""
     site_metrics: bool = False
+    seed: int = 0
     predates_0_15: bool = False
     store: Path | None = None
 

@@ -3,6 +3,7 @@
 import logging
 import random
 import re
+from functools import partial
 
 import pytest
 from flwr.serverapp.strategy import FedAvg, Strategy
@@ -63,6 +64,20 @@ def test_a_resume_takes_the_seed_of_its_checkpoint(tmp_path):
     random.seed(2)
     begun = trainings(sampled(checkpoint=tmp_path), rounds=2)
     assert sorted(begun + trainings(sampled(resume=tmp_path))) == whole
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [Teleportation.for_devices, partial(Teleportation, 3)])
+def test_each_job_around_a_strategy_that_samples_draws_other_nodes(make, tmp_path):
+    def job(rounds=2, **options):
+        project = FedAvg(fraction_train=0.25, fraction_evaluate=0.0)
+        return trainings(make(strategy=project, folder="", **options), rounds)
+
+    random.seed(3)
+    first = job()
+    assert job() != first
+    random.seed(3)
+    assert sorted(job(1, checkpoint=tmp_path) + job(resume=tmp_path)) == first
 
 
 def test_it_needs_a_strategy():

@@ -64,10 +64,15 @@ class WrappedStrategy(ProjectStrategy):
         self._default_averages = planner._default_averages
         self._case = planner._case
         self._is_sampled = planner._is_sampled
+        self._draws_seed = planner._draws_seed and (planner._is_sampled or info.samples)
 
     @property
     def _users_object(self) -> Decentralized:
         return self._written
+
+    @property
+    def _continues_draws(self) -> bool:
+        return super()._continues_draws and not self._draws_seed
 
     @property
     def _own_rounds(self) -> ConfigureRound | None:
@@ -98,7 +103,7 @@ class WrappedStrategy(ProjectStrategy):
     def log_plan(self, plan: Plan) -> None:
         """Log how the planner uses the nodes."""
         self._inner(plan.num_nodes)._log_plan(plan)
-        if not self._is_sampled:
+        if not (self._is_sampled or self._draws_seed):
             return
         drawn = f"drawn with seed={self.settings.seed}"
         how = f"{drawn} unless configure_round chooses others" if self._own_rounds else drawn
@@ -114,10 +119,11 @@ class WrappedStrategy(ProjectStrategy):
     def _begin(self, resumed: Plan | None) -> None:
         super()._begin(resumed)
         self._planner._begin(resumed)
-        if not self._planner._draws_seed:
-            return
         # Draw from the generator with which Flower samples, so that random.seed reproduces a run.
-        seed = getattr(resumed.schedule, "seed", 0) if resumed else random.getrandbits(31)
+        if self._draws_seed and not resumed:
+            self._use_seed(random.getrandbits(31))
+
+    def _use_seed(self, seed: int) -> None:
         self.settings = replace(self.settings, seed=seed)
         self._planner.settings = replace(self._planner.settings, seed=seed)
 
@@ -132,6 +138,8 @@ class WrappedStrategy(ProjectStrategy):
     def _keep_defaults(self, previous_plan: Plan, earlier: Resuming) -> None:
         super()._keep_defaults(previous_plan, earlier)
         self._planner._keep_defaults(previous_plan, earlier)
+        if self._draws_seed:
+            self._use_seed(earlier.seed)
 
     def _follow(self, previous_plan: Plan) -> None:
         self._planner._follow(previous_plan)

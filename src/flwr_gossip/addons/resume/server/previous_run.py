@@ -85,6 +85,7 @@ class EarlierRun(Resuming):
             self.state, self.outcome = self._saved.state, self._saved.outcome
             self.weighting = self._saved.header.run["weighting"]
             self.site_metrics = self._saved.header.run.get("site_metrics", False)
+            self.seed = self._saved.header.run["seed"]
             self.predates_0_15 = self._saved.header.predates_0_15
 
     def close(self) -> None:
