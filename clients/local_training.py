@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.algorithms.weights_only import ClientAlgorithm
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout, too_wide
-from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.models import Model, is_finite
 from flwr_gossip.server_free.arrays.weighting import examples_in, is_examples
 from flwr_gossip.server_free.errors import ModelError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record
@@ -190,6 +190,19 @@ class LocalTrainer(Struct, frozen=True):
         follows_all = is_first and start.layout.follows_dtypes and is_wanted
         return needed_dtypes(wider, full_start, is_first, follows_all)
 
+    def _non_finite(self, content: RecordDict) -> list[str]:
+        """Return the shared arrays with NaN or infinities, for a strategy that tests replies."""
+        run, private = self.code.run, self.code.private
+        if run.options.secure or not run.wishes.as_sent:
+            return []
+        hidden = private.state[private.key] if private else ()
+        return [
+            name
+            for key, record in records_of(content, ArrayRecord).items()
+            for name, array in from_record(record).items()
+            if key not in run.options.travelling and name not in hidden and not is_finite(array)
+        ]
+
     def _may_count(self, model: Model, start: Start) -> bool:
         """Return whether to publish a model without examples, since a strategy may still weight it.
 
@@ -223,6 +236,7 @@ class LocalTrainer(Struct, frozen=True):
             metrics=metrics,
             records=adapter.records(content, content.keys()) if run.wishes.train_records else {},
             form=form_of(content, run.options.travelling) if run.wishes.as_sent else None,
+            non_finite=self._non_finite(content),
             examples=examples,
             shared=_shared(metrics, run.plan.mixer.shares) if run.plan.mixer else {},
         )

@@ -75,6 +75,7 @@ class TrainingOutcome(msgspec.Struct, frozen=True):
     metrics: Metrics | None = None  # None unless the round counts as completed
     records: PlainRecords = {}
     form: ReplyForm | None = None
+    non_finite: Sequence[str] = ()
     examples: float = 0.0  # the model's weight, in a run that weights models
     shared: Mapping[str, float] = {}  # the metrics for the user's mixer
     names: Names | None = None  # the reply's array names; None unless its model counts

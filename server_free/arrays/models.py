@@ -222,15 +222,17 @@ def check_dtypes(model: Model, whose: str) -> None:
 def check_finite(model: Model, whose: str) -> None:
     """Raise ``ModelError`` if a tensor has NaN or infinite values."""
     for name, array in model.items():
-        if array.dtype.kind in "fc" and not _is_finite(array):
+        if not is_finite(array):
             raise ModelError(
                 f"{whose} has NaN or infinite values in {name!r}. "
                 "Lower the learning rate or clip gradients."
             )
 
 
-def _is_finite(array: NDArray[Any]) -> bool:
+def is_finite(array: NDArray[Any]) -> bool:
     """Return whether all numbers are finite; in blocks, which avoids a large temporary array."""
+    if array.dtype.kind not in "fc":
+        return True
     if array.size <= _FINITE_BLOCK or not array.flags.c_contiguous:
         return bool(np.isfinite(array).all())
     flat, starts = array.reshape(-1), range(0, array.size, _FINITE_BLOCK)

@@ -179,6 +179,9 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The unchanged and tied arrays that the model of the segment's last round has left out.
     returned : Names, optional
         The names in the reply of the last training whose model counts; None if there was none.
+    non_finite : list of str
+        The arrays in ``form`` that have infinities, or NaN in a reply without examples. It leaves
+        out private arrays, and is empty with ``secure``.
     form : ReplyForm, optional
         The array layout of the last completed training's reply, for a project's strategy.
     shapes : tuple of TensorSpec
@@ -191,6 +194,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     published: tuple[Count, Count] = (0, 0)
     omitted: list[str] = []
     returned: Names | None = None
+    non_finite: list[str] = []
     form: ReplyForm | None = None
     shapes: Signature = ()
     wider: dict[str, str] = {}

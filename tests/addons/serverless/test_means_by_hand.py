@@ -368,11 +368,13 @@ def test_replies_can_be_tested_for_nan_and_infinities(api, wrap):
 
 class Masking(Project):
     def train(self, arrays, node, round, config):
-        return [arrays[0] + node, arrays[1]]
+        return [arrays[0] + node + 1, arrays[1]]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("wrap", [serverless, lambda strategy: Gossip(strategy=strategy)])
+@pytest.mark.parametrize(
+    "wrap", [serverless, partial(serverless, secure=True), lambda one: Gossip(strategy=one)]
+)
 def test_only_nan_is_ruled_out_in_an_array_that_may_have_infinities(wrap):
     project = Masking(3, rounds=1, initial=[np.zeros(3), np.array([0.0, -np.inf])])
     tests = [lambda array, _: np.isnan(array), lambda array, _: len(array) == 2 or np.isinf(array)]
@@ -382,12 +384,17 @@ def test_only_nan_is_ruled_out_in_an_array_that_may_have_infinities(wrap):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("sizes", "options"), [([0, 5, 5], {}), ([5] * 3, {"private": ["1"]})])
-def test_what_no_node_has_checked_is_not_declared_sound(sizes, options, monkeypatch):
-    monkeypatch.setattr("support.flower_projects.SIZES", sizes)
-    wrap = partial(serverless, **options)
-    with pytest.raises(PlanError, match="tests a private array or a reply without examples"):
-        outcomes_of([lambda array, _: np.isnan(array)], wrap, Project(3, rounds=1))
+def test_what_no_node_has_checked_is_not_declared_sound(monkeypatch):
+    class Dividing(Project):
+        def train(self, arrays, node, round, config):
+            return [array + (node or np.nan) for array in arrays]
+
+    tests = [lambda array, _: np.isnan(array)]
+    monkeypatch.setattr("support.flower_projects.SIZES", [0, 5, 5])
+    assert_same_outcomes(tests, serverless, Project(3, rounds=1))
+    for kind, options in ((Dividing, {}), (Project, {"private": ["1"]})):
+        with pytest.raises(PlanError, match="tests a private array, or one of a single node"):
+            outcomes_of(tests, partial(serverless, **options), kind(3, rounds=1))
 
 
 def with_replies(use):

@@ -249,7 +249,8 @@ class PlannedRounds(Rounds):
         examples = {node: metrics_of(reply).get(key, 1.0) for node, reply in records.items()}
         forms = {node: self._forms[node] for node in records}
         mean_of = partial(self._means.mean_of, examples)
-        unchecked = unchecked_in(self._run.spec, records)
+        non_finite = {node: r.model.non_finite for node, r in self._strategy.reports.items()}
+        unchecked = unchecked_in(self._run.spec, records, non_finite)
         self._trained = TrainedModels(round, forms, mean_of, self._refusals, unchecked)
         replies = _replies_to(self._run, sent, records, self._trained)
         return [None if m.node_id in idle else r for m, r in zip(sent, replies, strict=True)]

@@ -143,13 +143,22 @@ def records_of(sent: Mapping[int, Sent]) -> UserRecords:
     )
 
 
-def unchecked_in(spec: RunSpec, replies: Mapping[int, RecordDict]) -> Unchecked:
-    """Return the parts of a round's train replies that may have NaN or infinities."""
-    key, initial = spec.settings.weighted_by_key, spec.initial
-    return Unchecked(
-        replies={index for index, reply in replies.items() if metrics_of(reply).get(key) == 0},
-        private=set(initial.private),
-        infinite={
-            array.shape for array in spec.signature if array.name in initial.roles.infinities
-        },
-    )
+def unchecked_in(
+    spec: RunSpec, replies: Mapping[int, RecordDict], non_finite: Mapping[int, Sequence[str]]
+) -> Unchecked:
+    """Return the arrays of a round's replies that may have NaN or infinities.
+
+    ``non_finite`` has the arrays that the nodes have named, for each reply that came with a report.
+    """
+    initial, is_secure = spec.initial, spec.settings.secure
+    all_names = {array.name for array in initial.shapes}
+    unchecked = Unchecked()
+    for index, reply in replies.items():
+        has_examples = metrics_of(reply).get(spec.settings.weighted_by_key) != 0
+        infinite: Collection[str] = non_finite.get(index, all_names)
+        if is_secure:  # the nodes tell nothing about their numbers
+            infinite = initial.roles.infinities if has_examples else all_names
+        unchecked.infinite[index] = infinite
+        # A model with NaN is a failure, but one without examples is never checked.
+        unchecked.unknown[index] = {*initial.private, *(() if has_examples else infinite)}
+    return unchecked

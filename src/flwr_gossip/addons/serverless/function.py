@@ -61,8 +61,8 @@ def serverless(
     - A mean by hand with PyTorch or ``np.array(models)``, or of one reply among several. Sums,
       ``np.stack``, and ``np.sum``, ``np.mean`` or ``np.average`` of a list with ``axis=0`` work.
       So does reshaping a reply's array, but not transposing or concatenating it.
-    - ``np.isinf`` or ``np.isfinite`` of a reply's array that may have infinities, and such tests or
-      ``np.isnan`` of a private array or of a reply without examples. Other replies can be tested.
+    - ``np.isinf`` or ``np.isfinite`` of a reply's array that has infinities. These and ``np.isnan``
+      work on all other arrays, except private ones and those with NaN of a node without examples.
     - Adding a reply in place to an array of your own that has a second name or a view. Write
       ``total[i] = total[i] + ...``, or start from ``np.zeros_like`` of a reply's array.
     - A negative weight, replies of different training steps in one mean, pickling a reply, or a

@@ -40,15 +40,14 @@ class Spec(NamedTuple):
     nbytes: int
 
 
-class Unchecked(NamedTuple):
-    """The exceptions to the rule that a node with NaN or infinities counts as failed."""
+@dataclass(frozen=True, slots=True)
+class Unchecked:
+    """The names of the arrays that are not known to be finite, by the index of their reply."""
 
-    replies: Collection[int] = ()
-    """The indices of the replies without examples, whose models the nodes do not check."""
-    private: Collection[str] = ()
-    """The names of the arrays that stay at their nodes unchecked."""
-    infinite: Collection[tuple[int, ...]] = ()
-    """The shapes of the arrays that may have infinities. A reply may give them other names."""
+    infinite: dict[int, Collection[str]] = field(default_factory=dict)
+    """These may have infinities."""
+    unknown: dict[int, Collection[str]] = field(default_factory=dict)
+    """These may have NaN too."""
 
 
 @dataclass(eq=False)

@@ -273,12 +273,12 @@ def _test(test: Callable[[Any], Any], array: SumOfReplies) -> Any:
     (index, weight), *others = array.weights.items()
     if others or not 0 < abs(weight) < np.inf:
         models.stop()
-    if index in models.unchecked.replies or spec.name in models.unchecked.private:
-        models.stop("tests a private array or a reply without examples for NaN or infinities")
+    if spec.name in models.unchecked.unknown.get(index, ()):
+        models.stop("tests a private array, or one of a single node without examples,")
     # A finite term changes no result, so the offset has the answer.
     known = _dummy_array(array) if array.offset is None else array.offset
     may_overflow = abs(weight) > 1 or not np.can_cast(spec.dtype, array.dtype)
-    may_be_infinite = may_overflow or spec.shape in models.unchecked.infinite
+    may_be_infinite = may_overflow or spec.name in models.unchecked.infinite.get(index, ())
     if may_be_infinite and not (test is np.isnan and np.isfinite(known).all()):
         models.stop("looks for infinities in an array of a single node that may have some")
     return test(known)

@@ -179,7 +179,8 @@ class DirectedRounds(Rounds):
             for slot in self._sum_first(round, trained):
                 del trained[slot], forms[slot]
         order_mean = partial(self._order_mean, round, run.state.names, self._means)
-        unchecked = unchecked_in(run.spec, trained)
+        non_finite = {slot: reply.non_finite for slot, reply in replied.items()}
+        unchecked = unchecked_in(run.spec, trained, non_finite)
         models = self._trained = TrainedModels(round, forms, order_mean, self._refusals, unchecked)
         return [
             Reply.of(trained[slots[index]], models, slots[index])

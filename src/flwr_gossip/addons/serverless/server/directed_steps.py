@@ -74,6 +74,7 @@ class TrainedReply(NamedTuple):
 
     records: RecordDict
     form: ReplyForm | None
+    non_finite: Sequence[str]
 
 
 class Silent(NamedTuple):
@@ -136,8 +137,8 @@ class DirectedSteps:
             # These may include trainings that began in an earlier round.
             ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
             for node, records in ended.items():
-                form = answers.reports[node].report.model.form
-                trained[cohort.slots[node]] = TrainedReply(records, form)
+                facts = answers.reports[node].report.model
+                trained[cohort.slots[node]] = TrainedReply(records, facts.form, facts.non_finite)
             silent = silent.union(_silent(cohort, answers))
         if cohorts:
             # A slot with a stand-in has no model of this round, so its node does not average.
