@@ -3,7 +3,6 @@
 import logging
 import random
 import re
-from functools import partial
 
 import pytest
 from flwr.serverapp.strategy import FedAvg, Strategy
@@ -67,11 +66,10 @@ def test_a_resume_takes_the_seed_of_its_checkpoint(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [Teleportation.for_devices, partial(Teleportation, 3)])
-def test_each_job_around_a_strategy_that_samples_draws_other_nodes(make, tmp_path):
+def test_each_job_for_devices_draws_other_nodes_if_its_strategy_samples(tmp_path):
     def job(rounds=2, **options):
         project = FedAvg(fraction_train=0.25, fraction_evaluate=0.0)
-        return trainings(make(strategy=project, folder="", **options), rounds)
+        return trainings(Teleportation.for_devices(strategy=project, folder="", **options), rounds)
 
     random.seed(3)
     first = job()

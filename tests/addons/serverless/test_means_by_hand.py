@@ -359,7 +359,7 @@ def test_replies_can_be_tested_for_nan_and_infinities(api, wrap):
         lambda array, _: np.isnan(array),
         lambda array, _: np.isinf(array.flatten()),
         lambda array, _: np.isposinf(array) | np.isneginf(array),
-        lambda array, _: np.isnan(np.stack([array, np.nan_to_num(array)])),
+        lambda array, _: np.isnan(np.stack([array, 2 * array])),
         lambda array, start: np.isfinite(array - start),
         lambda array, start: np.isnan(array + np.where(start < 0, np.nan, start)),
     ]
@@ -373,7 +373,12 @@ class Masking(Project):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "wrap", [serverless, partial(serverless, secure=True), lambda one: Gossip(strategy=one)]
+    "wrap",
+    [
+        serverless,
+        partial(serverless, secure=True, site_metrics=True),
+        lambda one: Gossip(strategy=one),
+    ],
 )
 def test_only_nan_is_ruled_out_in_an_array_that_may_have_infinities(wrap):
     project = Masking(3, rounds=1, initial=[np.zeros(3), np.array([0.0, -np.inf])])

@@ -71,6 +71,7 @@ class PlannedMeans:
         strategy: ProjectStrategy,
         refusals: Refusals,
         evaluate_every: int | None,
+        is_plain: bool = False,
     ) -> None:
         self._run = run
         self._evaluate_every = evaluate_every
@@ -81,10 +82,7 @@ class PlannedMeans:
         self._logged: set[str] = set()
         self._project_refs: list[weakref.ref[Any]] = []
         self._snapshots: list[tuple[Any, ArrayRecord]] = []  # each loaded content and its copy
-        # A planned run records weights only for the round in which a plain mean has shown.
-        self._is_plain = any(part.weights for part in run.state.contributions)
-        if self._is_plain:
-            strategy._weigh_equally()
+        self._is_plain = is_plain  # the strategy has shown that it takes a plain mean
 
     def mean(self, for_loop: bool = False) -> Any:
         """Return the global model as a lazy content, tracked for :meth:`fetch_kept`.
@@ -204,7 +202,11 @@ class PlannedRounds(Rounds):
         self._run = run = loop.run
         self._loop = loop
         self._refusals = refusals
-        self._means = PlannedMeans(run, strategy, refusals, loop.arguments.evaluate_every)
+        # A planned run records weights only for the round in which a plain mean has shown.
+        is_plain = any(part.weights for part in run.state.contributions)
+        if is_plain:
+            strategy._weigh_equally()
+        self._means = PlannedMeans(run, strategy, refusals, loop.arguments.evaluate_every, is_plain)
         self._policy = loop.policy.round_by_round() if run.runtime.sequential else loop.policy
         self._config = loop.arguments.train  # the latest train config
         self._is_complete = True

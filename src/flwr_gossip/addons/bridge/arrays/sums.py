@@ -168,11 +168,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
             return function(*_replace_sums(args, _dummy_array), **kwargs)
-        is_reply = bool(args) and args[0] is self and not _is_mean(self)
-        if is_reply and function in _TESTS and not (args[1:] or kwargs):
+        if function in _TESTS and len(args) == 1 and not (kwargs or _is_mean(self)):
             return _test(function, self)
-        if is_reply and function is np.nan_to_num and _test(np.isfinite, self).all():
-            return self.copy() if (args[1:2] or [kwargs.get("copy", True)])[0] else self
         if function in _RESHAPING and args and not _is_mean(self):
             return self._reshape(function, *args[1:], **kwargs)
         if function is np.zeros_like and len(args) == 1 and kwargs.keys() <= {"dtype"}:
