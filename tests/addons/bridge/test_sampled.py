@@ -65,6 +65,19 @@ def test_a_resume_takes_the_seed_of_its_checkpoint(tmp_path):
     assert sorted(begun + trainings(sampled(resume=tmp_path))) == whole
 
 
+@pytest.mark.slow
+def test_each_job_for_devices_draws_other_nodes_if_its_strategy_samples(tmp_path):
+    def job(rounds=2, **options):
+        project = FedAvg(fraction_train=0.25, fraction_evaluate=0.0)
+        return trainings(Teleportation.for_devices(strategy=project, folder="", **options), rounds)
+
+    random.seed(3)
+    first = job()
+    assert job() != first
+    random.seed(3)
+    assert sorted(job(1, checkpoint=tmp_path) + job(resume=tmp_path)) == first
+
+
 def test_it_needs_a_strategy():
     with pytest.raises(PlanError, match="no strategy whose sampling"):
         trainings(Teleportation("sampled", folder=""))

@@ -13,10 +13,12 @@ from typing import Any, Protocol
 
 from flwr.app import ConfigRecord, RecordDict
 
+from flwr_gossip.server_free.flower_internals import metrics_of
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.values.order import Header, UserRecords
+from flwr_gossip.strategies.values.spec import RunSpec
 
-from .arrays.sealed import SealedTensor, TrainedModels
+from .arrays.sealed import SealedTensor, TrainedModels, Unchecked
 
 _NO_REPLY = "the node has failed or is absent; the log says why"
 
@@ -139,3 +141,24 @@ def records_of(sent: Mapping[int, Sent]) -> UserRecords:
         headers={node: message.header for node, message in sent.items()},
         keys=next((message.keys for message in sent.values()), None),
     )
+
+
+def unchecked_in(
+    spec: RunSpec, replies: Mapping[int, RecordDict], non_finite: Mapping[int, Sequence[str]]
+) -> Unchecked:
+    """Return the arrays of a round's replies that may have NaN or infinities.
+
+    ``non_finite`` has the arrays that the nodes have named, for each reply that came with a report.
+    """
+    initial, is_secure = spec.initial, spec.settings.secure
+    all_names = {array.name for array in initial.shapes}
+    unchecked = Unchecked()
+    for index, reply in replies.items():
+        has_examples = metrics_of(reply).get(spec.settings.weighted_by_key) != 0
+        infinite: Collection[str] = non_finite.get(index, all_names)
+        if is_secure:  # the nodes tell nothing about their numbers
+            infinite = initial.roles.infinities if has_examples else all_names
+        unchecked.infinite[index] = infinite
+        # A model with NaN is a failure, but one without examples is never checked.
+        unchecked.unknown[index] = {*initial.private, *(() if has_examples else infinite)}
+    return unchecked

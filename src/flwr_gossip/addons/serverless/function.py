@@ -25,8 +25,9 @@ def serverless(
     ----------
     strategy : Strategy
         Any strategy of either of Flower's APIs that does not need the numbers in a node's model,
-        also inside Flower's ``DifferentialPrivacy...FixedClipping``. That implies ``secure``: the
-        sites clip and add the noise, with equal weights. The log says what differs from Flower.
+        also inside Flower's ``DifferentialPrivacy...FixedClipping``. That implies ``secure`` and
+        ``site_metrics``: the sites clip and add the noise, with equal weights, and report their own
+        metrics unless you write ``secure=True``. The log says what differs from Flower.
     topology : str or Topology (default: "complete")
         A sparser topology needs fewer connections, but the nodes' models then differ.
     **options
@@ -60,6 +61,8 @@ def serverless(
     - A mean by hand with PyTorch or ``np.array(models)``, or of one reply among several. Sums,
       ``np.stack``, and ``np.sum``, ``np.mean`` or ``np.average`` of a list with ``axis=0`` work.
       So does reshaping a reply's array, but not transposing or concatenating it.
+    - ``np.isinf`` or ``np.isfinite`` of a reply's array that has infinities. These and ``np.isnan``
+      work on all other arrays, except private ones and those with NaN of a node without examples.
     - Adding a reply in place to an array of your own that has a second name or a view. Write
       ``total[i] = total[i] + ...``, or start from ``np.zeros_like`` of a reply's array.
     - A negative weight, replies of different training steps in one mean, pickling a reply, or a

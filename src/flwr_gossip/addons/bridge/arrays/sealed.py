@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakValueDictionary
@@ -40,6 +40,16 @@ class Spec(NamedTuple):
     nbytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class Unchecked:
+    """The names of the arrays that are not known to be finite, by the index of their reply."""
+
+    infinite: dict[int, Collection[str]] = field(default_factory=dict)
+    """These may have infinities."""
+    unknown: dict[int, Collection[str]] = field(default_factory=dict)
+    """These may have NaN too."""
+
+
 @dataclass(eq=False)
 class TrainedModels:
     """The models of one round, which stay at the nodes."""
@@ -50,6 +60,7 @@ class TrainedModels:
     order_mean: Callable[[Weights], Any]
     """Returns the content of the mean with these weights."""
     refusals: Refusals
+    unchecked: Unchecked = field(default_factory=Unchecked)
     sums: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
     """The symbolic sums that the project's code may still read, by ``id()``."""
     _cached_means: dict[object, dict[str, np.ndarray]] = field(default_factory=dict)
