@@ -14,8 +14,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from inspect import isfunction, signature, unwrap
 from itertools import islice
+from logging import INFO
 from traceback import walk_stack
 from types import FrameType, FunctionType
 from typing import Any
@@ -24,6 +26,8 @@ from unittest.mock import patch
 from flwr.app import Array, ArrayRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
+from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.server_free.support.logs import log
 from flwr_gossip.server_free.support.tracebacks import current_frames
 
 from .lookup import PLACES, find, full_name, missing, require
@@ -156,6 +160,29 @@ class ServerCaller:
         self.owner = self.server = server
         self.config = config
         self.grid = grid
+        self._after_fit: Callable[[], None] = lambda: None
+
+    def extend(self, num_rounds: int) -> None:
+        """Have the loop go on up to this round; raises ``CheckpointError`` for a project's loop."""
+        if type(self.server).fit is not old.Server.fit:
+            raise CheckpointError(
+                f"num_rounds is {self.config.num_rounds}, but the run to resume goes on to round "
+                f"{num_rounds}, and {type(self.server).__name__} has a fit of its own. Give the "
+                "total number of rounds, or start a new run from the app's own checkpoint."
+            )
+        self._after_fit = partial(self._play_up_to, num_rounds, self.history())
+
+    def _play_up_to(self, last: int, history: Any) -> None:
+        """Play further rounds as ``Server.fit`` does, which has read its number of rounds."""
+        server, timeout = self.server, self.config.round_timeout
+        for round in range(self.config.num_rounds + 1, last + 1):
+            log(INFO, "[ROUND %d]", round)
+            _fit_round(server, history, round, timeout)
+            if evaluation := server.strategy.evaluate(round, parameters=server.parameters):
+                history.add_loss_centralized(server_round=round, loss=evaluation[0])
+                history.add_metrics_centralized(server_round=round, metrics=evaluation[1])
+            _evaluate_round(server, history, round, timeout)
+        log(INFO, "[SUMMARY] of all %d rounds:\n%s", last, history)
 
     def history(self) -> Any | None:
         """Return the ``History`` among the locals of the calling ``fit``, if there is one."""
@@ -179,6 +206,7 @@ class ServerCaller:
 
         def disconnect(*args: Any, **kwargs: Any) -> None:  # Flower calls this after fit
             del server.disconnect_all_clients
+            self._after_fit()
             close()
             server.disconnect_all_clients(*args, **kwargs)
 
@@ -208,6 +236,10 @@ class WorkflowCaller:
         steps = {name: getattr(self._workflow, name) for name in _STEPS}
         return {name: step for name, step in steps.items() if step is not getattr(default, name)}
 
+    def extend(self, num_rounds: int) -> None:
+        """Have the loop go on up to this round; call it before round 1."""
+        self.config.num_rounds = num_rounds
+
     def history(self) -> Any:
         """Return the ``History`` of the context."""
         return self.owner.history
@@ -224,7 +256,7 @@ class WorkflowCaller:
         """
 
         def evaluate(grid: Grid, context: Any) -> None:
-            self._evaluate()
+            _evaluate_round(self.server, self.history(), self._round, None)
             if self._round == self.config.num_rounds:
                 close()
                 context.state[_WORKFLOW_MODEL] = _record_of(self.server.parameters)
@@ -237,21 +269,26 @@ class WorkflowCaller:
 
     def _fit(self, grid: Grid, context: Any) -> None:
         self._round += 1
-        outcome = self.server.fit_round(server_round=self._round, timeout=None)
-        if outcome is None:
-            return
-        parameters, metrics, _ = outcome
-        if parameters:
-            self.server.parameters = parameters
-        self.history().add_metrics_distributed_fit(server_round=self._round, metrics=metrics)
+        _fit_round(self.server, self.history(), self._round, None)
 
-    def _evaluate(self) -> None:
-        outcome = self.server.evaluate_round(server_round=self._round, timeout=None)
-        if outcome is None or outcome[0] is None:
-            return
-        loss, metrics, _ = outcome
-        self.history().add_loss_distributed(server_round=self._round, loss=loss)
-        self.history().add_metrics_distributed(server_round=self._round, metrics=metrics)
+
+def _fit_round(server: Any, history: Any, round: int, timeout: float | None) -> None:
+    outcome = server.fit_round(server_round=round, timeout=timeout)
+    if outcome is None:
+        return
+    parameters, metrics, _ = outcome
+    if parameters:
+        server.parameters = parameters
+    history.add_metrics_distributed_fit(server_round=round, metrics=metrics)
+
+
+def _evaluate_round(server: Any, history: Any, round: int, timeout: float | None) -> None:
+    outcome = server.evaluate_round(server_round=round, timeout=timeout)
+    if outcome is None or outcome[0] is None:
+        return
+    loss, metrics, _ = outcome
+    history.add_loss_distributed(server_round=round, loss=loss)
+    history.add_metrics_distributed(server_round=round, metrics=metrics)
 
 
 OldCaller = ServerCaller | WorkflowCaller

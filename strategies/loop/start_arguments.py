@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from flwr.app import ConfigRecord
+from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
@@ -65,6 +65,8 @@ class Resuming:
         Whether the training began before version 0.15, whose metrics had other definitions.
     store : Path, optional
         The folder in which the peer of a simulation keeps its models.
+    has_first_start : bool
+        True if :meth:`first_start` has replaced the app's arguments.
     """
 
     state: RunState | None = None
@@ -72,6 +74,7 @@ class Resuming:
     weighting: str = ""
     predates_0_15: bool = False
     store: Path | None = None
+    has_first_start: bool = False
 
     @property
     def has_restored_code(self) -> bool:
@@ -80,6 +83,12 @@ class Resuming:
 
     def watch_code(self, subject: object, objects: dict[str, object], model_bytes: int) -> None:
         """Checkpoint the user's strategy ``subject`` and the ``objects`` after each segment."""
+
+    def first_start(
+        self, initial: ArrayRecord, num_rounds: int, settings: Settings
+    ) -> tuple[ArrayRecord, int]:
+        """Return the arguments to go on with: the first ones, if the app has resumed by itself."""
+        return initial, num_rounds
 
     def restore_code(self, current: CurrentModel | None = None) -> None:
         """Restore the state of the user's code, before any of that code runs again."""

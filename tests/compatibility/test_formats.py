@@ -55,6 +55,7 @@ IGNORABLE = {
     # They are only shown.
     "run folder": {"usage", "app", "verdict.lost_sums", "verdict.expects_outages", "search"},
     "checkpoint": {"model.change_from"},  # without it, a mean travels whole
+    "strategy state": {"numbers", "num_rounds"},  # the last release takes each change for an edit
 }
 """Format -> new fields without which the last release still reads a format rightly."""
 

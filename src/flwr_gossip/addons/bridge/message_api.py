@@ -375,6 +375,8 @@ def _start(
         arguments |= {
             name: config for name, config in configs.items() if arguments.get(name) is None
         }
+    if flower_run.arguments.resuming.has_first_start:
+        arguments["num_rounds"] = flower_run.arguments.num_rounds
     grid.begin_loop()
     num_rounds = arguments.get("num_rounds", signature(original).parameters["num_rounds"].default)
     flower_run.reach(grid.round_of(num_rounds))

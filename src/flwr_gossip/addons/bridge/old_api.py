@@ -423,6 +423,8 @@ class _Run:
         )
         if not flower_run.is_open and flower_run.result.arrays:  # the run to resume was complete
             self.server.parameters = _parameters(flower_run.result.arrays)
+        if flower_run.is_open and flower_run.arguments.num_rounds > num_rounds:
+            self.caller.extend(flower_run.arguments.num_rounds)  # it has asked for the rest only
         flower_run.arguments.resuming.restore_history(self.caller.history)
         flower_run.skip_earlier_log()
         flower_run.enter(wrapped(old.SimpleClientManager.wait_for, _wait_for_clients))

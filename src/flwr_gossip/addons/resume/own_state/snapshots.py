@@ -14,6 +14,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
@@ -26,8 +27,17 @@ from flwr_gossip.server_free.support.generators import GeneratorStates, global_g
 from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.loop.start_arguments import CurrentModel
 
+from .first_start import Comparison, Difference, is_small
 from .sharing import FirstReading, Labeller, Originals, SharedObjects
-from .start_values import STATE_DICT, Digests, Merge, StartValues, changes_only, stored_path
+from .start_values import (
+    STATE_DICT,
+    Digests,
+    Merge,
+    StartValues,
+    changes_only,
+    digests_in,
+    stored_path,
+)
 from .state_files import StateFiles, StoredState, StoredValue
 from .values import (
     Buffers,
@@ -53,6 +63,9 @@ GROWTH = 20
 
 _ENDED: dict[Path, tuple[Digests, Digests]] = {}
 """Checkpoint -> the digests at the start and at the end of its latest run in this process."""
+
+_USUAL = {digests_in({"": number})[""]: number for number in (None, 0, 1)}
+"""Digest -> value, for the start values of counters. Version 0.15 has stored only digests."""
 
 _ONLY_LISTED = (
     "Only this state of the ServerApp's code was restored: %s. All else begins anew, such as other "
@@ -104,7 +117,10 @@ class _First:
 
 
 class OwnState:
-    """The state of ``strategy``, of the ``arguments`` of ``start``, and of global generators."""
+    """The state of ``strategy``, of the ``arguments`` of ``start``, and of global generators.
+
+    ``num_rounds`` is stored with it.
+    """
 
     def __init__(
         self,
@@ -114,6 +130,7 @@ class OwnState:
         model_bytes: int,
     ) -> None:
         self.is_restored = False
+        self.num_rounds: int | None = None
         self._checkpoint = checkpoint
         self._files = StateFiles(checkpoint.folder)
         self._max_bytes = max(FIRST_BYTES, MODELS * model_bytes)
@@ -125,11 +142,49 @@ class OwnState:
         self._before_stop: StoredState | None = None
         self._warned: set[str] = set()
         self._has_code = self._variables.has_code
+        self._numbers: dict[str, Any] = {}
+        self._note_start()
+
+    def _note_start(self) -> None:
+        """Take the variables' present values as those with which the app begins."""
         self._start, self._first = self._read_first()
         self._digests = self._start.digests
-        if checkpoint.saved and checkpoint.folder in _ENDED:
-            self._digests = _without_leftovers(self._digests, *_ENDED[checkpoint.folder])
+        if self._checkpoint.saved and self._checkpoint.folder in _ENDED:
+            self._digests = _without_leftovers(self._digests, *_ENDED[self._checkpoint.folder])
         self._stored_digests = {stored_path(path): d for path, d in self._digests.items()}
+        trees = self._start.trees
+        self._numbers |= {
+            d: trees[at] for at, d in self._start.digests.items() if is_small(trees[at])
+        }
+
+    def compare_starts(self) -> tuple[int | None, list[Difference]]:
+        """Return the ``num_rounds`` of the run to resume, and how the app has begun otherwise."""
+        state = self._read() or StoredState()
+        self._numbers |= state.numbers  # the app's objects may have what that run has left in them
+        reached = digests_in({name: value.tree for name, value in state.values.items()})
+        comparison = Comparison(state.digests or {}, self._digests, reached, self._numbers | _USUAL)
+        differences: list[Difference] = []
+        for name, value in self._variables.values().items():
+            differences += comparison.differences(name, value, partial(self._variables.write, name))
+        return state.num_rounds, differences
+
+    def undo(self, differences: Sequence[Difference]) -> bool:
+        """Take the variables back to the app's first start; return whether that was possible."""
+        for difference in differences:
+            if difference.undo is None:
+                return False
+            try:
+                with suppress(KeyError):  # two names may lead to the same entry
+                    difference.undo()
+            except Unstorable:
+                return False
+        self._note_start()
+        return True
+
+    def save_start(self) -> None:
+        """Write the start values before round 1, since the app may save a round before the run."""
+        with suppress(OSError):  # save meets the same error, and reports it
+            self._files.write(0, self._state_with({}, {}), 0)
 
     def close(self) -> None:
         """Note how the run leaves the variables, in case this process resumes it."""
@@ -139,8 +194,10 @@ class OwnState:
         """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
         self._current = current
         saved, state = self._checkpoint.saved, self._read()
+        if not (saved and saved.state.last):
+            return
         if state is None:
-            if saved and saved.state.last and self._has_code:
+            if self._has_code:
                 text = "The checkpoint lacks the strategy's own state, so that begins anew."
                 log(WARNING, "%s", text)
             return
@@ -255,7 +312,13 @@ class OwnState:
             tree = changes_only(name, whole_tree, self._digests)
             origins = self._start.originals.origins_in(tree)
             values[name] = self._files.store(name, tree, origins, buffers)
-        return StoredState(values, lost, digests=self._stored_digests)
+        return self._state_with(values, lost)
+
+    def _state_with(self, values: dict[str, StoredValue], lost: dict[str, str]) -> StoredState:
+        digests = self._stored_digests
+        return StoredState(
+            values, lost, digests=digests, numbers=self._numbers, num_rounds=self.num_rounds
+        )
 
     def _read_first(self) -> tuple[StartValues, dict[str, _First]]:
         """Return the objects and the variables as they are when the run begins."""
@@ -319,7 +382,7 @@ class OwnState:
         if name.endswith("'s generator") and present is None:
             raise Unstorable("its library is not imported yet")
         value = reader.value(tree)
-        if value is None or value is not present:  # a default or an argument cannot be assigned
+        if value is None or value is not present:  # an argument of start cannot be assigned
             self._variables.write(name, value)
 
 

@@ -56,6 +56,11 @@ def stored_path(path: str) -> str:
     return value_digest(path)
 
 
+def digests_in(trees: Mapping[str, Tree]) -> dict[str, str]:
+    """Return path -> digest for all values in these variables."""
+    return {path: _digest(sub) for name, tree in trees.items() for path, sub in _paths(name, tree)}
+
+
 def changes_only(name: str, tree: Tree, digests: Digests) -> Tree:
     """Return a variable's tree without the entries that are as at the start; alters ``tree``."""
     tree = _changed_entries(name, tree, digests)
@@ -71,7 +76,7 @@ def changes_only(name: str, tree: Tree, digests: Digests) -> Tree:
 
 def _changed_entries(path: str, tree: Tree, digests: Digests) -> Tree:
     entries = _entries(tree) if path in digests else None
-    if not entries or _shape_in(digests[path]) != _shape(tree):
+    if not entries or shape_in(digests[path]) != _shape(tree):
         return tree
     for step, (key, sub) in entries.items():
         # Objects are found by their labels, but unchanged arrays only under the same key.
@@ -124,7 +129,7 @@ class Merge:
         paths = {
             path
             for path, digest in self.present.items()
-            if not _shape_in(digest) and self._previous_digest(path) not in ("", digest)
+            if not shape_in(digest) and self._previous_digest(path) not in ("", digest)
         }
         return sorted(paths - self.reset - self.overruled)
 
@@ -164,7 +169,7 @@ class Merge:
             return [*tree[:2], self._merged(old_path, path, tree[2])]
         start_tree, entries = self.start.trees[path], _entries(tree)
         old_digest, new_digest = self._previous_digest(old_path), self.present.get(path, "")
-        if entries is None or not _shape(tree) == _shape_in(old_digest) == _shape_in(new_digest):
+        if entries is None or not _shape(tree) == shape_in(old_digest) == shape_in(new_digest):
             if old_digest == new_digest:
                 return tree
             if _has_arrays(start_tree):
@@ -268,7 +273,8 @@ def _shape(tree: Tree) -> str:
     return str(len(tree[1]) if tree[0] == "list" else tree[0])
 
 
-def _shape_in(digest: str) -> str:
+def shape_in(digest: str) -> str:
+    """Return the kind of a mapping or the length of a list with this digest; else ""."""
     return digest.partition(":")[0]
 
 

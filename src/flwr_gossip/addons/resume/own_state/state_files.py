@@ -60,6 +60,10 @@ class StoredState(msgspec.Struct, frozen=True):
     """After a run's last round, ``values`` as they were when ``should_stop`` was asked."""
     digests: dict[str, str] | None = None
     """The digests of the values with which the app began; see :mod:`.start_values`."""
+    numbers: dict[str, Any] = {}
+    """Digest -> value, for the small numbers among these; see :mod:`.first_start`."""
+    num_rounds: int | None = None
+    """The number of rounds that the app has asked for, even if the run was stopped earlier."""
     node_ids: tuple[int, ...] = ()
     format: int = OWN_STATE.number
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
+from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -30,6 +31,7 @@ from .values import Unstorable, attributes_of, has_state_dict, is_plain
 _MAX_SCOPES = 3000
 
 _STATELESS = (type, ModuleType, logging.Logger, re.Pattern, range, property, Enum)
+_FUNCTIONS = (FunctionType, MethodType, partial)
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 _STATELESS_NAMES = {"device", "dtype", "ufunc", "builtin_function_or_method", "function", "method"}
 
@@ -144,15 +146,30 @@ def _scopes_of(name: str, value: Any) -> list[Scope]:
     if kind in (staticmethod, classmethod):
         return [_fixed(name, {"function": value.__func__})]
     if kind is partial:
-        arguments = {f"args[{i}]": arg for i, arg in enumerate(value.args)}
-        return [_fixed(name, {"function": value.func, **arguments, **value.keywords})]
+        return [_of_partial(name, value)]
     if issubclass(kind, type):
         return [_of_class(value)] if is_of_project(value) and not issubclass(value, Enum) else []
+    if kind in (list, tuple) and value and all(type(item) in _FUNCTIONS for item in value):
+        return [_fixed(name, {f"[{index}]": item for index, item in enumerate(value)})]
+    if kind is dict and _has_functions(value):  # as for a strategy's keyword arguments
+        return [Scope(name, lambda: value, value.__setitem__)]
     if kind is Context:
         return [_fixed(name, {"state": value.state})]
-    if is_of_project(kind) and is_plain(value) and not has_state_dict(value):
+    is_own = is_of_project(kind) and is_plain(value)
+    if (is_own or kind is Namespace or _is_strategy(kind)) and not has_state_dict(value):
         return _of_instance(name, value)
     return []
+
+
+def _is_strategy(kind: type) -> bool:
+    """Return True for a strategy of either API of Flower, such as one inside a wrapper."""
+    bases = kind.__mro__
+    return any(b.__name__ == "Strategy" and b.__module__.startswith("flwr.") for b in bases)
+
+
+def _has_functions(entries: dict[Any, Any]) -> bool:
+    has_names = all(type(key) is str and "." not in key for key in entries)
+    return has_names and any(type(item) in _FUNCTIONS for item in entries.values())
 
 
 def _of_instance(name: str, value: object) -> list[Scope]:
@@ -164,6 +181,22 @@ def _of_instance(name: str, value: object) -> list[Scope]:
 
     instance_scope = Scope(name, read, partial(object.__setattr__, value))
     return [instance_scope, _fixed(f"{name}.__class__", classes)]
+
+
+def _of_partial(name: str, function: Any) -> Scope:
+    positions = [f"args[{index}]" for index in range(len(function.args))]
+
+    def read() -> dict[str, Any]:
+        arguments = dict(zip(positions, function.args, strict=True))
+        return {"function": function.func, **arguments, **function.keywords}
+
+    def write(key: str, value: Any) -> None:
+        values = read() | {key: value}
+        args = tuple(values[position] for position in positions)
+        keywords = {keyword: values[keyword] for keyword in function.keywords}
+        function.__setstate__((function.func, args, keywords, vars(function)))
+
+    return Scope(name, read, write)
 
 
 def _of_class(kind: type) -> Scope:
@@ -199,15 +232,28 @@ def _of_function(function: FunctionType) -> Iterator[Scope]:
 
     yield Scope(name, read_cells, write_cell)
     yield Scope(f"{name}.__dict__", lambda: vars(function), partial(setattr, function))
-    defaults = reversed(function.__defaults__ or ())
-    arguments = reversed(code.co_varnames[: code.co_argcount])
-    default_values = dict(zip(arguments, defaults, strict=False)) | (function.__kwdefaults__ or {})
-    yield _fixed(f"{name}()", default_values)
+    yield _of_defaults(f"{name}()", function)
     names = sorted(set(_names_in(code)))
     yield _of_module(function.__globals__, names)
     for referenced in [*map(function.__globals__.get, names), *read_cells().values()]:
         if isinstance(referenced, ModuleType) and is_of_project(referenced):
             yield _of_module(vars(referenced), names)
+
+
+def _of_defaults(name: str, function: FunctionType) -> Scope:
+    code, keywords = function.__code__, function.__kwdefaults__ or {}
+    arguments = code.co_varnames[: code.co_argcount][::-1]
+
+    def positional() -> dict[str, Any]:
+        return dict(zip(arguments, reversed(function.__defaults__ or ()), strict=False))
+
+    def write(key: str, value: Any) -> None:
+        if key in keywords:
+            keywords[key] = value
+        elif key in positional():
+            function.__defaults__ = tuple(reversed((positional() | {key: value}).values()))
+
+    return Scope(name, lambda: positional() | keywords, write)
 
 
 def _of_module(namespace: dict[str, Any], names: Iterable[str]) -> Scope:

@@ -98,6 +98,8 @@ class RunCheckpointer(Checkpointer):
             ledger.add_interrupted(saved.unfinished.tasks.keys())
         if training and training.repeats_training(run.spec.settings, resumes=bool(saved)):
             ledger.forget_earlier_run(run.state)
+        if checkpoint and self._own_state and not run.state.last:
+            self._own_state.save_start()
         if checkpoint and not saved:
             checkpoint.begin(self._strategy, run.spec, plan, run.roster.members)
         if training:  # only now, or a death in between would look like a lost checkpoint

@@ -13,15 +13,17 @@ from dataclasses import replace
 from logging import INFO, WARNING
 from typing import Any
 
+from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 
 from flwr_gossip.addons.privacy.server.ledger import lacks_quorum
+from flwr_gossip.addons.resume.own_state.first_start import SecondStart
 from flwr_gossip.addons.resume.own_state.snapshots import OwnState
 from flwr_gossip.addons.resume.own_state.values import Unstorable
 from flwr_gossip.addons.resume.supervised.notes import StartNote
 from flwr_gossip.addons.resume.supervised.release import NOT_RELEASED, WAIT_S
 from flwr_gossip.addons.resume.supervised.training import SupervisedTraining, current_training
-from flwr_gossip.server_free.arrays.models import signature
+from flwr_gossip.server_free.arrays.models import content_digest, signature
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.plans import Plan
@@ -43,7 +45,7 @@ from flwr_gossip.strategies.records.run_log import RunLog
 from flwr_gossip.strategies.results import GossipResult
 from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.initial import InitialModel
-from flwr_gossip.strategies.values.outcome import MetricChange, NewEvents, merged
+from flwr_gossip.strategies.values.outcome import MetricChange, ModelChange, NewEvents, merged
 from flwr_gossip.strategies.values.spec import RunSpec
 
 from .checkpoint import Checkpoint, open_checkpoint
@@ -100,6 +102,47 @@ class EarlierRun(Resuming):
         """Checkpoint the user's strategy ``subject`` and the ``objects`` after each segment."""
         if self._checkpoint:
             self._own_state = OwnState(self._checkpoint, subject, objects, model_bytes)
+
+    def first_start(
+        self, initial: ArrayRecord, num_rounds: int, settings: Settings
+    ) -> tuple[ArrayRecord, int]:
+        """Return the arguments to go on with: the first ones, if the app has resumed by itself.
+
+        Its variables then get their first values back. Raises ``CheckpointError`` if that cannot be
+        told from an edit.
+        """
+        saved, own_state = self._saved, self._own_state
+        if own_state:
+            own_state.num_rounds = num_rounds
+        if not (saved and own_state):
+            return initial, num_rounds
+        first_rounds, differences = own_state.compare_starts()
+        if first_rounds is None:
+            first_plan = Plan.from_json(saved.header.plan)
+            first_rounds = max(first_plan.num_rounds, saved.state.plan.num_rounds)
+        start = SecondStart(
+            num_rounds=num_rounds,
+            first_rounds=first_rounds,
+            differences=differences,
+            last=saved.state.last,
+            furthest=(saved.unfinished or saved.state).last,
+            loaded=_round_of(initial, saved),
+        )
+        # Without that option, flwr-gossip run has resumed an app that it knows to be unchanged.
+        own = start.of_own_resume(is_same_app=not settings.resume)
+        if own is None:
+            return initial, num_rounds
+        if not own_state.undo(own):
+            raise start.question()
+        paths = ["initial_arrays", "num_rounds", *(difference.path for difference in own)]
+        text = (
+            "The app has resumed from a checkpoint of its own. So that no round counts twice, the "
+            "run goes on to round %d with the first start's %s."
+        )
+        log(WARNING, text, first_rounds, format_list(paths, 20))
+        own_state.num_rounds = first_rounds
+        self.has_first_start = True
+        return to_record(saved.initial), first_rounds
 
     def restore_code(self, current: CurrentModel | None = None) -> None:
         """Restore the state of the user's code, before any of that code runs again."""
@@ -225,6 +268,15 @@ class EarlierRun(Resuming):
     def checkpointer(self, strategy: str) -> Checkpointer:
         """Return the checkpointer for the next run of the strategy with this name."""
         return RunCheckpointer(strategy, self._checkpoint, self._own_state)
+
+
+def _round_of(arrays: ArrayRecord, saved: SavedRun) -> int:
+    """Return the round of the checkpoint's global model if it equals ``arrays``, else 0."""
+    served = merged(ModelChange, saved.outcome).served
+    digest = content_digest(from_record(arrays))
+    if served is None or digest == content_digest(saved.initial):
+        return 0
+    return served.round if digest == content_digest(from_record(served.arrays)) else 0
 
 
 def _rounded_arrays(initial: InitialModel) -> list[str]:

@@ -1,0 +1,25 @@
+"""Generated apps with checkpoints of their own crash, resume, and end as with plain Flower.
+
+To try more seeds, set for example ``FLWR_GOSSIP_TEST_SEEDS=500``.
+"""
+
+import os
+
+import pytest
+
+from generated.own_checkpoints import draw_crashes, resumed, unbroken
+from generated.runs import TOLERANCE, difference
+
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "no_charts")
+
+SEEDS = 12
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("FLWR_GOSSIP_TEST_SEEDS", SEEDS))))
+def test_a_resumed_app_has_the_result_and_the_files_of_flower(seed, tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+    crashes = draw_crashes(seed)
+    wanted = unbroken(crashes, tmp_path / "flower")
+    found = resumed(crashes, tmp_path / "serverless")
+    assert not difference(found, wanted, TOLERANCE[crashes.recipe.dtype]), crashes
