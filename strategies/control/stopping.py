@@ -109,6 +109,7 @@ class Stop:
 
     def __init__(self, folder: Path | None = None) -> None:
         self.is_starting = True
+        self._resumed = 0
         self.is_revoked = self.is_aborted = False
         self.rescue: Callable[[], None] = lambda: None
         self.client_calls: Callable[[], set[object]] = set
@@ -225,11 +226,15 @@ class Stop:
         if self._has_freed:
             raise RunStopped("the run was stopped, and has freed its sites.")
         if self.is_starting and self.is_requested():
+            if self._resumed:
+                text = f"the run was stopped, and its checkpoint stays at round {self._resumed}."
+                raise RunStopped(text)
             raise RunStopped("the run was stopped before it had trained a model.")
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
-        """Enclose a call of ``start``."""
+    def starting(self, resumed: int = 0) -> Iterator[None]:
+        """Enclose a call of ``start``, which goes on after the round ``resumed``."""
+        self._resumed = resumed
         self.is_starting = True
         try:
             yield

@@ -5,7 +5,7 @@ A deployment does not need this, since each site saves its whole model.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from logging import INFO, WARNING
@@ -15,27 +15,63 @@ from flwr.app import ConfigRecord
 
 from flwr_gossip.server_free.runs.saved_models import PRIVATE
 from flwr_gossip.server_free.support.logs import log, node_list
+from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.values.order import EvaluationOrder, EvaluationTask, UserRecords
 
 from .carrier import Briefing
 from .training_run import TrainingRun
 
+AddRounds = Callable[[EndedRounds], None]
+
 
 @contextmanager
 def saving_private_layers(run: TrainingRun, run_folder: Path | None) -> Iterator[None]:
     """Save the private layers of a simulation after the block, if possible also after an error."""
-    if not (run.spec.settings.private and run_folder) or run.runtime.deployed:
+    if not (run_folder and _is_needed(run)):
         yield
         return
     try:
         yield
     except Exception:
-        # Concurrent nodes may be in the middle of a segment, and would not answer.
-        if run.state.last and run.runtime.sequential:
+        if run.state.last:
             with suppress(Exception):  # the first error is the one to report
                 _save(run, run_folder)
         raise
     _save(run, run_folder)
+
+
+@contextmanager
+def errors_after_segment(
+    run: TrainingRun, is_stop_requested: Callable[[], bool], add_rounds: AddRounds
+) -> Iterator[tuple[Callable[[], bool], AddRounds]]:
+    """Yield these functions so that an error in ``add_rounds`` ends the segment as a stop does.
+
+    The error is raised after the block. Concurrent nodes could not save their private layers in the
+    middle of a segment, where the user's ``on_round`` and metric functions run.
+    """
+    if not _is_needed(run):
+        yield is_stop_requested, add_rounds
+        return
+    errors: list[Exception] = []
+
+    def add_until_error(ended: EndedRounds) -> None:
+        try:
+            if not errors:
+                add_rounds(ended)
+        except Exception as error:
+            errors.append(error)
+
+    try:
+        yield lambda: bool(errors) or is_stop_requested(), add_until_error
+    except Exception:
+        if not errors:  # else the first error is the one to report
+            raise
+    if errors:
+        raise errors[0]
+
+
+def _is_needed(run: TrainingRun) -> bool:
+    return bool(run.spec.settings.private) and not run.runtime.deployed
 
 
 def _save(run: TrainingRun, run_folder: Path) -> None:

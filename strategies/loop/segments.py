@@ -57,6 +57,7 @@ from .evaluating import (
 from .fetching import holder_leaves, mix_again, with_stored_start
 from .hooks import Hooks
 from .minimum import Minimum
+from .personal_models import errors_after_segment
 from .preparation import check_connections, connect, leave_out_unreached, readmit
 from .segment_metrics import SegmentMetrics, add_training, takes_single_rounds
 from .start_arguments import OnRound, StartArguments
@@ -286,7 +287,8 @@ class SegmentLoop:
             renewal = Renewal.of(
                 order, run.roster.live, times_s, run.spec.min_nodes, run.state.plan.has_idle_nodes
             )
-        answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
+        with errors_after_segment(run, self.is_stop_requested, add_rounds) as (must_end, add):
+            answers, wall_s = run.train(order, records, must_end, add, renewal)
         try:
             check_connections(run)  # each node's first order brings the results of its probes
         except PeerUnreachable:

@@ -86,6 +86,8 @@ class Interims:
         self._late_from = math.inf  # the time from which a report of a straggler is trusted
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._last_ended)
+        # The same for all nodes that report their rounds, even after their replies.
+        self._reported = {node: self._last_ended for node in requests if has_lease(node)}
         self._seen_at: dict[int, float] = {}
         self._allowed: dict[int, AllowedKeys] = {}
         self._distrusted: set[int] = set()
@@ -150,7 +152,7 @@ class Interims:
         report = reported.report
         for round, sum_report in report.secure_sums.items():
             self._sums.setdefault(round, {})[node] = sum_report
-        self._reached[node] = report.reached
+        self._reached[node] = self._reported[node] = report.reached
         self._replies[node] = reply
         self._add_bytes(node, report)
         # ``published`` has the bytes of the model, then of its private arrays.
@@ -210,6 +212,13 @@ class Interims:
         if len(self._rounds) > 1 and not self.has_begun:
             return {}  # without leases, a node is silent for many rounds
         return {node: self._seen_at.get(node, self._started_at) for node in nodes}
+
+    def round_of(self, node: int) -> int | None:
+        """Return the first turn that a node has not reported, if it reports its rounds at all."""
+        if node not in self._reported:
+            return None
+        later = range(self._reported[node] + 1, self._rounds.stop)
+        return next((round for round in later if self._plan.slot(node, round) is not None), None)
 
     def behind(self, silent: Collection[int]) -> Collection[int]:
         """Return the ``silent`` nodes that block the current round, or all of them if none does."""

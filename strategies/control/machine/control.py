@@ -76,11 +76,17 @@ _UNCALLED = (
     'relay="HOST:PORT".'
 )
 
-_CRASHED = (
-    "The ClientApp of {name} has died. Flower saves Context.state only when a ClientApp ends "
-    "normally. With a checkpoint, as under 'flwr-gossip run', the node gets it back from its peer. "
-    "Without one, what it has stored there since its start is lost, private layers included; "
-    "rounds_per_message lets Flower save it more often."
+_UNSAVED = (
+    "Flower saves Context.state only when a ClientApp ends normally. With a checkpoint, as under "
+    "'flwr-gossip run', the node gets it back from its peer. Without one, what it has stored there "
+    "since its start is lost, private layers included; rounds_per_message lets Flower save it more "
+    "often."
+)
+_CRASHED = "The ClientApp of {name} has died. " + _UNSAVED
+# A SuperNode gives up a ClientApp that misses its heartbeats, and reports that as a crash too.
+_GIVEN_UP = (
+    "Flower has given up the ClientApp of {name} after that site was silent, as a suspended "
+    "machine is. " + _UNSAVED
 )
 
 _RESTARTED = (
@@ -501,7 +507,7 @@ class Control:
         self._crashed.add(node_id)
         has_crashed = error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered
         if has_crashed and not self._config.keeps_clients:
-            self._warn_once(_CRASHED, lease.site)
+            self._warn_once(_GIVEN_UP if lease.was_silent else _CRASHED, lease.site)
         self.answer(lease.fail(error))
         return lease.successor
 

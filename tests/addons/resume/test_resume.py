@@ -11,18 +11,20 @@ from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, MetricRecord
 
+from flwr_gossip.addons.resume.server import saved_run
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
-from support.apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from support.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
 from support.reference import dense
 
 pytestmark = pytest.mark.usefixtures("running_clock")
@@ -328,6 +330,22 @@ def test_nodes_that_do_not_come_back_are_absent(tmp_path: Path) -> None:
     expected = dense(result.plan, to_vector(initial("float64")), local_update, 6, missing(result))
     served = expected[list(result.served_slots)].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), served, **CLOSE)
+
+
+@pytest.mark.slow
+def test_a_resume_does_not_wait_for_a_node_that_was_gone(tmp_path: Path, monkeypatch) -> None:
+    def crash(node: int, round: int) -> None:
+        if (node, round) == (1, 2):
+            raise Crash
+
+    app = quadratic_app(before_train=crash)
+    run(gossip(checkpoint=tmp_path), app=app, rounds=2, max_workers=1)
+    reassemble = Mock(wraps=saved_run.reassemble)
+    monkeypatch.setattr(saved_run, "reassemble", reassemble)
+    result = run(gossip(resume=tmp_path), max_workers=1)
+    _, _, awaited, *_ = reassemble.call_args.args
+    assert awaited == {0, 2, 3}
+    assert 1 in result.served_slots  # it is there after all, and returns
 
 
 def missing(result: GossipResult) -> set[tuple[int, int, int]]:

@@ -565,6 +565,21 @@ def test_a_node_that_crashes_outside_a_training_gets_its_private_layers_again(ca
     assert caplog.text.count("The ClientApp of node 0 (partition-id 0) has died. Flower saves") == 1
 
 
+@pytest.mark.slow
+def test_a_death_is_logged_with_its_round_and_not_with_those_of_the_order(caplog) -> None:
+    reported: list[int] = []
+
+    def before_train(node: int, round: int) -> None:
+        if (node, round) == (0, 3):
+            wait_until(lambda: 2 in reported)
+            raise SystemExit
+
+    strategy = Gossip("ring", fraction_evaluate=0.0, rounds_per_message=5)
+    with deployment(quadratic_app(before_train=before_train), 3, Mortal) as grid:
+        strategy.start(grid, initial(), 5, TIMEOUT_S, on_round=lambda t, _: reported.append(t))
+    assert "node 0 (partition-id 0) failed: round 3: " in caplog.text
+
+
 def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
     app = quadratic_app()
 

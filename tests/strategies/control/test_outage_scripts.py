@@ -138,3 +138,11 @@ def test_leases_that_are_due_end_if_the_run_has_no_order():
     assert deployment.control.leased() == {0, 1}
     deployment.wait(UNUSED_S)
     assert deployment.control.leased() == set()
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_a_client_that_flower_gives_up_after_a_silence_is_not_called_dead(is_suspended):
+    silence = [(13, "cut", 2), (58, "mend")] if is_suspended else []
+    deployment = Deployment(3, [*silence, (58, "crash", 2)]).run(16)
+    (line,) = (line for line in deployment.log if "Flower saves Context.state" in line)
+    assert ("has died" in line, "was silent" in line) == (not is_suspended, is_suspended)

@@ -45,6 +45,7 @@ from flwr_gossip.strategies.control.stopping import (
     Stoppable,
     current_stop,
 )
+from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.tools.cli import stop as command
 from support.apps import initial as first_model
 from support.apps import over_grpc, peers, quadratic_app
@@ -160,6 +161,23 @@ def test_a_run_that_is_starting_ends_at_once(scene: Scene, kind: str) -> None:
     scene.before_train = lambda node, round: pytest.fail("it has trained")
     with pytest.raises(RunStopped, match="before it had trained a model"):
         scene.play(kind)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("scene", [CTRL_C], indirect=True)
+def test_a_resume_that_is_stopped_at_once_names_its_round(scene: Scene, monkeypatch) -> None:
+    def stop_and_gather(*arguments: Any, **options: Any) -> Any:
+        scene.state = current_stop()
+        scene.stop()
+        return gather(*arguments, **options)
+
+    scene.start["should_stop"] = lambda round, _: round == STOP_IN
+    scene.play(GOSSIP)
+    del scene.start["should_stop"]
+    gather = joining._gather
+    monkeypatch.setattr(joining, "_gather", stop_and_gather)
+    with pytest.raises(RunStopped, match=f"its checkpoint stays at round {STOP_IN}"):
+        scene.play(GOSSIP, folder="", checkpoint=None, resume=scene.checkpoint)
 
 
 def test_a_run_that_waits_for_its_first_nodes_ends_at_once(scene: Scene) -> None:

@@ -68,6 +68,24 @@ def test_an_error_of_the_server_keeps_the_private_layers(runs):
     assert load_file(next(runs.glob("*/private/node-1.safetensors")))["head"].tolist() == [3, 3]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["on_round", "evaluate_fn"])
+def test_an_error_of_the_server_keeps_the_layers_of_concurrent_nodes(place, runs):
+    def fail(round, _):
+        if round == 2:
+            raise KeyError("a typo")
+
+    trained = []
+    app = app_of(lambda node, _: trained.append(node))
+    strategy = Gossip(rounds_per_message=6, **OPTIONS)
+    with pytest.raises(KeyError, match="a typo"):
+        play(strategy, app, 3, 12, ARRAYS, grid={"max_workers": 3}, **{place: fail})
+    for node in range(3):
+        saved = load_file(next(runs.glob(f"*/private/node-{node}.safetensors")))
+        assert saved["head"].tolist() == [trained.count(node)] * 2
+        assert 2 <= trained.count(node) <= 6
+
+
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.parametrize("is_ignored", [False, True])
 def test_a_repeated_signal_ends_the_run_with_its_model(number, is_ignored, runs, monkeypatch):

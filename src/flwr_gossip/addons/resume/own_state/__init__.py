@@ -9,9 +9,11 @@ of callbacks, configs, random generators, and objects with a ``state_dict``. A w
 - The app's ``main`` runs again. Append to files, and do not name folders by the time.
 - A start value that you have changed wins, even a single key of a config, and the log names it. A
   decayed learning rate with a new start value therefore decays anew. Generators and arrays that
-  the run has changed are always restored.
-- Of an unchanged value, such as a token, only a short digest is stored. One that the run loads or
-  copies is stored in plain text and restored, so read secrets before ``start``.
+  the run has changed are always restored. An app that resumes by itself gets its first start
+  values back instead; see :mod:`.first_start`.
+- Of an unchanged value, such as a token, only a short digest is stored, unless it is a small
+  number. One that the run loads or copies is stored in plain text and restored, so read secrets
+  before ``start``.
 - A checkpoint of version 0.9 lacks the start values. A config to which the run only added keys
   takes the new values. Otherwise the stored ones win, and a warning names them.
 - Node ids are restored as they were, with a warning if the nodes have others now. Version 0.9 has

@@ -176,7 +176,8 @@ class SavedRun:
                 is_hopeless = lacks_most(weights, needed - joined)
                 return is_at_work() or (is_hopeless and time.monotonic() < patient_until)
 
-            expected = awaited | needed
+            # The run had gone on without the others, which can return later.
+            expected = needed or awaited
             joined, failed = reassemble(grid, replies, expected, settings.join_timeout, waits_on)
         for node, member in joined.items():
             now, then = member.join_reply.num_partitions, replies[node].num_partitions
