@@ -22,7 +22,7 @@ from flwr_gossip.strategies import serverless
 from . import message_api, old_api
 from .clients import Clients, initial_model
 from .decisions import Decisions
-from .recipes import Recipe, draw
+from .recipes import OPTIMIZERS, Recipe, draw
 from .runs import SuperNodes
 
 # A strategy with a start of its own cannot be resumed, and an early stop is no crash.
@@ -56,7 +56,8 @@ def draw_crashes(seed):
         del features["failures"]
     recipe = Recipe(seed, rounds=generator.randint(4, 6), evaluate_fn=True, **features)
     rounds = sorted(generator.sample(range(1, recipe.rounds + 1), generator.randint(1, 2)))
-    by_hand = generator.random() < 0.5
+    # With checkpoint=, the nodes take an optimizer's steps, which rules out many recipes.
+    by_hand = generator.random() < 0.5 and recipe.base not in OPTIMIZERS
     crashes = Crashes(
         recipe,
         tuple(rounds),

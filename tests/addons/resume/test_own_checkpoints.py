@@ -178,18 +178,31 @@ def test_a_servers_own_loop_is_not_extended(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.usefixtures("running_clock", "patient_probes")
 @pytest.mark.parametrize(
-    ("api", "base", "shape"),
+    ("api", "base", "change"),
     [
-        ("message", "FedAdam", "flower"),
-        ("old", "FedYogi", "subclass"),
-        ("old", "FedAvgM", "flower"),
+        ("message", "FedAdam", "none"),
+        ("old", "FedYogi", "shrink"),
+        ("old", "FedAvgM", "shrink"),
     ],
 )
-def test_the_app_has_saved_a_round_before_the_run_has(api, base, shape, tmp_path: Path) -> None:
-    recipe = Recipe(api=api, base=base, shape=shape, nodes=2, evaluate_fn=True)
-    crashes = Crashes(recipe, (1,), is_after_saving=True, by_hand=True)
+def test_the_app_has_saved_a_round_before_the_run_has(api, base, change, tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+    recipe = Recipe(api=api, base=base, change=change, nodes=2, evaluate_fn=True)
+    crashes = Crashes(recipe, (1,), is_after_saving=True)
     found, wanted = resumed(crashes, tmp_path / "ours"), unbroken(crashes, tmp_path / "flower")
     assert not difference(found, wanted, TOLERANCE["float64"])
+
+
+@pytest.mark.slow
+def test_a_plan_goes_back_to_the_first_model_too(tmp_path: Path) -> None:
+    def planned(**options: Any) -> Any:
+        return Gossip("complete", strategy=FedAvg(fraction_evaluate=0.0), **options)
+
+    with pytest.raises(Killed):
+        main(tmp_path, planned(checkpoint=tmp_path / "saved"), Mock(side_effect=Killed))
+    assert max(files_in(tmp_path)) == 1
+    main(tmp_path, planned(resume=tmp_path / "saved"))
+    assert files_in(tmp_path) == FILES
 
 
 # ----- the places in which an app keeps its count

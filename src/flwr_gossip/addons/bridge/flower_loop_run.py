@@ -66,6 +66,8 @@ class FlowerLoopRun:
     """True once an error has aborted the run."""
     round: int = 0
     """The last round whose replies the strategy has received."""
+    first_model: Any = None
+    """The model with which the loop must begin, if the app has loaded a later one."""
     _loop: SegmentLoop = field(init=False)
     _num_rounds: int = 0
     _unevaluated: int | None = None
@@ -109,6 +111,8 @@ class FlowerLoopRun:
         self._num_rounds = arguments.num_rounds
         self._stack.enter_context(self._run_stack)
         resumed = arguments.resuming.state
+        if resumed and not resumed.last and arguments.resuming.has_first_start:
+            initial = self.first_model = content_in(arguments.initial.full_model, info.is_old)
         self._quiet = QuietRounds(resumed.last if resumed else 0)
         self._stack.callback(self._quiet.end)
 

@@ -377,6 +377,8 @@ def _start(
         }
     if flower_run.arguments.resuming.has_first_start:
         arguments["num_rounds"] = flower_run.arguments.num_rounds
+    if flower_run.first_model is not None:
+        arguments["initial_arrays"] = record_with(flower_run.first_model)
     grid.begin_loop()
     num_rounds = arguments.get("num_rounds", signature(original).parameters["num_rounds"].default)
     flower_run.reach(grid.round_of(num_rounds))

@@ -425,11 +425,25 @@ class _Run:
             self.server.parameters = _parameters(flower_run.result.arrays)
         if flower_run.is_open and flower_run.arguments.num_rounds > num_rounds:
             self.caller.extend(flower_run.arguments.num_rounds)  # it has asked for the rest only
+        if flower_run.first_model is not None:
+            self._begin_with(flower_run.first_model, parameters)
         flower_run.arguments.resuming.restore_history(self.caller.history)
         flower_run.skip_earlier_log()
         flower_run.enter(wrapped(old.SimpleClientManager.wait_for, _wait_for_clients))
         flower_run.enter(self.caller.running(parameters, close))
         flower_run.end_with(self.caller.grid, partial(is_serving, get_ident()))
+
+    def _begin_with(self, tensors: list[bytes], parameters: Any) -> None:
+        """Put this model into the loop's first ``parameters``, and into the server optimizers."""
+        parameters.tensors = tensors
+        if self.flower_run.strategy.optimizer:  # the nodes take the steps, and have that model
+            return
+        for info in self.flower_run.strategy.strategy_info.optimizers:
+            optimizer: Any = info.strategy
+            if isinstance(optimizer, old.FedAvgM):
+                optimizer.initial_parameters = old.Parameters(list(tensors), _NUMPY)
+            else:
+                optimizer.current_weights = old.parameters_to_ndarrays(parameters)
 
     def close(self) -> GossipResult:
         """End the run, and leave its final model in the server."""

@@ -17,7 +17,7 @@ from weakref import WeakSet, WeakValueDictionary
 
 from flwr.app import ArrayRecord, RecordDict
 
-from flwr_gossip.addons.bridge.arrays.deferred import content_in, is_unread
+from flwr_gossip.addons.bridge.arrays.deferred import is_unread
 from flwr_gossip.addons.bridge.arrays.sealed import TrainedModels, Weights, shares_of
 from flwr_gossip.addons.bridge.project_strategy import ProjectStrategy
 from flwr_gossip.addons.bridge.refusals import Refusals
@@ -109,9 +109,6 @@ class DirectedRounds(Rounds):
         self._last_used: Any = None
         if run.state.current is not None:
             self._current = self._known.content(self._store.add(run.state.current), self._is_old)
-            self._replaced = initial
-        elif loop.arguments.resuming.has_first_start:  # the app has loaded a later model
-            self._current = content_in(run.spec.initial.full_model, self._is_old)
             self._replaced = initial
 
     @property
