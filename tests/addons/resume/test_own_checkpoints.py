@@ -276,7 +276,7 @@ DONE, RATE = moved("done", 0, 4), Difference("rate", None, False)
 BEST, EPOCHS = Difference("best", None, True), moved("train_config['epochs']", 1, 5)
 
 
-def second_start(num_rounds: int, loaded: int, differences: list[Difference]) -> SecondStart:
+def second_start(num_rounds: int, loaded: int | None, differences: list[Difference]) -> SecondStart:
     rounds = {"num_rounds": num_rounds, "first_rounds": 12, "last": 4, "furthest": 5}
     return SecondStart(differences=differences, loaded=loaded, **rounds)
 
@@ -293,7 +293,8 @@ def second_start(num_rounds: int, loaded: int, differences: list[Difference]) ->
         (12, 0, [RATE, EPOCHS], None),
         (12, 4, [RATE], None),
         (16, 0, [moved("total", 12, 16)], None),
-        (6, 0, [], None),  # the app cannot have counted six rounds
+        (6, None, [], None),  # the app cannot have counted six rounds
+        (11, 0, [], None),
     ],
 )
 def test_a_resume_by_hand_keeps_the_edits(num_rounds, loaded, differences, undone) -> None:
@@ -305,6 +306,7 @@ def test_a_resume_by_hand_keeps_the_edits(num_rounds, loaded, differences, undon
     ("num_rounds", "loaded", "differences"),
     [
         (8, 0, []),
+        (10, None, []),
         (12, 0, [DONE]),
         (12, 0, [moved("done", 0, 2)]),
         (8, 4, [DONE, RATE]),

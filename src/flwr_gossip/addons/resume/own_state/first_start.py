@@ -140,8 +140,8 @@ class SecondStart:
     """The checkpoint's round."""
     furthest: int
     """The last round that was ordered, which the app may have saved."""
-    loaded: int
-    """The round whose global model the app gives as its initial arrays; 0 if none is known."""
+    loaded: int | None
+    """The round whose model the app gives as its initial arrays; None for an unknown model."""
 
     def of_own_resume(self, is_same_app: bool) -> Sequence[Difference] | None:
         """Return the differences to undo if the app has resumed by itself, else None.
@@ -161,7 +161,8 @@ class SecondStart:
         done = fewer if fewer in rises else self.loaded
         if done and done in (fewer, *rises):
             return self._without_edits(done, fewer)
-        may_be_remaining = 0 < fewer <= self.furthest or (self.loaded and fewer)
+        least = max(1, self.last) if self.loaded == 0 else 1  # it may have loaded an older model
+        may_be_remaining = least <= fewer <= self.furthest or (self.loaded and fewer)
         if may_be_remaining or any(map(self._may_count_rounds, self.differences)):
             raise self.question()
         return None

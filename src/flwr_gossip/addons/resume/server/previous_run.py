@@ -270,13 +270,13 @@ class EarlierRun(Resuming):
         return RunCheckpointer(strategy, self._checkpoint, self._own_state)
 
 
-def _round_of(arrays: ArrayRecord, saved: SavedRun) -> int:
-    """Return the round of the checkpoint's global model if it equals ``arrays``, else 0."""
-    served = merged(ModelChange, saved.outcome).served
+def _round_of(arrays: ArrayRecord, saved: SavedRun) -> int | None:
+    """Return the round of the checkpoint's first or newest model if it equals ``arrays``."""
     digest = content_digest(from_record(arrays))
-    if served is None or digest == content_digest(saved.initial):
+    if digest == content_digest(saved.initial):
         return 0
-    return served.round if digest == content_digest(from_record(served.arrays)) else 0
+    served = merged(ModelChange, saved.outcome).served
+    return served.round if served and digest == content_digest(from_record(served.arrays)) else None
 
 
 def _rounded_arrays(initial: InitialModel) -> list[str]:
