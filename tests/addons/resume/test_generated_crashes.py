@@ -23,3 +23,10 @@ def test_a_resumed_app_has_the_result_and_the_files_of_flower(seed, tmp_path, mo
     wanted = unbroken(crashes, tmp_path / "flower")
     found = resumed(crashes, tmp_path / "serverless")
     assert not difference(found, wanted, TOLERANCE[crashes.recipe.dtype]), crashes
+
+
+def test_the_seeds_have_every_kind_of_crash():
+    drawn = [draw_crashes(seed) for seed in range(SEEDS)]
+    for name in ("is_after_saving", "save_every", "asks_for_rest", "by_hand"):
+        assert len({getattr(crashes, name) for crashes in drawn}) == 2, name
+    assert {len(crashes.rounds) for crashes in drawn} == {1, 2}
