@@ -24,6 +24,7 @@ from flwr_gossip.server_free.support.logs import format_list
 from .start_values import Digests, shape_in, stored_path
 from .values import MAPPINGS, attributes_of, is_plain
 
+_MAPPINGS: Any = tuple(MAPPINGS.values())
 _MAX_INT = 1_000_000
 _MAX_FLOAT = 100.0
 _CONFIGS = ("train_config[", "evaluate_config[")
@@ -93,7 +94,7 @@ class Comparison:
             yield Difference(path, None, is_reached)
         elif isinstance(value, list) and shape_in(old).isdecimal():
             yield from self._in_list(path, value, int(shape_in(old)), is_reached)
-        elif isinstance(value, tuple(MAPPINGS.values())) or is_plain(value):
+        elif isinstance(value, _MAPPINGS) or is_plain(value):
             yield from self._in_entries(path, value, is_reached)
 
     def _in_list(
@@ -112,7 +113,7 @@ class Comparison:
             yield Difference(path, partial(items.__delitem__, slice(length, None)), is_reached)
 
     def _in_entries(self, path: str, value: Any, is_reached: bool) -> Iterator[Difference]:
-        if isinstance(value, tuple(MAPPINGS.values())):
+        if isinstance(value, _MAPPINGS):
             entries, step = dict(value), "[{!r}]"
             write, delete = value.__setitem__, value.__delitem__
         else:
