@@ -21,6 +21,7 @@ from typer.testing import CliRunner
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.tools.cli.app import app
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
+from flwr_gossip.tools.compare import overlays
 from flwr_gossip.tools.compare.candidates import code_of
 from flwr_gossip.tools.compare.project import AppFlags, copy_project
 from flwr_gossip.tools.compare.runners import LocalRunner, RayRunner
@@ -126,13 +127,13 @@ def trials_of(tmp_path_factory):
     """Return :func:`trials_on` with one worker for all projects; it forks for each trial."""
     folder = tmp_path_factory.mktemp("worker")
 
-    def shared(copy, libraries):
+    def shared(copy, libraries, project):
         for old in list(folder.iterdir()):  # the folder itself is the worker's working directory
             shutil.rmtree(old) if old.is_dir() else old.unlink()
         shutil.copytree(copy, folder, dirs_exist_ok=True)
         return SimpleNamespace(width=1, run=runner.run, close=lambda: None)
 
-    with closing(LocalRunner(folder, [], width=1)) as runner:
+    with closing(LocalRunner(folder, [], 1, folder)) as runner:
         yield partial(trials_on, shared)
 
 
@@ -142,7 +143,7 @@ def trials_on(make_runner, project, scratch, server=None, network=SLOW_SERVER):
     (scratch / "copy").mkdir()
     flags = AppFlags(NODES, [], [], server, [CLINIC] if project.name == "clinics" else [])
     copy = copy_project(project, scratch / "copy", flags, network, scratch)
-    with closing(make_runner(copy.folder, copy.libraries)) as runner:
+    with closing(make_runner(copy.folder, copy.libraries, project)) as runner:
         trials = Trials(scratch, repr(copy.stamps), runner)
 
         def run(entrant, **limits):
@@ -435,10 +436,29 @@ def test_a_line_that_the_project_rules_out_is_refused(trials_of, tmp_path, code,
         assert run(entrant).cause == "refused"
 
 
+@pytest.mark.slow
+def test_a_trial_leaves_no_file_for_the_user_or_for_the_next_trial(trials_of, tmp_path):
+    if obstacle := overlays.obstacle():
+        pytest.skip(obstacle)
+    model = tmp_path / "disk" / "model"
+    model.parent.mkdir()
+    model.write_text("trained")
+    code = [
+        f"assert open({str(model)!r}).read() == 'trained'",
+        f"open({str(model)!r}, 'w').close()",
+        "open('checkpoint', 'x').close()",
+    ]
+    (tmp_path / "code").mkdir()
+    with trials_of(write_app(tmp_path / "code" / "pull", code, rounds=2), tmp_path) as run:
+        assert [run(OWN).error, run(SERVERLESS).error] == ["", ""]
+    assert model.read_text() == "trained"
+
+
 def test_a_users_limit_on_threads_is_not_overridden(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "environ", {"OMP_NUM_THREADS": "1"})
+    runner = LocalRunner(tmp_path, [], 1, tmp_path)
     with patch("subprocess.Popen") as start:
-        LocalRunner(tmp_path, [], width=1)._start()
+        runner._start()
     assert [name for name in start.call_args.kwargs["env"] if "THREADS" in name] == [
         "OMP_NUM_THREADS"
     ]

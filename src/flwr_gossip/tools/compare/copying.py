@@ -10,8 +10,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -32,11 +30,10 @@ _MAX_BESIDE = 1 << 26
 """The limit on the copied bytes of single files beside the project, which are seldom needed."""
 
 _MAX_FILES = 50_000
-_TEST_S = 60.0
 _SKIPPED = {".git", "__pycache__", "node_modules", ".mypy_cache", ".ruff_cache", VENDORED}
 _TRIAL = re.compile(rf"trial-[0-9a-f]{{16}}|{UNFINISHED}\w+")
-_SYSTEM = {Path("/dev"), Path("/proc"), Path("/run"), Path("/sys")}
-"""These are beside a project such as /app, and stop working if they are covered."""
+_SYSTEM = {Path("/run"), *overlays.KERNEL_FOLDERS}
+"""These are beside a project such as /app, and cannot be copied."""
 
 
 def place_of(path: Path, scratch: Path) -> Path:
@@ -66,8 +63,8 @@ def files_of(source: Path, left_out: Collection[Path]) -> Iterator[Path]:
 
 def copy_with_surroundings(
     source: Path, files: Sequence[Path], scratch: Path, results: Path
-) -> bool:
-    """Copy the ``files`` of a project, and what is beside it; return whether some are linked.
+) -> None:
+    """Copy or link the ``files`` of a project, and what is beside it.
 
     Raises ``PlanError`` if they can neither be protected nor be copied.
     """
@@ -82,16 +79,11 @@ def copy_with_surroundings(
         place_of(folder, scratch).mkdir(parents=True, exist_ok=True)
     rest = _copy_smallest([path for path in files if path not in empty], scratch, _MAX_COPIED)
     rest += _copy_smallest(beside, scratch, _MAX_BESIDE)
-    if not rest:
-        return False
-    overlays.note_targets(scratch, [path.resolve() for path in (source, *beside, *rest)])
-    obstacle = _why_no_overlays(scratch)
-    if obstacle:
+    if obstacle := overlays.obstacle():
         _copy_whole(rest, scratch, left_out, obstacle)
-        return False
+        return
     for path in rest:
         _new_place(path, scratch).symlink_to(path.resolve())
-    return True
 
 
 def _copy_smallest(paths: Sequence[Path], scratch: Path, max_bytes: int) -> list[Path]:
@@ -108,19 +100,6 @@ def _copy_smallest(paths: Sequence[Path], scratch: Path, max_bytes: int) -> list
             max_bytes -= sizes[path]
             _copy(path, scratch)
     return rest
-
-
-def _why_no_overlays(scratch: Path) -> str:
-    if sys.platform != "linux":
-        return "that needs Linux"
-    command = overlays.command(scratch)
-    try:
-        test = subprocess.run(command, capture_output=True, text=True, timeout=_TEST_S, check=False)
-    except subprocess.TimeoutExpired:
-        return f"a test of the mounts has not ended within {_TEST_S:g} s"
-    if test.returncode:
-        return f"this system or container allows no mount namespace ({test.stderr.strip()})"
-    return ""
 
 
 def _copy_whole(

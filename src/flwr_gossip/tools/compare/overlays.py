@@ -1,28 +1,31 @@
-"""Starts a program that can read some real folders and files, but cannot change them.
+"""Lets a trial of ``compare`` read all files, and discards what it writes outside its own folder.
 
-The copy of a project links to what is too large to copy, such as ``../data``. A process with the
-trials gets a mount namespace of its own, in which an overlay covers each target of such a link.
-What a trial writes there goes to the scratch folder. A target that can have no overlay, such as a
-single file or a folder with further mounts, is read-only. The kernel enforces both, also for C code
-and for root. No other process sees these mounts, and they end with this one.
+The trial's process enters a mount namespace of its own. There it builds a second root folder, in
+which an overlay covers each file system, and moves into it. What can have no overlay, such as a
+single mounted file, is read-only. The kernel enforces both, also for C code and for root. No other
+process sees these mounts, and they end with the trial.
 
-This needs Linux 5.12, and either root's rights or user namespaces. It is a program of its own,
-since only a process with a single thread can enter a user namespace.
+This needs Linux 5.12, and either root's rights or user namespaces. Run as a program, this file
+tests whether the machine has them.
 """
 
 from __future__ import annotations
 
 import ctypes
-import json
 import os
 import re
+import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
-from tempfile import mkdtemp
+from tempfile import TemporaryDirectory, gettempdir, mkdtemp
 
-_TARGETS = "linked.json"
+_TEST_S = 60.0
+_ROOT = Path("/")
+KERNEL_FOLDERS = {Path("/dev"), Path("/proc"), Path("/sys")}
+"""These stop working if they are covered or copied."""
 
 # From <sched.h> and <sys/mount.h>.
 _CLONE_NEWNS, _CLONE_NEWUSER = 0x20000, 0x10000000
@@ -30,42 +33,61 @@ _MS_BIND, _MS_REC, _MS_PRIVATE = 0x1000, 0x4000, 0x40000
 _SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE, _MOUNT_ATTR_RDONLY = 442, -100, 0x8000, 1
 
 
-def note_targets(scratch: Path, targets: Sequence[Path]) -> None:
-    """Record the resolved paths that :func:`command` covers."""
-    (scratch / _TARGETS).write_text(json.dumps(sorted(set(map(str, targets)))))
+@cache
+def obstacle() -> str:
+    """Return why :func:`enter` does not work on this machine; "" if it does."""
+    if sys.platform != "linux":
+        return "that needs Linux"
+    with new_changes() as changes:
+        command = [sys.executable, "-P", "-S", __file__, changes]
+        try:
+            test = subprocess.run(
+                command, capture_output=True, text=True, timeout=_TEST_S, check=False
+            )
+        except subprocess.TimeoutExpired:
+            return f"a test of the mounts has not ended within {_TEST_S:g} s"
+    if test.returncode:
+        return f"this system or container allows no mount namespace ({test.stderr.strip()})"
+    return ""
 
 
-def command(scratch: Path, writable: Sequence[Path] = ()) -> list[str]:
-    """Return the words to put before a program's command; alone, they only test the mounts.
+def new_changes() -> TemporaryDirectory[str]:
+    """Return a folder for :func:`enter`, which another process must delete after the trial."""
+    return TemporaryDirectory(prefix="flwr-gossip-changes-", ignore_cleanup_errors=True)
 
-    ``scratch`` and the ``writable`` folders stay as they are, even inside a target.
+
+def enter(changes: Path, own: Path, project: Path) -> None:
+    """Send all that this process and its children write outside ``own`` to the folder ``changes``.
+
+    ``project`` is the folder of the original project. The process must have a single thread, as
+    after a fork. Raises ``OSError`` if the kernel refuses.
     """
-    folders = [str(folder.resolve()) for folder in (scratch, *writable)]
-    return [sys.executable, "-P", __file__, json.dumps(folders)]
-
-
-def _cover(scratch: Path, writable: Sequence[Path]) -> None:
-    targets = {Path(name) for name in json.loads((scratch / _TARGETS).read_text())}
-    options = _enter_namespace()
+    directory, own = Path.cwd(), own.resolve()
+    has_user_namespace = _enter_namespace()
     lines = Path("/proc/self/mountinfo").read_bytes().splitlines()
-    points = [re.sub(rb"\\(\d{3})", lambda m: bytes([int(m[1], 8)]), x.split()[4]) for x in lines]
-    # An overlay would hide the mounts below it.
-    with_mounts = {parent for point in points for parent in Path(os.fsdecode(point)).parents}
-    # Opened first, since the names may be covered by the time that they are needed.
-    originals = {folder: _handle(folder) for folder in writable}
-    changes = Path(mkdtemp(prefix="changes-", dir=originals[scratch]))
-    for path in sorted(targets.union(writable)):  # a folder comes before its content
-        if path in originals:
-            _mount(originals[path], path, "", _MS_BIND | _MS_REC)
-        elif path in with_mounts or not _overlay(path, changes, options):
-            with suppress(FileNotFoundError):  # it was deleted after the copy was made
-                _make_read_only(path)
-    os.chdir(Path.cwd())  # into the new mounts
+    names = [re.sub(rb"\\(\d{3})", lambda m: bytes([int(m[1], 8)]), x.split()[4]) for x in lines]
+    points = {Path(os.fsdecode(name)) for name in names}
+    if has_user_namespace:
+        # Its overlays refuse to write below a folder of another owner, such as /var/tmp in /var.
+        usual = (gettempdir(), "/var/tmp", os.path.expanduser("~"), project.parent)
+        points |= {Path(os.path.realpath(folder)) for folder in usual}
+    root = _NewRoot(changes, points, ",userxattr" if has_user_namespace else "")
+    root.cover(_ROOT)
+    root.cover(Path("/dev/shm").resolve())
+    # An overlay shows a socket, such as that of the app's database, but cannot connect to it.
+    for name in set(re.findall(rb"(?m) (/.*)$", Path("/proc/net/unix").read_bytes())):
+        socket = Path(os.path.realpath(os.fsdecode(name)))
+        with suppress(OSError):  # it is gone, or another user's
+            if socket.is_socket():
+                root.keep(socket)
+    root.keep(own)
+    os.chroot(root.place(_ROOT))
+    os.chdir(directory)
 
 
-def _enter_namespace() -> str:
-    """Enter a mount namespace, and return the options that overlays need in it."""
-    user, group, options = os.geteuid(), os.getegid(), ""
+def _enter_namespace() -> bool:
+    """Enter a private mount namespace; return True if that took a user namespace."""
+    user, group, has_user_namespace = os.geteuid(), os.getegid(), False
     try:
         _call("unshare", _CLONE_NEWNS)
     except PermissionError:
@@ -73,37 +95,95 @@ def _enter_namespace() -> str:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
         Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
-        options = ",userxattr"
-    _mount("none", Path("/"), "", _MS_REC | _MS_PRIVATE)  # else the machine gets our mounts
-    return options
+        has_user_namespace = True
+    _mount("none", _ROOT, "", _MS_REC | _MS_PRIVATE)  # else the machine gets our mounts
+    return has_user_namespace
 
 
-def _overlay(folder: Path, changes: Path, options: str) -> bool:
-    """Cover a folder with an overlay; return False if it is no folder, or the kernel refuses."""
-    try:
-        lower = os.open(folder, os.O_PATH | os.O_DIRECTORY)
-    except OSError:
-        return False
-    try:
-        upper, work = mkdtemp(dir=changes), mkdtemp(dir=changes)
-        layers = f"lowerdir=/proc/self/fd/{lower},upperdir={upper},workdir={work}"
-        _mount("overlay", folder, "overlay", 0, layers + options)
-    except OSError:
-        return False
-    finally:
-        os.close(lower)
-    return True
+class _NewRoot:
+    """A root folder under construction. It starts empty, so a path that is missed stays unchanged.
 
+    Each of the ``points`` gets an overlay of its own, with these further ``options``.
+    """
 
-def _make_read_only(path: Path) -> None:
-    _mount(str(path), path, "", _MS_BIND | _MS_REC)
-    attributes = (ctypes.c_uint64 * 4)(_MOUNT_ATTR_RDONLY)
-    size = ctypes.c_size_t(ctypes.sizeof(attributes))
-    _call("syscall", _SYS_MOUNT_SETATTR, _AT_FDCWD, bytes(path), _AT_RECURSIVE, attributes, size)
+    def __init__(self, changes: Path, points: Collection[Path], options: str) -> None:
+        self._changes = changes
+        self._points = points
+        self._options = options
+        self._root = Path(mkdtemp(dir=changes))
+        if not self._overlay(self._root, self._root):
+            # Some file systems cannot hold an overlay's changes, such as NFS and a container's own.
+            _mount("tmpfs", changes, "tmpfs", 0)
+            self._root.mkdir()
+            if not self._overlay(self._root, self._root):
+                raise OSError("the kernel refuses overlays")
 
+    def place(self, path: Path) -> Path:
+        """Return the place of an absolute path in the new root."""
+        return self._root / path.relative_to(_ROOT)
 
-def _handle(folder: Path) -> str:
-    return f"/proc/self/fd/{os.open(folder, os.O_PATH)}"
+    def keep(self, path: Path) -> None:
+        """Show a path as it is."""
+        _mount(str(path), self.place(path), "", _MS_BIND | _MS_REC)
+
+    def cover(self, path: Path) -> None:
+        """Show a path and all below it, so that nothing there can be changed."""
+        if not (os.path.exists(path) and os.path.exists(self.place(path))):
+            return  # it is gone, hidden by another mount, or closed to this user
+        if path in KERNEL_FOLDERS:
+            self.keep(path)
+            return
+        below = {point for point in self._points if path in point.parents}
+        if not self._overlay(path, self.place(path)):
+            # In a user namespace, a folder with mounts below it can have no overlay.
+            if below and os.access(path, os.R_OK):
+                self._cover_entries(path)
+                return
+            self._make_read_only(path)
+        for point in below:
+            if below.isdisjoint(point.parents):  # its turn covers those below it
+                self.cover(point)
+
+    def _cover_entries(self, folder: Path) -> None:
+        """Put a new folder in this one's place, and cover each of its entries there."""
+        _mount(mkdtemp(dir=self._changes), self.place(folder), "", _MS_BIND)
+        for path in folder.iterdir():
+            if os.path.islink(path):
+                with suppress(FileNotFoundError):
+                    self.place(path).symlink_to(path.readlink())
+                continue
+            if os.path.isdir(path):
+                self.place(path).mkdir()
+            else:
+                self.place(path).touch()
+            self.cover(path)
+
+    def _overlay(self, folder: Path, place: Path) -> bool:
+        """Mount an overlay of a folder; return False if it is no folder, or the kernel refuses."""
+        handles = []  # since an option cannot hold every name
+        try:
+            for layer in (folder, mkdtemp(dir=self._changes), mkdtemp(dir=self._changes)):
+                handles.append(os.open(layer, os.O_PATH | os.O_DIRECTORY))
+            lower, upper, work = (f"/proc/self/fd/{handle}" for handle in handles)
+            # Without "volatile", the end of each overlay would wait for all writes to its disk.
+            layers = f"lowerdir={lower},upperdir={upper},workdir={work},volatile"
+            _mount("overlay", place, "overlay", 0, layers + self._options)
+        except OSError:
+            return False
+        finally:
+            for handle in handles:
+                os.close(handle)
+        return True
+
+    def _make_read_only(self, path: Path) -> None:
+        try:
+            self.keep(path)
+        except FileNotFoundError:  # another program has just deleted it
+            return
+        attributes = (ctypes.c_uint64 * 4)(_MOUNT_ATTR_RDONLY)
+        size = ctypes.c_size_t(ctypes.sizeof(attributes))
+        place = bytes(self.place(path))
+        _call("syscall", _SYS_MOUNT_SETATTR, _AT_FDCWD, place, _AT_RECURSIVE, attributes, size)
 
 
 def _mount(source: str, target: Path, kind: str, flags: int, options: str = "") -> None:
@@ -117,10 +197,9 @@ def _call(function: str, *arguments: object) -> None:
 
 
 if __name__ == "__main__":
-    _folders = [Path(name) for name in json.loads(sys.argv[1])]
+    _changes = Path(sys.argv[1])
+    os.chdir(_ROOT)
     try:
-        _cover(_folders[0], _folders)
+        enter(Path(mkdtemp(dir=_changes)), _changes, _changes)
     except OSError as error:
-        sys.exit(error.strerror)
-    if sys.argv[2:]:
-        os.execv(sys.argv[2], sys.argv[2:])  # which drops the rights of a user namespace
+        sys.exit(error.strerror or str(error))

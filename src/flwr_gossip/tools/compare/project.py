@@ -51,8 +51,6 @@ class ProjectCopy:
         True if only the copy has ``serverless`` around the strategy, as scripts get it.
     notes : list of str
         What the user should know about the copy.
-    overlays : Path, optional
-        The scratch folder, if the copy has links that :mod:`.overlays` must protect.
     """
 
     folder: Path
@@ -61,7 +59,6 @@ class ProjectCopy:
     libraries: list[str]
     has_added_wrapper: bool
     notes: list[str]
-    overlays: Path | None
 
 
 @dataclass(frozen=True)
@@ -88,7 +85,7 @@ def copy_project(
     files = sorted(files_of(source, [results, scratch]))
     # First, or a file that changes meanwhile would get the runs of its old content.
     stamps = _stamps_of(source, files)
-    has_links = copy_with_surroundings(source, files, scratch, results)
+    copy_with_surroundings(source, files, scratch, results)
     notes: list[str] = []
     folder, has_added_wrapper = root, False
     if not _is_app(root) or flags.server or flags.clients:
@@ -105,8 +102,7 @@ def copy_project(
     described = repr((setup, inputs.contents, flags.server, flags.clients))
     stamps["the flags"] = _hash(described.encode())
     stamps["the installed versions"] = f"{plugin_version()} {flower_version()}"
-    overlays = scratch if has_links else None
-    return ProjectCopy(folder, setup, stamps, sorted(libraries), has_added_wrapper, notes, overlays)
+    return ProjectCopy(folder, setup, stamps, sorted(libraries), has_added_wrapper, notes)
 
 
 class _Inputs:

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -49,13 +49,12 @@ def num_cores() -> int:
 class LocalRunner:
     """Runs trials in worker processes, which start when they are first needed.
 
-    ``prefix`` precedes the command of each process; see :func:`.overlays.command`.
+    ``app`` is the copy of ``project``. Each trial gets its own :mod:`.overlays`, if possible.
     """
 
-    def __init__(
-        self, app: Path, libraries: Sequence[str], width: int, prefix: Sequence[str] = ()
-    ) -> None:
-        self._prefix = prefix
+    def __init__(self, app: Path, libraries: Sequence[str], width: int, project: Path) -> None:
+        self._project = project
+        self._has_overlays = not overlays.obstacle()
         self.width = width
         self._app = app
         self._libraries = libraries
@@ -73,13 +72,15 @@ class LocalRunner:
         if not (worker and worker.stdin and worker.stdout):
             return "it was interrupted."
         answer = b""
-        with suppress(OSError, ValueError):  # the worker has died, or was closed
-            worker.stdin.write(msgspec.json.encode(TrialJob(trial, str(folder))) + b"\n")
-            worker.stdin.flush()
-            answer = worker.stdout.readline()
-        if answer:
-            self._idle.put(worker)
-        code = int(answer) if answer else worker.wait()
+        with overlays.new_changes() if self._has_overlays else nullcontext("") as changes:
+            job = TrialJob(trial, str(folder), changes, str(self._project))
+            with suppress(OSError, ValueError):  # the worker has died, or was closed
+                worker.stdin.write(msgspec.json.encode(job) + b"\n")
+                worker.stdin.flush()
+                answer = worker.stdout.readline()
+            if answer:
+                self._idle.put(worker)
+            code = int(answer) if answer else worker.wait()
         if (folder / RESULT).exists():
             return ""
         advice = " If memory ran out, use fewer --workers." if code < 0 else ""
@@ -114,7 +115,7 @@ class LocalRunner:
             if self._is_closed:
                 return None
             worker = subprocess.Popen(
-                [*self._prefix, sys.executable, "-P", "-c", PROGRAM, *self._libraries],
+                [sys.executable, "-P", "-c", PROGRAM, *self._libraries],
                 cwd=self._app,
                 env=threads | dict(os.environ) | overrides,
                 stdin=subprocess.PIPE,
@@ -127,12 +128,9 @@ class LocalRunner:
 
 
 class RayRunner:
-    """Runs each trial as a task of Ray, on any machine of the cluster.
+    """Runs each trial as a task of Ray, on any machine of the cluster."""
 
-    ``scratch`` is given if the app has links that :mod:`.overlays` must protect.
-    """
-
-    def __init__(self, app: Path, libraries: Sequence[str], scratch: Path | None = None) -> None:
+    def __init__(self, app: Path, libraries: Sequence[str], project: Path) -> None:
         if find_spec("ray") is None:
             raise PlanError("--ray needs Ray: install flwr-gossip[simulation], or leave --ray out.")
         import ray
@@ -144,12 +142,14 @@ class RayRunner:
         self._ray: Any = ray
         self._task = self._ray.remote(num_cpus=1, max_retries=0)(_files_of_trial)
         self._libraries = list(libraries)
-        self._scratch = scratch
+        self._project = project
+        self._linked_app = None if overlays.obstacle() else app
         self._tasks: set[Any] = set()
 
     def run(self, trial: Trial, folder: Path) -> str:
         """See :class:`Runner`."""
-        task = self._task.remote(msgspec.json.encode(trial), self._libraries, self._scratch)
+        encoded = msgspec.json.encode(trial)
+        task = self._task.remote(encoded, self._libraries, self._project, self._linked_app)
         self._tasks.add(task)
         try:
             failure, files = self._ray.get(task)
@@ -172,15 +172,15 @@ class RayRunner:
 
 
 def _files_of_trial(
-    encoded: bytes, libraries: list[str], scratch: Path | None
+    encoded: bytes, libraries: list[str], project: Path, linked_app: Path | None
 ) -> tuple[str, dict[str, bytes]]:
     """Run a trial in Ray's copy of the app; return the failure, and the files by name."""
     with tempfile.TemporaryDirectory() as name:
         folder, app = Path(name), Path.cwd()
-        prefix = []
-        if scratch and app.is_relative_to(scratch):  # a cluster's copy has no links
-            prefix = overlays.command(scratch, [folder])
-        with closing(LocalRunner(app, libraries, num_cores(), prefix)) as runner:
+        # This copy links to real files. The copy that a cluster gets has no links.
+        if app == linked_app and overlays.obstacle():
+            return f"Ray's worker cannot protect your files, since {overlays.obstacle()}.", {}
+        with closing(LocalRunner(app, libraries, num_cores(), project)) as runner:
             failure = runner.run(msgspec.json.decode(encoded, type=Trial), folder)
         files = (file for file in folder.rglob("*") if file.is_file())
         return failure, {file.relative_to(folder).as_posix(): file.read_bytes() for file in files}

@@ -165,10 +165,13 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _runner(request: CompareFlags, copy: ProjectCopy) -> Runner:
+    project = request.project.resolve()
+    if obstacle := overlays.obstacle():
+        print_progress(f"What the app writes by an absolute path is not discarded: {obstacle}.")
     if request.ray:
-        return RayRunner(copy.folder, copy.libraries, copy.overlays)
-    prefix = overlays.command(copy.overlays, [request.folder()]) if copy.overlays else []
-    return LocalRunner(copy.folder, copy.libraries, request.workers or min(num_cores(), 4), prefix)
+        return RayRunner(copy.folder, copy.libraries, project)
+    width = request.workers or min(num_cores(), 4)
+    return LocalRunner(copy.folder, copy.libraries, width, project)
 
 
 def _write_report(board: Leaderboard, answer: Answer, file: Path) -> None:

@@ -30,6 +30,7 @@ from flwr_gossip.server_free.support.tracebacks import with_location
 from flwr_gossip.tools.cli.network_flags import NetworkFlags
 from flwr_gossip.tools.cli.node_configs import node_configs
 
+from . import overlays
 from .values import LOG, RESULT, Trial, TrialResult
 
 PROGRAM = """\
@@ -61,10 +62,15 @@ _ALWAYS = (
 
 
 class TrialJob(msgspec.Struct, frozen=True):
-    """A trial, and the empty folder for its files."""
+    """A trial, and the empty folder for its files.
+
+    ``changes`` and ``project`` are for :func:`.overlays.enter`; the first is "" without overlays.
+    """
 
     trial: Trial
     folder: str
+    changes: str
+    project: str
 
 
 def serve(run_trial: RunTrial, libraries: list[str]) -> None:
@@ -105,7 +111,7 @@ def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
         cpu_start = time.process_time()
-        result = _result(run_trial, job.trial, folder)
+        result = _result(run_trial, job)
         cpu_s = time.process_time() - cpu_start
         encoded = msgspec.json.encode(msgspec.structs.replace(result, cpu_s=cpu_s))
         write_atomic(folder / RESULT, [encoded], mode=0o666)
@@ -116,7 +122,13 @@ def _work(run_trial: RunTrial, job: TrialJob) -> NoReturn:
         os._exit(code)  # threads of the app may still be waiting
 
 
-def _result(run_trial: RunTrial, trial: Trial, folder: Path) -> TrialResult:
+def _result(run_trial: RunTrial, job: TrialJob) -> TrialResult:
+    trial, folder = job.trial, Path(job.folder)
+    if job.changes:
+        try:
+            overlays.enter(Path(job.changes), folder, Path(job.project))
+        except OSError as error:
+            return TrialResult(error=f"your files could not be protected: {error}", cause="lost")
     setup = trial.setup
     sys.argv = sys.argv[:1]
     # Ahead of an installed version of the app, whose modules are in the project itself.
