@@ -88,6 +88,9 @@ class MadeUp:
     def accuracy(self, trial, round):
         return min(0.9, round / 10)
 
+    def loss(self, trial):
+        return 1.0 + trial.seed
+
     def run(self, trial, folder):
         self.trials.append(trial)
         result = self.round_s.get(trial.entrant, 1.0)
@@ -107,7 +110,7 @@ class MadeUp:
     def trained(self, trial, seconds):
         project = project_of(self.make(), self.rounds)
         curve = [
-            Point(t, t * seconds, {"accuracy": self.accuracy(trial, t)})
+            Point(t, t * seconds, {"accuracy": self.accuracy(trial, t), "loss": self.loss(trial)})
             for t in range((trial.num_rounds or self.rounds) + 1)
             if t * seconds <= (trial.max_seconds or math.inf)
         ]
@@ -285,7 +288,7 @@ def test_a_second_call_runs_only_the_trials_that_have_failed(tmp_path):
         (0.1, "0%", "untrained model reaches"),
         (0.0, None, "does not improve .* Let its evaluation return"),
         (-0.1, None, "falls during the training"),
-        (0.1, "loss=0.3", "have accuracy"),
+        (0.1, "f1=0.3", "have accuracy"),
     ],
 )
 def test_a_target_that_cannot_decide_is_refused_after_one_trial(tmp_path, gain, target, text):
@@ -523,11 +526,32 @@ def test_a_server_that_wins_by_free_messages_gets_a_warning(tmp_path):
     assert any("--message-seconds" in text for text in found.warnings)
 
 
-@pytest.mark.parametrize(("round_s", "is_warned"), [(0.5, True), ((0.5, 0.5, 0.6), False)])
-def test_seeds_that_change_nothing_get_a_warning(tmp_path, round_s, is_warned):
-    found = answer(tmp_path, MadeUp({GOSSIP: round_s}))
+@pytest.mark.parametrize(
+    ("round_s", "gain", "headline"),
+    [
+        (0.5, 0.1, UNDECIDED),
+        ((1.0, 1.01, 0.99), 0.2, UNDECIDED),  # its lead is in the training, which has not changed
+        ((0.5, 0.5, 0.6), 0.1, SWITCH),  # its lead is in the network, which has
+    ],
+)
+def test_seeds_that_repeat_a_run_confirm_nothing(tmp_path, round_s, gain, headline):
+    runner = MadeUp({GOSSIP: round_s})
+    runner.loss = lambda trial: 1 + 1e-7 * trial.seed
+    runner.accuracy = lambda trial, t: min(0.9, t * (gain if trial.entrant == GOSSIP else 0.1))
 
-    assert any("a seed of its own" in text for text in found.warnings) == is_warned
+    found = answer(tmp_path, runner)
+
+    assert found.headline == headline
+    assert ("they confirm nothing" in found.reason) == (not found.code) == (headline == UNDECIDED)
+
+
+def test_a_repeated_run_is_noticed_although_the_first_goes_on_after_the_target(tmp_path):
+    runner = MadeUp({CONVERTED: 1.5}, converted(), rounds=30)
+    runner.loss = lambda trial: 1.0
+
+    found = answer(tmp_path, runner)
+
+    assert found.headline == UNDECIDED and found.reason.startswith("FedAvg is ahead")
 
 
 # Protections.

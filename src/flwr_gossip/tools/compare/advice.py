@@ -1,17 +1,19 @@
 """Words the advice of ``flwr-gossip compare``: to switch strategies, or to keep the project's.
 
-The answer is "Switch" only for the leaderboard's winner. Whatever the answer is, its reason names
-each row of the table that is ahead of the advised one, and says why that row was passed over.
+The answer is "Switch" only for the leaderboard's winner, and only if the fresh seeds have put its
+lead to a new test. The reason names each row of the table that is ahead of the advised one, and
+says why that row was passed over.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from math import isfinite
+from math import isclose, isfinite
 from statistics import median
 from typing import NamedTuple
 
+from flwr_gossip.server_free.runs.metric_names import is_loss
 from flwr_gossip.server_free.support.logs import format_list, size_text, time_text
 from flwr_gossip.tools.report.judge import MARGIN
 
@@ -22,6 +24,7 @@ from .values import Candidate, Goal, StrategyFacts
 
 SWITCH, KEEP, UNDECIDED = "Switch.", "Keep your strategy.", "Undecided."
 
+_ROUNDING = 1e-5
 _TIE = f"a lead of up to {100 * (MARGIN - 1):.0f} % counts as a tie"
 
 
@@ -60,7 +63,14 @@ def advice_of(board: Leaderboard, stopped_by: str) -> StrategyAdvice:
     if stopped_by:
         return undecided(stopped_by)
     if winner := board.winner():
-        return _switch(board, winner)
+        if not _repeats_its_lead(board, winner):
+            return _switch(board, winner)
+        return StrategyAdvice(
+            UNDECIDED,
+            f"{board.name(winner)} is ahead, but the fresh seeds have repeated the same run, so "
+            "they confirm nothing. If the app sets a seed of its own, remove it and compare again. "
+            "If it draws no random numbers at all, the table's times hold.",
+        )
     if any(run.result.cause == "lost" for run in board.results.values()):
         return undecided("A run has died")
     baseline = board.baseline
@@ -71,6 +81,43 @@ def advice_of(board: Leaderboard, stopped_by: str) -> StrategyAdvice:
     if all(candidate.has_server for candidate in board.ranked()):
         reason += " No run without a server has succeeded; the notes above the table say why."
     return StrategyAdvice(KEEP, reason, baseline, _rounds(board, baseline))
+
+
+def _repeats_its_lead(board: Leaderboard, winner: Candidate) -> bool:
+    """Return True if the seeds have changed nothing that the winner's lead comes from."""
+    goal, runs = board.goal, board.runs(winner)
+    first, *fresh = (_training(run, goal) for run in runs)
+    if not all(_are_same(first, training) for training in fresh):
+        return False
+    # Each seed may still have drawn another network, which tests a lead by shorter rounds.
+    first_s, *fresh_s = (run.finish(goal).seconds for run in runs)
+    if all(isclose(first_s, seconds) for seconds in fresh_s):
+        return True
+    return _gains_by_rounds(_cost(runs[1:], goal), _cost(board.runs(board.baseline)[1:], goal))
+
+
+def _training(run: FinishedTrial, goal: Goal) -> list[float]:
+    """Return the goal's metric and the losses up to the goal. Other metrics may be real times."""
+    values = []
+    for point in run.result.curve:
+        names = [name for name in sorted(point.metrics) if name == goal.metric or is_loss(name)]
+        values += [point.metrics[name] for name in names]
+        if goal.is_met(point.metrics):
+            break
+    return values
+
+
+def _are_same(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return True if two series differ at most by rounding, as from the order of the replies."""
+    pairs = zip(first, second, strict=False)
+    return len(first) == len(second) and all(isclose(*pair, rel_tol=_ROUNDING) for pair in pairs)
+
+
+def _gains_by_rounds(new: _Cost, old: _Cost) -> bool:
+    """Return True if the new line needs fewer rounds, which are not clearly shorter."""
+    if not 0 < new.rounds < old.rounds:
+        return False
+    return old.seconds / old.rounds <= MARGIN * new.seconds / new.rounds
 
 
 def _passed_over(board: Leaderboard, advised: Candidate) -> list[str]:
@@ -122,10 +169,7 @@ def _switch(board: Leaderboard, winner: Candidate) -> StrategyAdvice:
     )
     if new.seconds and old.rounds:
         reason += f" That is {over}{old.seconds / new.seconds:.1f} times as fast."
-        if (
-            new.rounds < old.rounds
-            and old.seconds / old.rounds <= MARGIN * new.seconds / new.rounds
-        ):
+        if _gains_by_rounds(new, old):
             rounds = f"{new.rounds:g} against {old.rounds:g}"
             reason += f" The gain comes mostly from fewer rounds ({rounds})."
     reason = " ".join([reason, *_passed_over(board, winner)])

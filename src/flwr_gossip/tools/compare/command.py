@@ -75,8 +75,9 @@ def compare_app(
     only if another line is over 20 % faster than the project's, and again with each of two fresh
     seeds.
 
-    After Ctrl-C or the budget, the answer is "Undecided", and the same command goes on from the
-    runs that have finished. The exit code is then 130 or 1, and otherwise 0.
+    The answer is "Undecided" if these seeds only repeat the same run. So it is after Ctrl-C or
+    the budget, and the same command then goes on from the runs that have finished. The exit code
+    is 130 after Ctrl-C, 1 for another "Undecided", and otherwise 0.
     """
     from .project import AppFlags
     from .steps import CompareFlags, compare
