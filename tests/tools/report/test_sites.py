@@ -294,6 +294,7 @@ def test_a_site_without_a_result_does_not_bend_the_mean(odd: Metrics, tmp_path: 
     assert mean and (mean.alone.value, mean.together.value, mean.examples) == (0.5, 0.9, 800)
     assert run.evaluations[-1].metrics["accuracy"].worst == 0.9
     assert not re.search(r"\bnan\b", page_of(folder).words())
+    assert ("is NaN" in verdict([run, base], "accuracy")) == math.isnan(odd["accuracy"])
 
 
 def test_subclasses_of_one_name_are_told_apart_by_their_bases(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -141,6 +142,37 @@ def test_a_failed_run_and_a_lost_loss_are_problems(tmp_path: Path) -> None:
         "The run failed after round 6: no node is left",
         "The training loss is not a number any more: try a smaller learning rate.",
     ]
+
+
+def write_nan_run(folder: Path, accuracies: Sequence[float]) -> Path:
+    return write_run(folder, accuracies, more=[EvaluationRow(3, 1.0, {"accuracy": 0.99})])
+
+
+@pytest.mark.parametrize("accuracies", [(0.9, 0.9, 0.9, math.nan), (math.nan,) * 4])
+def test_neither_other_nodes_nor_earlier_rounds_stand_in_for_nan(
+    accuracies: Sequence[float], tmp_path: Path
+) -> None:
+    reading = read(write_nan_run(tmp_path / "a", accuracies))
+    good, weak = read(write_run(tmp_path / "b")), read(write_run(tmp_path / "c", (0.5,) * 4))
+    runs = [replace(run, name=name) for run, name in ((reading, "a"), (good, "b"), (weak, "c"))]
+
+    means = [evaluation.metrics["accuracy"].mean for evaluation in reading.curve("accuracy")]
+    np.testing.assert_equal(means, [0.99, math.nan])
+    assert verdict(runs[:1], "accuracy") == "The accuracy is NaN."
+    assert verdict(runs[:2], "accuracy") == "The accuracy is NaN with a, and 95.0 % with b."
+    assert verdict(runs, "accuracy") == (
+        "The best accuracy is 95.0 % with b, followed by 50.0 % with c. The accuracy is NaN with a."
+    )
+
+
+@pytest.mark.slow
+def test_the_table_of_nodes_shows_who_has_nan(tmp_path: Path) -> None:
+    reading = read(write_nan_run(tmp_path / "run", (0.9, 0.8, math.nan)))
+
+    rows = [row for table in parsed(page([reading])).all("table") for row in rows_of(table)]
+
+    of_nodes = [row[1] for row in rows if row[0].startswith("node ")]
+    assert of_nodes == ["NaN", "80.0 %", "90.0 %"]
 
 
 def test_slow_nodes_are_named_in_deployments_only(tmp_path: Path) -> None:

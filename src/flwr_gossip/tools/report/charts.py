@@ -162,7 +162,7 @@ def draw(
                 position = getattr(point, axis) / unit, point.metrics[metric].mean
                 axes.plot(*position, "o", color=color, markersize=7, clip_on=False)
     axes.set_xlim(0, end / unit)
-    if is_share(metric) and all(0 <= y <= 1 for y in ends):
+    if is_share(metric) and all(0 <= y <= 1 for y in filter(math.isfinite, ends)):
         axes.set_ylim(0, 1)
         axes.yaxis.set_major_formatter(lambda value, _: f"{100 * value:.0f} %")
     marks = [

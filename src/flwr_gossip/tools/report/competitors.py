@@ -50,7 +50,7 @@ def draws_of(runs: Iterable[RunData]) -> list[dict[Draw, RunData]]:
 
 def best_gain(run_data: RunData, metric: str, end: float = math.inf) -> float:
     """Return the best value up to a time, negated if it is a loss, so that more is better."""
-    means = (e.metrics[metric].mean for e in run_data.curve(metric) if not e.seconds > end)
+    means = (e.metrics[metric].mean for e in run_data.finite_curve(metric) if not e.seconds > end)
     return max((sign(metric) * value for value in means), default=-math.inf)
 
 
@@ -59,7 +59,7 @@ def arrival(run_data: RunData, metric: str, target: float) -> Arrival:
     best = best_gain(run_data, metric)
     ends = {row.round: row.simulated_seconds for row in run_data.run.rounds}
     round, seconds = 0, 0.0
-    for evaluation in run_data.curve(metric):
+    for evaluation in run_data.finite_curve(metric):
         if sign(metric) * (evaluation.metrics[metric].mean - target) >= 0:
             earliest = evaluation.seconds
             if evaluation.round > round + 1:

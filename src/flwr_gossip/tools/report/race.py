@@ -83,18 +83,20 @@ def race_of(all_runs: Sequence[RunData], target_spec: str | None = None) -> Race
     """
     all_runs = by_folder(all_runs)
     eligible = [run for run in all_runs if run.is_simulated and run.is_timed and not run.is_alone]
-    if not eligible:
+    values = {
+        metric: found for metric in _metrics(eligible) if (found := _values(eligible, metric))
+    }
+    if not values:
         if target_spec is not None:
             raise RunError(
                 "--target needs a run that was evaluated on a simulated network; make one with "
                 "flwr-gossip simulate --network, or leave --target out."
             )
         return None
-    values = {metric: _values(eligible, metric) for metric in _metrics(eligible)}
     metric, explicit = next(iter(values)), None
     if target_spec is not None:
         metric, explicit = parse_target(target_spec, values)
-    groups = draws_of(run for run in eligible if run.last(metric))
+    groups = draws_of(run for run in eligible if run.finite_curve(metric))
     reference = _reference(groups, metric)
     curves = [_values([run], metric) for run in reference.values()]
     target = default_target(curves, is_loss(metric)) if explicit is None else explicit
@@ -135,13 +137,13 @@ def _metrics(runs: Sequence[RunData]) -> list[str]:
     of_both = [
         metric
         for metric in common_metrics(with_server, limit=100)
-        if any(run.last(metric) for run in without)
+        if any(run.finite_curve(metric) for run in without)
     ]
     return [*dict.fromkeys(sorted(of_both, key=metric_kind) + common_metrics(runs, limit=100))]
 
 
 def _values(runs: Sequence[RunData], metric: str) -> list[float]:
-    return [e.metrics[metric].mean for run in runs for e in run.curve(metric)]
+    return [e.metrics[metric].mean for run in runs for e in run.finite_curve(metric)]
 
 
 def _reference(groups: Sequence[Runs], metric: str) -> Runs:
@@ -222,7 +224,7 @@ def _warnings(
             run for run in runs if not run.is_simulated and not run.is_alone
         ],
         f"Left out for lack of the metric {metric}": [
-            run for run in runs if run.is_simulated and not run.last(metric)
+            run for run in runs if run.is_simulated and not run.finite_curve(metric)
         ],
     }
     for text, group in groups.items():

@@ -172,6 +172,11 @@ def as_text(metric: str, value: Any) -> str:
     return number(value)
 
 
+def reported(metric: str, value: Any) -> str:
+    """Return :func:`as_text` for a value that a run has reported, in which NaN is a result."""
+    return "NaN" if isinstance(value, float) and math.isnan(value) else as_text(metric, value)
+
+
 def number(value: Any) -> str:
     """Return a number with about four digits; a dash if there is none."""
     if not is_finite(value):
@@ -260,6 +265,20 @@ def verdict(runs: Sequence[RunData], metric: str) -> str:
         yet = " yet" if any(run_data.run.config.status == "running" for run_data in runs) else ""
         subject = "The run has not" if len(runs) == 1 else "None of the runs has"
         return f"{subject} been evaluated{yet}."
+    with_nan = [run_data.name for run_data in order if math.isnan(_result(run_data, metric))]
+    if not with_nan:
+        return _verdict_of_numbers(runs, order, metric)
+    if len(runs) == 1:
+        return f"The {metric} is NaN."
+    text = f"The {metric} is NaN with {format_list(with_nan, 3)}"
+    numbers = order[: -len(with_nan)]
+    if len(numbers) > 1:
+        return f"{_verdict_of_numbers(runs, numbers, metric)} {text}."
+    return f"{text}, and {_result_text(numbers[0], metric)}." if numbers else f"{text}."
+
+
+def _verdict_of_numbers(runs: Sequence[RunData], order: Sequence[RunData], metric: str) -> str:
+    """Return the result of the ranked runs that have ended with a number."""
     best, *others = order
     if len(runs) == 1:
         result = as_text(metric, _result(best, metric))
@@ -388,7 +407,7 @@ def remarks(runs: Sequence[RunData], metric: str) -> list[str]:
         if axis == "seconds" and axes_of([best, other]) != AXES:
             continue  # simulated times are compared by the race
         cost = getattr(end, axis, math.nan)
-        later = next((e for e in best.curve(metric) if getattr(e, axis) >= cost), None)
+        later = next((e for e in best.finite_curve(metric) if getattr(e, axis) >= cost), None)
         if end and later and _beats(end, later, metric):
             amount = format_count(number(cost), "local update")
             if axis != "updates":
