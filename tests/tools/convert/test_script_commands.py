@@ -218,11 +218,56 @@ def test_an_earlier_conversion_stays_but_its_secret_is_named(tmp_path):
     assert "server-command seems to have a secret" in str(again.warnings)
 
 
-def test_a_package_runs_from_the_folder_above_it(tmp_path):
-    files = {"fl/__init__.py": "", "fl/main.py": "import flwr\nflwr.simulation.start_simulation()"}
-    conversion = plan_conversion(write(tmp_path, files))
-    assert app_of(conversion)["config"]["working-dir"] == "."
-    assert "run in the project's top folder" in str(conversion.notes)
+SIMULATION = "import flwr\nflwr.simulation.start_simulation()\n"
+READS = {"fl/main.py": f"{SIMULATION}open('./data/train.csv')"}
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        (READS | {"data/train.csv": ""}, "."),
+        (READS | {"fl/data/train.csv": ""}, "fl"),
+        (READS | {"README.md": "python fl/main.py"}, "."),
+        (READS | {"README.md": "python -m fl.main"}, "."),
+        (READS | {"fl/run.sh": "python3 main.py"}, "fl"),
+    ],
+)
+def test_the_working_directory_is_the_one_that_the_project_shows(tmp_path, files, expected):
+    assert app_of(plan_conversion(write(tmp_path, files)))["config"]["working-dir"] == expected
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        READS,
+        READS | {"fl/__init__.py": ""},
+        READS | {"data/train.csv": "", "fl/data/train.csv": ""},
+        READS | {"data/train.csv": "", "README.md": "python main.py"},
+        {"fl/main.py": f"{SIMULATION}open(HERE / 'data' / 'x')", "fl/data/x": ""},
+        {"a/server.py": SERVER, "b/client.py": CLIENT},
+    ],
+)
+def test_convert_asks_for_a_working_directory_that_the_project_does_not_show(tmp_path, files):
+    [question] = plan_conversion(write(tmp_path, files)).obstacles
+    assert 'working-dir = "FOLDER"' in question
+
+
+@pytest.mark.parametrize("answer", [".", "fl"])
+def test_the_answer_on_the_working_directory_lasts_until_the_scripts_move(tmp_path, answer):
+    project = f'[tool.flwr.app.config]\nworking-dir = "{answer}"\n'
+    write(tmp_path, READS | {"pyproject.toml": project})
+
+    conversion = plan_conversion(tmp_path)
+    conversion.apply()
+
+    assert "cannot start" not in str(conversion.warnings)
+    assert "/fl/main.py" in app_of(conversion)["fab-include"] and "fl/main.py" in bundle_of(
+        tmp_path
+    )
+    for again in (plan_conversion(tmp_path), plan_conversion(tmp_path, "python fl/main.py -v")):
+        assert app_of(again)["config"]["working-dir"] == answer
+    write(tmp_path, {"other/main.py": SIMULATION})
+    assert "working-dir" in str(plan_conversion(tmp_path, "other/main.py").obstacles)
 
 
 def test_a_syntax_error_in_the_only_client_is_named(tmp_path):

@@ -27,7 +27,7 @@ from flwr_gossip.tools.cli.strategy_flag import choice_line
 from .choice import next_step, what_sites_see
 from .conversion import Answer, Conversion
 from .packaging import origin, resolution
-from .packaging.bundle import Bundle, build_bundle, plan_gitignore
+from .packaging.bundle import Bundle, ask_about_files, build_bundle, plan_gitignore
 from .packaging.dependency import COPY, conflicts
 from .packaging.project_table import some_of
 from .planning import plan_conversion
@@ -66,6 +66,7 @@ def convert_app(
         flush=True,
     )
     conversion = plan_conversion(folder, server, clients, strategy)
+    bundle = None if conversion.is_loose or conversion.obstacles else _plan_bundle(conversion)
     given = Answer(server, clients)
     if conversion.obstacles:
         _print_advice("In the way", conversion.obstacles)
@@ -73,7 +74,6 @@ def convert_app(
         _print_next_attempt(conversion, given, strategy, modes)
         return 1
     retry_command = _command_line(conversion.folder, given, strategy)
-    bundle = None if conversion.is_loose else _plan_bundle(conversion)
     unresolved = "" if conversion.is_loose else _check_requirements(conversion)
     # A pin that is too old may be among the requirements that uv has left out.
     is_ready = not (unresolved or conflicts(conversion.own_project))
@@ -157,9 +157,10 @@ def _print_next_attempt(
 
 
 def _plan_bundle(conversion: Conversion) -> Bundle | None:
-    """Plan the .gitignore, and return the app's bundle; None if Flower's API has changed."""
+    """Plan what the sites get, and return the app's bundle; None if Flower's API has changed."""
     try:
         files = app_files(conversion.folder)
+        ask_about_files(conversion, files)
         text, notes = plan_gitignore(conversion, files)
         if text:
             conversion.write(conversion.folder / ".gitignore", text)

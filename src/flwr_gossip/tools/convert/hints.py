@@ -49,6 +49,13 @@ def shows_arguments(folder: Path, script: Path) -> bool:
     return any(map(all, by_file.values()))
 
 
+def written_paths(folder: Path, script: Path) -> set[str]:
+    """Return the paths by which the project's files give a script of this name to Python."""
+    command = r"python[\d.]* +(?:-u +)?(?:-m +([\w.]+)|(?:\./)?([\w./-]+\.py))"
+    matches = re.findall(command, "\n".join(lines_about(folder, script)))
+    return {path or f"{module.replace('.', '/')}.py" for module, path in matches}
+
+
 def _mention(script: Path) -> str:
     stem = re.escape(script.stem)
     return rf"(?:(?<![\w-]){stem}\.py|-m +(?:\w+\.)*{stem})\b"

@@ -213,7 +213,9 @@ def _app_table(file: Path) -> Any:
         content = tomllib.loads(read_text(file)) if file.exists() else {}
     except tomllib.TOMLDecodeError as error:
         raise PlanError(f"{file} is not TOML: {error}") from error
-    return table_in(content, "tool", "flwr", "app")
+    app = table_in(content, "tool", "flwr", "app")
+    # Before scripts are converted, the file may have only the answer on their working directory.
+    return {} if set(app) == {"config"} and "working-dir" in table_in(app, "config") else app
 
 
 def _server_scripts(folder: Path) -> list[Path]:

@@ -5,7 +5,8 @@ nothing.
 
 By default, Flower packs every ``.py``, ``.json``, ``.jsonl``, ``.yaml``, ``.yml``, ``.toml`` and
 ``.md`` file that ``.gitignore`` lets pass. So an app without ``fab-include`` gets one that sends
-only code, and ``convert`` lists the files that now stay behind.
+only code, and ``convert`` lists the files that now stay behind. If the app names one of them,
+``convert`` asks instead, and the user answers with a ``fab-include`` of their own.
 
 Flower never sends ``lib/``, ``build/``, ``env/``, ``parts/``, ``test_*.py`` or symbolic links.
 ``convert`` names each imported module that is left out, with the remedy, and prints the
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -32,6 +34,7 @@ from flwr_gossip.server_free.runs.ignore_files import GITIGNORE, escaped
 from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.convert.conversion import Conversion
 from flwr_gossip.tools.convert.scripts.script_project import (
+    LOADS_BY_NAME,
     configured_modules,
     has_scripts,
     hydra_patterns,
@@ -42,10 +45,12 @@ from flwr_gossip.tools.supervisor.app_copy import (
     app_table,
     code_patterns,
     content_of,
+    is_readme,
     left_out_of,
 )
 
 from .dependency import table_at
+from .named_files import named_files, texts_in
 from .project_table import some_of
 
 Files = Mapping[str, Path | bytes]
@@ -72,6 +77,13 @@ _NO_LONGER_SENT = (
     'here: {}. If the app reads one, add its path to fab-include, as in "/{}". Every site then '
     "gets that file."
 )
+_ARE_THEY_NEEDED = """\
+The app names these files, which `flwr run` has so far sent to every site. A converted app sends \
+only code. Do the sites or the ServerApp need them? To answer, add this line to [tool.flwr.app] in \
+pyproject.toml:
+    fab-include = {}
+As it is, it keeps all these files here: {}. If the app needs one, and every site may see it, add \
+"/" and its path to the list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +186,39 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
         example = next((name for name in kept if name.endswith(_SETTINGS)), kept[0])
         warnings[_NO_LONGER_SENT.format(format_list(kept, 50), escaped(example))] = [PROJECT]
     return Bundle(True, problems, {note: [PROJECT] for note in notes}, warnings)
+
+
+def ask_about_files(conversion: Conversion, on_disk: Files) -> None:
+    """Add a question if the app names files that Flower has sent, but will not any more."""
+    files = _planned(conversion, on_disk)
+    app = app_table(files)
+    kept = [] if has_scripts(app) else _no_longer_sent(on_disk)
+    candidates = [name for name in kept if not is_readme(name)]
+    if not candidates:
+        return
+    modules = _modules(conversion.folder, app)
+    imported = [conversion.name(module.path) for module in modules]
+    further = _packages(imported, files)
+    if any(LOADS_BY_NAME.search(module.text) for module in modules):
+        further = _passing([name for name in on_disk if name.endswith(".py")], files, app)
+    for name in set(further).difference(imported):
+        with suppress(PlanError):  # code with a syntax error reads nothing
+            modules.append(Module(conversion.folder / name))
+    texts = [text for module in modules for text in texts_in(module)]
+    texts += _values(app.get("config"))
+    named = named_files(texts, candidates)
+    if patterns := hydra_patterns(modules, conversion.folder, candidates):
+        named += _passing(candidates, {}, {"fab-include": patterns})
+    if named:
+        line = tomlkit.item(code_patterns(app)).as_string()
+        conversion.obstacles[_ARE_THEY_NEEDED.format(line, format_list(kept, 50))] += named[:50]
+
+
+def _values(config: object) -> list[str]:
+    """Return the values of a run config as texts, at any depth."""
+    if isinstance(config, dict):
+        return [text for value in config.values() for text in _values(value)]
+    return [str(config)]
 
 
 def _no_longer_sent(on_disk: Files) -> list[str]:

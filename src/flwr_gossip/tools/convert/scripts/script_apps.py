@@ -6,8 +6,6 @@ has their commands, which ``script_questions.py`` settles or asks for.
 
 from __future__ import annotations
 
-import ast
-import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -25,6 +23,7 @@ from flwr_gossip.tools.convert.outside_values import warn_of_environment
 from flwr_gossip.tools.convert.source.modules import Module, project_files, sources
 
 from .script_children import Parent, as_parent, warn_of_optional_children, warn_of_server_children
+from .script_directory import settle_directory
 from .script_inputs import inputs_of
 from .script_project import APP, SECRETS, plan_project
 from .script_questions import Command, parse_command, settle_commands
@@ -160,7 +159,7 @@ def _plan_commands(
     if count and count > 1:
         conversion.num_nodes = count
         conversion.count_source = f"The scripts start {count} clients."
-    directory = _working_directory([server, *clients], modules, folder)
+    directory = settle_directory(conversion, [server, *clients], scripts)
     if any(command.path.parent != folder for command in (server, *clients)):
         place = {".": "the project's top folder", "": "their own folders"}.get(directory, directory)
         text = f"The scripts run in {place}. If you start them elsewhere, change working-dir."
@@ -205,23 +204,3 @@ def _no_project(folder: Path) -> str:
         "or write ClientApp(..., mods=[gossip_mod]) and serverless(strategy) in it yourself; see "
         "docs/convert.md."
     )
-
-
-def _working_directory(commands: Sequence[Command], modules: Sequence[Module], folder: Path) -> str:
-    """Return the folder in which most of the code's relative paths exist; "" for each script's."""
-    if any(command.is_module for command in commands):
-        return "."  # the module's name starts from there
-    scripts = [command.path for command in commands]
-    constants = (n.value for module in modules for n in module.nodes if isinstance(n, ast.Constant))
-    paths = {
-        text.rpartition("/")[0].rstrip(".") or text
-        for text in constants
-        if isinstance(text, str) and re.fullmatch(r"[\w.][\w./-]{2,99}", text)
-    }
-    common = Path(os.path.commonpath([script.parent for script in scripts]))
-    candidates = [common, scripts[-1].parent, *common.parents]
-    inside = [c for c in candidates if c.is_relative_to(folder)]
-    # Among equals, the first one wins. A package is usually started from the folder above it.
-    inside.sort(key=lambda c: (c / "__init__.py").exists())
-    best = max(inside, key=lambda c: sum((c / path).exists() for path in paths))
-    return "" if best == scripts[-1].parent != common else best.relative_to(folder).as_posix()
