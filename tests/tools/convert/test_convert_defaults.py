@@ -156,7 +156,10 @@ def test_a_workflow_runs_only_with_a_context_of_its_own(tmp_path, context):
     assert bool(plan_conversion(tmp_path).obstacles) == bool(context)
 
 
-SIMULATION = {"old/main.py": "import flwr as fl\nfl.simulation.start_simulation(num_clients=3)"}
+SIMULATION = {
+    "README.md": "python old/main.py",
+    "old/main.py": "import flwr as fl\nfl.simulation.start_simulation(num_clients=3)",
+}
 
 
 def test_scripts_may_replace_an_app_that_needs_a_server(tmp_path):

@@ -124,6 +124,7 @@ def test_each_server_is_offered_with_its_own_clients(tmp_path):
         ["b/server.py", "b/north.py"],
         ["b/server.py", "b/south.py"],
     ]
+    write(tmp_path, {"b/run.sh": "python server.py"})
     assert "--nodes 2\n" in convert(*lines[1], "--apply").output
 
 

@@ -235,6 +235,17 @@ def test_losses_fall_to_a_default_target_that_the_server_reaches(tmp_path: Path)
 
 
 @pytest.mark.slow
+def test_an_evaluation_with_nan_neither_arrives_nor_sets_the_target(tmp_path: Path) -> None:
+    values = {"Gossip": (math.nan, 0.5, 0.9), "FedAvg": (0.1, 0.9, math.nan), "Lost": (math.nan,)}
+    runs = read_all([write_on_network(tmp_path / n, n, values=v) for n, v in values.items()])
+
+    race = race_of(runs, None)
+
+    assert race and 0.5 < race.target <= 0.9
+    assert {c.name: c.typical.round for c in race.competitors} == {"FedAvg": 2, "Gossip": 3}
+    assert race_of([run for run in runs if run.name == "Lost"], None) is None
+
+
 @pytest.mark.parametrize("target", ["90", "high", "", "nan", "f1=0.5"])
 def test_a_target_that_makes_no_sense_is_refused(tmp_path: Path, target: str) -> None:
     with pytest.raises(RunError, match="--target"):
