@@ -541,7 +541,7 @@ def test_seeds_that_repeat_a_run_confirm_nothing(tmp_path, round_s, gain, headli
 
     found = answer(tmp_path, runner)
 
-    assert found.headline == headline
+    assert found.headline == headline and found.verdict != "incomplete"
     assert ("they confirm nothing" in found.reason) == (not found.code) == (headline == UNDECIDED)
 
 

@@ -39,6 +39,7 @@ class StrategyAdvice:
     cautions: list[str] = field(default_factory=list)
     where: str = ""
     code: list[str] = field(default_factory=list)
+    is_complete: bool = True  # False if the same command has more to run
 
 
 class _Cost(NamedTuple):
@@ -55,7 +56,7 @@ def undecided(cause: str) -> StrategyAdvice:
     reason = f"{cause}, so nothing is decided. The same command goes on from the finished runs."
     if cause.startswith(OUT_OF_BUDGET):
         reason += " An unfinished run starts again, so --budget-seconds must cover a whole one."
-    return StrategyAdvice(UNDECIDED, reason)
+    return StrategyAdvice(UNDECIDED, reason, is_complete=False)
 
 
 def advice_of(board: Leaderboard, stopped_by: str) -> StrategyAdvice:

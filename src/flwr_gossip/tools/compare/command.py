@@ -73,11 +73,10 @@ def compare_app(
     temporary copy, on the simulated --network: with its own line, with a server, with a FedAvgM
     that samples, through serverless, and with Gossip and Teleportation. The advice is to switch
     only if another line is over 20 % faster than the project's, and again with each of two fresh
-    seeds.
+    seeds. If these only repeat the same run, the answer is "Undecided".
 
-    The answer is "Undecided" if these seeds only repeat the same run. So it is after Ctrl-C or
-    the budget, and the same command then goes on from the runs that have finished. The exit code
-    is 130 after Ctrl-C, 1 for another "Undecided", and otherwise 0.
+    After Ctrl-C or the budget, the answer is "Undecided", and the same command goes on from the
+    runs that have finished. The exit code is then 130 or 1, and otherwise 0.
     """
     from .project import AppFlags
     from .steps import CompareFlags, compare
