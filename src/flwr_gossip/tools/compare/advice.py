@@ -13,6 +13,8 @@ from math import isclose, isfinite
 from statistics import median
 from typing import NamedTuple
 
+import numpy as np
+
 from flwr_gossip.server_free.runs.metric_names import is_loss
 from flwr_gossip.server_free.support.logs import format_list, size_text, time_text
 from flwr_gossip.tools.report.judge import MARGIN
@@ -24,7 +26,6 @@ from .values import Candidate, Goal, StrategyFacts
 
 SWITCH, KEEP, UNDECIDED = "Switch.", "Keep your strategy.", "Undecided."
 
-_ROUNDING = 1e-5
 _TIE = f"a lead of up to {100 * (MARGIN - 1):.0f} % counts as a tie"
 
 
@@ -88,11 +89,12 @@ def _repeats_its_lead(board: Leaderboard, winner: Candidate) -> bool:
     """Return True if the seeds have changed nothing that the winner's lead comes from."""
     goal, runs = board.goal, board.runs(winner)
     first, *fresh = (_training(run, goal) for run in runs)
-    if not all(_are_same(first, training) for training in fresh):
+    # The order of the replies may change the rounding.
+    if not all(len(other) == len(first) and np.allclose(other, first, atol=0) for other in fresh):
         return False
     # Each seed may still have drawn another network, which tests a lead by shorter rounds.
-    first_s, *fresh_s = (run.finish(goal).seconds for run in runs)
-    if all(isclose(first_s, seconds) for seconds in fresh_s):
+    seconds = [run.finish(goal).seconds for run in runs]
+    if isclose(min(seconds), max(seconds)):
         return True
     return _gains_by_rounds(_cost(runs[1:], goal), _cost(board.runs(board.baseline)[1:], goal))
 
@@ -106,12 +108,6 @@ def _training(run: FinishedTrial, goal: Goal) -> list[float]:
         if goal.is_met(point.metrics):
             break
     return values
-
-
-def _are_same(first: Sequence[float], second: Sequence[float]) -> bool:
-    """Return True if two series differ at most by rounding, as from the order of the replies."""
-    pairs = zip(first, second, strict=False)
-    return len(first) == len(second) and all(isclose(*pair, rel_tol=_ROUNDING) for pair in pairs)
 
 
 def _gains_by_rounds(new: _Cost, old: _Cost) -> bool:

@@ -34,12 +34,16 @@ from flwr_gossip.server_free.runs.ignore_files import GITIGNORE, escaped
 from flwr_gossip.server_free.support.logs import format_list
 from flwr_gossip.tools.convert.conversion import Conversion
 from flwr_gossip.tools.convert.scripts.script_project import (
-    LOADS_BY_NAME,
     configured_modules,
     has_scripts,
     hydra_patterns,
 )
-from flwr_gossip.tools.convert.source.modules import Module, find_module, read_modules
+from flwr_gossip.tools.convert.source.modules import (
+    Module,
+    find_module,
+    project_files,
+    read_modules,
+)
 from flwr_gossip.tools.supervisor.app_copy import (
     PROJECT,
     app_table,
@@ -196,29 +200,19 @@ def ask_about_files(conversion: Conversion, on_disk: Files) -> None:
     candidates = [name for name in kept if not is_readme(name)]
     if not candidates:
         return
-    modules = _modules(conversion.folder, app)
-    imported = [conversion.name(module.path) for module in modules]
-    further = _packages(imported, files)
-    if any(LOADS_BY_NAME.search(module.text) for module in modules):
-        further = _passing([name for name in on_disk if name.endswith(".py")], files, app)
-    for name in set(further).difference(imported):
+    modules = []
+    code = map(conversion.name, project_files(conversion.folder, "*.py"))
+    for name in _passing(code, files, app):  # also those that the app loads by their names
         with suppress(PlanError):  # code with a syntax error reads nothing
             modules.append(Module(conversion.folder / name))
     texts = [text for module in modules for text in texts_in(module)]
-    texts += _values(app.get("config"))
+    texts += re.findall(r"[^\s'\"]+", str(app.get("config", "")))
     named = named_files(texts, candidates)
     if patterns := hydra_patterns(modules, conversion.folder, candidates):
         named += _passing(candidates, {}, {"fab-include": patterns})
     if named:
         line = tomlkit.item(code_patterns(app)).as_string()
         conversion.obstacles[_ARE_THEY_NEEDED.format(line, format_list(kept, 50))] += named[:50]
-
-
-def _values(config: object) -> list[str]:
-    """Return the values of a run config as texts, at any depth."""
-    if isinstance(config, dict):
-        return [text for value in config.values() for text in _values(value)]
-    return [str(config)]
 
 
 def _no_longer_sent(on_disk: Files) -> list[str]:

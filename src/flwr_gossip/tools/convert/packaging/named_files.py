@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from fnmatch import fnmatchcase
+from fnmatch import translate
 from pathlib import PurePosixPath
 
 from flwr_gossip.tools.convert.source.modules import Module
@@ -38,11 +38,7 @@ def named_files(texts: Iterable[str], files: Sequence[str]) -> list[str]:
         for word in (path, *re.split(r"[\s=]", path)):  # the text may be a command
             name = word.rpartition("/")[2]
             if re.search(r"\.\w+$|^\w+$", name):
-                patterns.add(f"*{name}" if name.startswith(".") else name)
-    return [
-        file
-        for file, path in zip(files, map(PurePosixPath, files), strict=True)
-        if folders.intersection(path.parent.parts)
-        or path.name in patterns
-        or any(fnmatchcase(path.name, pattern) for pattern in patterns if "*" in pattern)
-    ]
+                patterns.add(("*" if name.startswith(".") else "") + name.replace("[", "[[]"))
+    is_named = re.compile("|".join(map(translate, patterns))).fullmatch
+    paths = map(PurePosixPath, files)
+    return [str(p) for p in paths if is_named(p.name) or folders.intersection(p.parent.parts)]

@@ -159,12 +159,7 @@ def _plan_commands(
     if count and count > 1:
         conversion.num_nodes = count
         conversion.count_source = f"The scripts start {count} clients."
-    directory = settle_directory(conversion, [server, *clients], scripts)
-    if any(command.path.parent != folder for command in (server, *clients)):
-        place = {".": "the project's top folder", "": "their own folders"}.get(directory, directory)
-        text = f"The scripts run in {place}. If you start them elsewhere, change working-dir."
-        conversion.notes[text].append(name)
-    return config | {"working-dir": directory}
+    return config | {"working-dir": settle_directory(conversion, [server, *clients], scripts)}
 
 
 def _plan_clients(
