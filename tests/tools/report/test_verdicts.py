@@ -167,12 +167,12 @@ def test_neither_other_nodes_nor_earlier_rounds_stand_in_for_nan(
 
 @pytest.mark.slow
 def test_the_table_of_nodes_shows_who_has_nan(tmp_path: Path) -> None:
-    reading = read(write_nan_run(tmp_path / "run", (0.9, 0.8, math.nan)))
+    reading = read(write_nan_run(tmp_path / "run", (0.9, 0.89, math.nan)))
 
     rows = [row for table in parsed(page([reading])).all("table") for row in rows_of(table)]
 
     of_nodes = [row[1] for row in rows if row[0].startswith("node ")]
-    assert of_nodes == ["NaN", "80.0 %", "90.0 %"]
+    assert of_nodes == ["NaN", "89.0 %", "90.0 %"]
 
 
 def test_slow_nodes_are_named_in_deployments_only(tmp_path: Path) -> None:
