@@ -73,7 +73,7 @@ def compare_app(
     temporary copy, on the simulated --network: with its own line, with a server, with a FedAvgM
     that samples, through serverless, and with Gossip and Teleportation. The advice is to switch
     only if another line is over 20 % faster than the project's, and again with each of two fresh
-    seeds.
+    seeds. If these only repeat the same run, the answer is "Undecided".
 
     After Ctrl-C or the budget, the answer is "Undecided", and the same command goes on from the
     runs that have finished. The exit code is then 130 or 1, and otherwise 0.
