@@ -121,7 +121,7 @@ def provide_for_final_model(
     if not (request.save.save_as and peer_client.info.save_models and work.rounds) or is_cut_short:
         return
     progress = work.rounds[-1].progress
-    if work.fault or not progress.completed or progress.awaits_shapes:
+    if work.fault or not progress.completed or any(r.training.awaits_form for r in work.rounds):
         return
     save_request = EvaluationRequest(
         run=structs.replace(

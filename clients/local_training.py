@@ -1,8 +1,7 @@
 """One local update: call the user's train function, validate its reply, charge the privacy budget.
 
-If round 1 returns other shapes or wider floats than the initial arrays, the first segment may
-restart with these. It then reuses the cached results of the train function
-(:mod:`.user.first_reply`).
+If the replies of a round have other shapes or wider floats than the model, the round may be
+repeated with these. It then reuses the results of the train function (:mod:`.user.kept_calls`).
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
@@ -31,7 +30,7 @@ from .instructions import Instructions
 from .outcomes import Fault, Metrics, TrainingOutcome, TrainReply
 from .seams import Budget, TrainCall
 from .user.adapters import views_of
-from .user.first_reply import NO_START, Calls, without_arrays
+from .user.kept_calls import NO_START, Call, Calls, without_arrays
 from .user.records import form_of, join, records_of
 from .user.trained import OtherShapes, needed_dtypes
 from .user.user_code import UserCode
@@ -56,11 +55,12 @@ class Start(Struct, frozen=True):
     # The mixed state, from which the slot continues if it publishes no model.
     unchanged: dict[str, np.ndarray] = {}
     is_placeholder: bool = False  # placeholder for initial arrays that had other shapes
+    is_repeated: bool = False  # the run has just adopted the form of this round's replies
 
     @property
     def may_restart(self) -> bool:
         """True if this round's replies decide the shapes or the dtypes of the run's model."""
-        return self.round == 1 and self.layout.may_restart
+        return self.layout.may_restart_in(self.round) and not self.is_repeated
 
     def share_memory(self, content: RecordDict) -> None:
         """Replace the arrays by views of their copies in ``content``.
@@ -88,7 +88,7 @@ class LocalTrainer(Struct, frozen=True):
     call: TrainCall
     budget: Budget
     check: Callable[[Model, str], None]
-    previous_calls: Calls  # cached before the first segment restarted; each is used once
+    calls: Calls
 
     def train(
         self, instructions: Instructions, start: Start
@@ -98,32 +98,57 @@ class LocalTrainer(Struct, frozen=True):
         The model is None after a failure, without examples, or without a privacy budget for the
         round. ``start`` then takes its place, which reveals nothing new about this node's data.
         """
-        if instructions.request.train.sits_out or self.budget.is_used_up():
-            return None, TrainingOutcome()
-        if start.is_placeholder and (
-            instructions.original_arrays is None or start.round > instructions.request.first
-        ):
-            return None, TrainingOutcome(fault=Fault(NO_START))
-        cached = self.previous_calls.pop(start.round, None)
-        if isinstance(cached, Fault):
-            return None, TrainingOutcome(fault=cached)
-        if cached and not records_of(cached.content, ArrayRecord):  # it had no examples
-            return None, self._completed(cached)
+        kept = self.calls.take(start.round)
+        if kept is None:
+            if instructions.request.train.sits_out or self.budget.is_used_up():
+                return None, TrainingOutcome()
+            if _lacks_model(instructions, start):
+                return None, TrainingOutcome(fault=Fault(NO_START))
+        elif isinstance(kept.result, Fault):
+            return None, TrainingOutcome(fault=kept.result)
+        elif not records_of(kept.result.content, ArrayRecord):  # it had no examples
+            return None, self._completed(kept.result)
         with self.code.message(
             MessageType.TRAIN, start.round, self._content(instructions, start)
         ) as msg:
             started_at = time.perf_counter()
             try:
-                reply = cached or self.call(msg, self.code.ctxt)
+                reply = cast(TrainReply, kept.result) if kept else self.call(msg, self.code.ctxt)
                 trained, outcome = self._read(reply, start)
             except Exception as error:
                 fault = fault_of(error, MessageType.TRAIN, msg.content, self.code.run)
+                self._keep(start, fault)
                 return None, TrainingOutcome(call_s=time.perf_counter() - started_at, fault=fault)
-            noise = reply.noise
-            del reply, cached  # a reply may reference the message's records, which are freed next
-        if trained and not self.budget.charge(outcome.metrics or {}, noise):
+            if outcome.fits:
+                self.calls.clear()
+            elif outcome.is_unfit:
+                self._keep(start, reply, is_unfit=True, is_published=trained is not None)
+            else:
+                self._keep(start, outcome.fault or without_arrays(reply))
+            noise, is_charged = reply.noise, kept is not None and kept.is_charged
+            del reply, kept  # a reply may reference the message's records, which are freed next
+        if trained and not (is_charged or self.budget.charge(outcome.metrics or {}, noise)):
+            self.calls.clear()
             return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
         return trained, self.budget.disclosed(outcome)
+
+    def _keep(
+        self,
+        start: Start,
+        result: TrainReply | Fault,
+        is_unfit: bool = False,
+        is_published: bool = False,
+    ) -> None:
+        """Keep the result of a call whose round may be repeated."""
+        if not start.may_restart:
+            if start.layout.may_restart and not start.is_repeated:
+                self.calls.wasted.append(start.round)
+            return
+        # Round 1 is repeated as a new training, from the initial arrays and a privacy count of 0.
+        is_later = start.round > 1
+        needs_start = is_later and (is_unfit or bool(self.code.run.plan.algorithm.own))
+        mixed = dict(start.unchanged) if needs_start else {}
+        self.calls.kept = Call(start.round, result, mixed, is_charged=is_later and is_published)
 
     @property
     def _shared_noise(self) -> SharedNoise | None:
@@ -156,38 +181,40 @@ class LocalTrainer(Struct, frozen=True):
         try:
             returned = code.adapter.arrays(reply.content, full_start, start.layout)
         except OtherShapes as error:
-            shapes = error.shapes if start.round == 1 and start.layout.follows_shapes else ()
-            return None, self._unfit(reply, start, str(error), TrainingOutcome(shapes=shapes))
-        if wider := self._needed_dtypes(returned.wider, full_start, start):
+            return None, self._unfit(reply, str(error), TrainingOutcome(shapes=error.shapes))
+        wider = self._needed_dtypes(returned.wider, full_start, start)
+        if wider and not (start.may_restart and start.layout.follows_dtypes):
             reason = f"its training {too_wide(wider)}"
-            return None, self._unfit(reply, start, reason, TrainingOutcome(wider=wider))
+            return None, self._unfit(reply, reason, TrainingOutcome(wider=wider))
         model: Model = returned.model
         private: Model = {}
         if code.private:
             model, private = code.private.separate(model)
         outcome = replace(self._completed(reply), travelled=tuple(returned.extra_records))
         if options.weighted_by and not outcome.examples and not self._may_count(model, start):
-            return None, _without_examples(outcome, reply, start)
+            return None, outcome
         self.check(join(model, returned.extra_records), "its trained model")
         if code.private:
             code.private.keep(private)
         trained = TrainedModel(
             model, returned.extra_records, frozen_arrays(model, start.model, options.roles)
         )
-        return trained, replace(outcome, names=returned.names)
+        # Other nodes may have models that fit. FedAvg then adds the wider ones in place, too.
+        return trained, replace(outcome, names=returned.names, rounded=wider)
 
     def _needed_dtypes(self, wider: Model, full_start: Model, start: Start) -> dict[str, str]:
         """Return the dtypes that the model would need for a reply with these ``wider`` arrays."""
         if not wider or start.layout.predates_0_15:
             return {}
         if self._shared_noise:  # epsilon would not cover an answer that depends on the numbers
-            return needed_dtypes(wider, full_start, is_first=False, follows_all=True)
+            halves = (name for name in wider if full_start[name].dtype == np.float16)
+            return {name: wider[name].dtype.name for name in halves}
         is_first = start.round == 1
         # A run in place of a project's strategy keeps the precision that this strategy would.
         is_wanted = self.code.run.wishes.as_sent or any(
             full_start[name].dtype == np.float16 for name in wider
         )
-        follows_all = is_first and start.layout.follows_dtypes and is_wanted
+        follows_all = start.may_restart and start.layout.follows_dtypes and is_wanted
         return needed_dtypes(wider, full_start, is_first, follows_all)
 
     def _may_count(self, model: Model, start: Start) -> bool:
@@ -227,17 +254,21 @@ class LocalTrainer(Struct, frozen=True):
             shared=_shared(metrics, run.plan.mixer.shares) if run.plan.mixer else {},
         )
 
-    def _unfit(
-        self, reply: TrainReply, start: Start, reason: str, signature: TrainingOutcome
-    ) -> TrainingOutcome:
-        """Return the outcome of a reply with another ``signature``, keeping it for a restart."""
+    def _unfit(self, reply: TrainReply, reason: str, form: TrainingOutcome) -> TrainingOutcome:
+        """Return the outcome of a reply whose model cannot be published, given its ``form``."""
         if self.code.run.options.weighted_by:
             outcome = self._completed(reply)
             if not outcome.examples:
-                return _without_examples(outcome, reply, start)
-        failed = replace(signature, call_s=reply.call_s, fault=Fault(reason, is_invalid=True))
-        is_kept = start.may_restart and failed.has_other_signature
-        return replace(failed, reply=reply) if is_kept else failed
+                return outcome
+        return replace(form, call_s=reply.call_s, fault=Fault(reason, is_invalid=True))
+
+
+def _lacks_model(instructions: Instructions, start: Start) -> bool:
+    """Return whether ``start`` only stands in for a model that this node does not have."""
+    if start.is_repeated and start.round > 1:
+        return True
+    is_first = start.round == instructions.request.first
+    return start.is_placeholder and not (is_first and instructions.original_arrays is not None)
 
 
 def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
@@ -252,11 +283,6 @@ def _shared(metrics: Metrics, names: Sequence[str]) -> dict[str, float]:
     return {name: float(metrics[name]) for name in names}
 
 
-def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start) -> TrainingOutcome:
-    """Return the outcome of a reply without examples, keeping the reply if the run may restart."""
-    return replace(outcome, reply=without_arrays(reply)) if start.may_restart else outcome
-
-
 def half_step(
     algorithm: ClientAlgorithm, trained: TrainedModel, saved_state: Any, outcome: TrainingOutcome
 ) -> tuple[HalfStep, Findings]:
@@ -267,6 +293,7 @@ def half_step(
         private=join({}, state.own),
         examples=outcome.examples,
         is_trained=outcome.metrics is not None,
+        is_rounded=bool(outcome.rounded),
         frozen=trained.frozen,
         local=state.local,
     )

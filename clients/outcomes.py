@@ -1,8 +1,6 @@
 """The results of a client's work, from which :mod:`.reports` builds its replies.
 
-A client keeps all rounds' outcomes until its segment ends, so they hold no models. The exception is
-a round-1 reply with other shapes than the initial arrays, which is reused if the first segment
-restarts with those shapes.
+A client keeps all rounds' outcomes until its segment ends, so they hold no models.
 
 Values that are built in every round are msgspec structs, here and in the exchange: frozen
 dataclasses take ten times as long to build.
@@ -81,16 +79,21 @@ class TrainingOutcome(msgspec.Struct, frozen=True):
     # The names of the extra records that the reply had.
     travelled: Sequence[str] = ()
     secure_sum: SumReport | None = None  # if set, the numbers above are the group's
-    # Needed if the first segment restarts; see first_reply.
-    reply: TrainReply | None = None  # round 1's reply, if it has other shapes or no examples
-    shapes: Signature = ()  # these other shapes
-    wider: Mapping[str, str] = {}  # or the dtypes of its arrays that are wider than the model's
-    awaits_shapes: bool = False  # the node has not trained, since it expects that restart
+    # As in the report's ModelFacts; see kept_calls.
+    shapes: Signature = ()
+    rounded: Mapping[str, str] = {}
+    wider: Mapping[str, str] = {}
+    awaits_form: bool = False
 
     @property
-    def has_other_signature(self) -> bool:
+    def is_unfit(self) -> bool:
         """True if the reply has other shapes or wider floats than the model."""
-        return bool(self.shapes or self.wider)
+        return bool(self.shapes or self.rounded or self.wider)
+
+    @property
+    def fits(self) -> bool:
+        """True if the reply's model counts, and its round will not be repeated."""
+        return self.names is not None and not self.rounded
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +117,8 @@ class Progress(msgspec.Struct, frozen=True):
     published: int = 0  # the latest round that this node has taken part in
     completed: int = 0  # the latest round that it has trained
     has_trained_model: bool = False  # a trained model of this node has counted
-    awaits_shapes: bool = False  # it knows of a first reply with other shapes; see first_reply
+    fitted: int = 0  # the latest round in which its model has counted as it was returned
+    unfit: int = 0  # the latest round in which it has had or awaited another form
 
     def after(
         self, round: int, training: TrainingOutcome, plan: Plan, signature: Signature
@@ -134,9 +138,8 @@ class Progress(msgspec.Struct, frozen=True):
             published=round,
             completed=self.completed if training.metrics is None else round,
             has_trained_model=self.has_trained_model or training.names is not None,
-            awaits_shapes=self.awaits_shapes
-            or training.awaits_shapes
-            or training.has_other_signature,
+            fitted=round if training.fits else self.fitted,
+            unfit=round if training.is_unfit or training.awaits_form else self.unfit,
         )
 
 

@@ -4,8 +4,8 @@ The node evaluates or sketches z if asked, and runs the local update between the
 With secure sums, its group's mean replaces the trained model.
 
 From *count-sketches*, the ServerApp estimates distances between models. *Findings* note what has
-happened to an array, such as a skipped step or rounding. If round 1 returns other shapes than the
-initial arrays, the run may restart from *placeholder* zeros.
+happened to an array, such as a skipped step or rounding. If the run has adopted other shapes than
+those of the initial arrays, *placeholder* zeros stand in for these.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import (
     HAS_FAILED,
     MIXER_FAILED,
-    OTHER_SHAPES,
+    OTHER_FORM,
     RECORD,
     SITS_OUT,
     Findings,
@@ -41,7 +41,7 @@ from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
 from .seams import TrainingGroup
 from .session import Session
-from .user.first_reply import NO_START, awaits_shapes, is_placeholder
+from .user.kept_calls import NO_START, awaits_form, is_placeholder
 from .user.records import join, record_of, split, state_key
 from .user.user_code import UserCode
 from .user.user_errors import mixer_fault
@@ -132,14 +132,14 @@ def train_mixed(
     gap in the topology, so the other nodes keep an equal influence on the mean, and need not wait.
     """
     session = node.session
-    if instructions.request.first == 1 and awaits_shapes(session.exchange, mixed, progress):
-        waiting = TrainingOutcome(awaits_shapes=True)
+    if round > instructions.request.first and awaits_form(mixed, progress):
+        waiting = TrainingOutcome(awaits_form=True)
         if node.group:  # the others must not wait for this node
             charge = node.trainer.budget.charge_sum
             node.group.pool_training(
                 round, mixed.model, instructions.records, None, waiting, charge
             )
-        return NoModel(OTHER_SHAPES, mixed.model), LocalStep(waiting)
+        return NoModel(OTHER_FORM, mixed.model), LocalStep(waiting)
     start, saved_state, observation = _start_of(
         node, instructions, slot, round, mixed, progress.layout
     )
@@ -173,7 +173,8 @@ def train_mixed(
             training = pooled.training
             step = LocalStep(training, observation, sum_s=time.monotonic() - trained_at)
             if pooled.mean is None:
-                reason = _why_no_model(instructions, start, training) or NOTHING_TO_ADD
+                unsummed = OTHER_FORM if training.rounded else NOTHING_TO_ADD
+                reason = _why_no_model(instructions, start, training) or unsummed
                 return NoModel(reason, start.unchanged), step
             mean = TrainedModel(pooled.mean, {}, {})
             h, findings = half_step(session.algorithm, mean, saved_state, training)
@@ -216,7 +217,10 @@ def _start_of(
         state = _with_local(state, node.code, mixed.next_round)
     model, saved_state, findings = session.algorithm.before_training(state)
     # Copy the dict, since the algorithm may have kept the same object.
-    start = Start(mixed.next_round, layout, dict(model), extra_records, unchanged, placeholder)
+    is_repeated = layout.repeats and round == instructions.request.first
+    start = Start(
+        mixed.next_round, layout, dict(model), extra_records, unchanged, placeholder, is_repeated
+    )
     return (
         start,
         saved_state,
@@ -260,8 +264,8 @@ def _why_no_model(instructions: Instructions, start: Start, training: TrainingOu
 
     The ServerApp has the node's own report.
     """
-    if training.has_other_signature:
-        return OTHER_SHAPES
+    if training.shapes or training.wider:
+        return OTHER_FORM
     if training.fault:
         from_mixer = training.fault.reason.startswith(MIXER_FAILED)
         return MIXER_FAILED if from_mixer else HAS_FAILED

@@ -75,6 +75,8 @@ class HalfStep(Struct, frozen=True):
     """The weight of ``model`` in a run that weights models."""
     is_trained: bool = True
     """False if the node only passes the model on."""
+    is_rounded: bool = False
+    """True if the training has returned wider floats than ``model`` has."""
     names: Names = ()
     """``ArrayLayout.names`` after the training."""
     frozen: Model = {}

@@ -39,6 +39,7 @@ NAMES = "names"
 NOISE = "noise"
 RECORDS = "records"
 ROUND = "round"
+ROUNDED = "rounded"
 TIED = "tied"
 UNTRAINED = "untrained"
 WITNESSES = "witnesses"
@@ -56,6 +57,8 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
     """The share of that weight that comes from late nodes; see :mod:`.stale_updates`."""
     is_trained: bool = True
     """False if the holder only passes the model on."""
+    is_rounded: bool = False
+    """True if the training has returned wider floats, and its holder has kept that reply."""
     failure: str | None = None
     """The training error, if the message is only a failure notice without a model."""
     round: int | None = None
@@ -102,6 +105,8 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
             raw[LATE] = repr(self.late_share)
         if not self.is_trained:
             raw[UNTRAINED] = "1"
+        if self.is_rounded:
+            raw[ROUNDED] = "1"
         if self.failure is not None:
             raw[FAILED] = sanitize(self.failure, MAX_REASON)
         if self.round is not None:
@@ -153,6 +158,7 @@ class ModelMetadata(msgspec.Struct, frozen=True, kw_only=True):
             examples=_parse_examples(raw[EXAMPLES]) if EXAMPLES in raw else None,
             late_share=min(1.0, _parse_examples(raw[LATE]) or 0.0) if LATE in raw else 0.0,
             is_trained=UNTRAINED not in raw,
+            is_rounded=ROUNDED in raw,
             failure=sanitize(raw[FAILED], MAX_REASON) if FAILED in raw else None,
             round=(_parse_int(raw[ROUND]) or 0) if ROUND in raw else None,
             names=_parse_names(raw[NAMES], signature) if NAMES in raw else (),
@@ -196,6 +202,17 @@ class ReceivedMetadata:
     def trained_by(self) -> frozenset[int]:
         """The holders of the trained models."""
         return frozenset(id.node for id, meta in self.by_model.items() if meta.is_trained)
+
+    @cached_property
+    def has_rounded(self) -> bool:
+        """True if any training has returned wider floats than the model has."""
+        return any(meta.is_rounded for meta in self.by_model.values())
+
+    @cached_property
+    def has_fit(self) -> bool:
+        """True if any trained model with a weight is as its training has returned it."""
+        trained = (m for m in self.by_model.values() if m.is_trained and m.failure is None)
+        return any(meta.examples != 0 and not meta.is_rounded for meta in trained)
 
     @cached_property
     def names(self) -> Names | None:

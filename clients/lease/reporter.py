@@ -54,7 +54,6 @@ class InterimReporter:
         self._unsent: list[RoundOutcome] = []
         self._usage = Usage(failed_writes=(session.peer_client.info.failed_writes,) * 2)
         self._num_missing = 0  # the missing models reported so far
-        self._owes_names = request.first == 1
         self._due_at = -math.inf
         self._thread: threading.Thread | None = None
         self._is_closed = False
@@ -109,9 +108,8 @@ class InterimReporter:
         now = time.monotonic()
         self._due_at = now + max(INTERVAL_S, min(LONGEST_INTERVAL_S, (now - self._started_at) / 10))
         usage = replace(self._usage, missing=self._usage.missing[self._num_missing :])
-        content = interim_report(self._unsent, usage, self._owes_names)
+        content = interim_report(self._unsent, usage)
         # On failure, keep the rounds: after a gap, the ServerApp would average without this node.
         if send_interim(self._metadata, content):
-            self._owes_names &= all(r.training.names is None for r in self._unsent)
             self._num_missing = len(self._usage.missing)
             self._unsent = []

@@ -8,20 +8,22 @@ nodes with the same code agree.
   tell which that is, the run must be a plain average with ``unreturned="drop"``; otherwise the
   training fails with an error that says so. A node whose names differ from the others' gets a
   warning.
-- Other shapes or more arrays, in round 1: the run takes the arrays of the first training, which
-  costs one more Flower message. No training is repeated, and one that failed or had no examples
-  counts as with FedAvg. If the nodes disagree, an error names them; if some return the initial
-  shapes, the others fail. The following need the final shapes from the start, and the error names
-  the one that you set: ``codec``, ``algorithm``, ``momentum``, ``overlap``, ``robust``,
-  ``private``, ``roles``, ``unreturned="keep"``, and a strategy with a server optimizer, such as
-  FedAdam.
+- Other shapes or more arrays: the run takes the arrays of the round's replies, which costs further
+  messages. No training is repeated, and one that failed or had no examples counts as with FedAvg.
+  If the nodes disagree, an error names them; if some return the former shapes, the others fail.
+  The following need the final shapes from the start, and the error names the one that you set:
+  ``algorithm``, ``momentum``, ``overlap``, ``robust``, ``mixer``, ``private``, ``secure`` and
+  ``unreturned="keep"``. A server optimizer needs shapes to which the former ones can be broadcast,
+  as in Flower.
 - Integers that are averaged become float64, as with FedAvg, unless they are unchanged or a single
   whole number in int64. Fractions in a step counter or a bool that is not averaged are an error.
-- Wider floats, in round 1: the run takes their dtype, as it takes other shapes, but with any option
-  except ``secure`` and ``overlap``. Without a project's strategy, it stays with float32 if that
-  holds the first update, which halves the traffic. If the nodes disagree, or the run cannot take
-  the dtype, it stops. Later replies are rounded to float32, but stop a run in float16 that would
-  lose their changes.
+- Wider floats: the run takes their dtype, as it takes other shapes, but with any option except
+  ``secure`` and ``overlap``. If some nodes return the former dtype, the wider replies are rounded
+  to it, as FedAvg does with all replies after a narrower one. Without a project's strategy, the run
+  stays with float32 if that holds the first update, which halves the traffic.
+- After round 1, a run takes other shapes or floats only if it has a project's strategy, and all its
+  nodes continue from one plain mean or from a server optimizer's step. Any other run rounds wider
+  replies to float32. It stops if float16 would lose their changes, or if no reply fits.
 - Complex weights are not compressed. Saved models have them as pairs of real numbers in a last
   dimension of size 2, which ``torch.view_as_complex`` reads.
 - Quantization observers may get their length in the first training, as PyTorch's do with a range
@@ -56,6 +58,11 @@ Matches = dict[str, str]
 _NEEDS_SHAPES = (
     " If all nodes return these arrays, give them as the initial ones: a run with {options} needs "
     "their shapes from the start."
+)
+
+_ONLY_FIRST = (
+    " This run takes other shapes only in round 1. Later, that needs serverless(strategy) on the "
+    "complete graph, with one model for all nodes and no option that changes the mean."
 )
 
 _LOST_SHARE = 0.01
@@ -97,7 +104,9 @@ def completed(
         _fits(returned[o], n, start, growing) for o, n in matches.items()
     ):
         check_dtypes(returned, "its trained model")
-        advice = _NEEDS_SHAPES.format(options=layout.fixed_by) if layout.fixed_by else ""
+        advice = "" if layout.follows_later else _ONLY_FIRST
+        if layout.fixed_by:
+            advice = _NEEDS_SHAPES.format(options=layout.fixed_by)
         raise OtherShapes(_misfit(returned, start, growing) + advice, signature(returned))
     is_named = not _is_list(returned)
     if is_named and unmatched and len(returned) < len(start):
@@ -121,7 +130,7 @@ def needed_dtypes(wider: Model, start: Model, is_first: bool, follows_all: bool)
     With ``follows_all``, the model takes any wider dtype. Only the first update (``is_first``)
     counts for float32: the updates of a run that has converged are as small as any rounding error.
     """
-    judged = [name for name in wider if is_first or start[name].dtype == np.float16]
+    judged = [name for name in wider if is_first or follows_all or start[name].dtype == np.float16]
     if any(_has_diverged(wider[name], start[name]) for name in judged):
         return {}  # it fails as an invalid model
     if judged and (follows_all or _loses_update({name: wider[name] for name in judged}, start)):
@@ -130,7 +139,7 @@ def needed_dtypes(wider: Model, start: Model, is_first: bool, follows_all: bool)
 
 
 def _has_diverged(trained: NDArray[Any], start: NDArray[Any]) -> bool:
-    return bool(np.isfinite(start).all() and not np.isfinite(trained).all())
+    return bool(np.isfinite(start).all() and not (trained.real < np.inf).all())
 
 
 def _loses_update(trained: Model, start: Model) -> bool:
@@ -254,7 +263,7 @@ def _misfit(returned: Model, start: Model, growing: Collection[str]) -> str:
 def _uncertain(returned: Model, start: Model, layout: ArrayLayout) -> str:
     advice = "Give only these arrays as the initial ones, or return all in their initial order"
     if layout.drops:
-        need = f"which a run with {layout.fixed_by} must know"
+        need = f"which a run with {layout.fixed_by or 'a codec, roles or an optimizer'} must know"
     else:
         need = "so they cannot be combined with the others"
         advice += ", or write unreturned='drop', which hands out only what was returned"

@@ -18,7 +18,7 @@ from numpy.typing import DTypeLike
 
 from flwr_gossip.server_free.support.logs import format_list, sanitize
 
-from .models import SEPARATOR, Model, Signature, signature_bytes
+from .models import SEPARATOR, Model, Signature, TensorSpec, signature_bytes
 from .roles import Array, checksum
 from .serialization import DTYPES, MAX_DIMENSIONS
 
@@ -55,14 +55,15 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         Whether a returned array may be matched with any initial array of its shape. That is safe if
         models are only averaged, and all arrays are treated alike.
     follows_shapes : bool
-        Whether the run adopts the shapes that the first local update returns, if they differ from
-        the initial shapes.
+        Whether the run adopts other shapes that the local updates of round 1 return.
     fixed_by : str
         The options that rule out ``follows_shapes``, as a phrase for error messages.
     follows_dtypes : bool
-        Whether the run adopts the wider floats that the first local update returns.
-    has_restarted : bool
-        Whether the run has adopted new shapes or dtypes.
+        Whether the run adopts wider floats that they return.
+    follows_later : bool
+        Whether the same holds in all later rounds.
+    repeats : bool
+        Whether the order's first round has been trained, and is repeated with the adopted form.
     has_stand_ins : bool
         Whether the run has adopted new shapes. The initial arrays that had other shapes are then
         replaced with zeros, as placeholders.
@@ -86,7 +87,8 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     follows_shapes: bool = False
     fixed_by: str = ""
     follows_dtypes: bool = False
-    has_restarted: bool = False
+    follows_later: bool = False
+    repeats: bool = False
     has_stand_ins: bool = False
     integers: dict[str, tuple[str, int]] = {}
     predates_0_15: bool = False
@@ -95,8 +97,12 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def may_restart(self) -> bool:
-        """True if the first local updates may still change the run's signature."""
+        """True if local updates may change the run's signature."""
         return self.follows_shapes or self.follows_dtypes
+
+    def may_restart_in(self, round: int) -> bool:
+        """Return whether the local updates of this round may change the run's signature."""
+        return self.may_restart and (round == 1 or self.follows_later)
 
     def keeping_all(self) -> ArrayLayout:
         """Return the layout of a run that no longer drops arrays."""
@@ -161,13 +167,29 @@ def is_wider(dtype: DTypeLike, other: DTypeLike) -> bool:
     return wide.kind == narrow.kind and wide.kind in "fc" and wide.itemsize > narrow.itemsize
 
 
+def broadcasts(shape: tuple[int, ...], target: tuple[int, ...]) -> bool:
+    """Return whether NumPy would repeat an array of this shape to get the ``target`` shape."""
+    lengths = zip(reversed(shape), reversed(target), strict=False)
+    return len(shape) <= len(target) and all(old in (1, new) for old, new in lengths)
+
+
+def conformed(array: Array, spec: TensorSpec) -> Array:
+    """Return an array in the form of ``spec``: broadcast, or else cropped and padded with zeros."""
+    result = np.zeros(spec.shape, spec.dtype)
+    if broadcasts(array.shape, spec.shape):
+        result[...] = array
+    elif array.ndim == result.ndim:
+        common = tuple(slice(min(pair)) for pair in zip(array.shape, spec.shape, strict=True))
+        result[common] = array[common]
+    return result
+
+
 def too_wide(dtypes: Mapping[str, str]) -> str:
     """Describe a training whose arrays have these wider ``dtypes``, which the run cannot adopt."""
     widest = np.result_type(*set(dtypes.values()))
     return (
         f"returns {format_list(list(map(repr, dtypes)))} in {widest}, whose precision the model "
-        "lacks. A run adopts a dtype only if all nodes need it in round 1, and not with secure or "
-        f"overlap. Give these initial arrays as {widest}."
+        f"lacks, and this run cannot change its dtypes. Give these initial arrays as {widest}."
     )
 
 

@@ -225,7 +225,8 @@ def check_finite(model: Model, whose: str) -> None:
         if array.dtype.kind in "fc" and not _is_finite(array):
             raise ModelError(
                 f"{whose} has NaN or infinite values in {name!r}. "
-                "Lower the learning rate or clip gradients."
+                "Lower the learning rate or clip gradients. If the infinities are intended, give "
+                "the initial array one of the same sign."
             )
 
 

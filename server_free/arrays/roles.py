@@ -135,6 +135,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         as the observers' vectors in quantization-aware training.
     named : frozenset of str
         The arrays whose roles the user has given by their full names.
+    allows_log_zero : bool
+        Whether any array of the model may have -inf, the logarithm of zero, which a mean keeps.
     """
 
     found: dict[str, Role] = {}
@@ -144,6 +146,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     travelling: tuple[str, ...] = ()
     growing: dict[str, int] = {}
     named: frozenset[str] = frozenset()
+    allows_log_zero: bool = False
 
     def of(self, name: str, array: Array) -> Role:
         """Return an array's role. An algorithm's state has the role of the array it belongs to."""
@@ -237,7 +240,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     def measured(self, model: Model) -> dict[str, Array]:
         """Return the arrays that count in the distance between models, as real floats."""
         return {
-            name: _real(array)
+            name: _real(_without_log_zero(array) if self.allows_log_zero else array)
             for name, array in model.items()
             if self.is_averaged(name, array)
             and self.of(name, array) != Role.CONSTANTS
@@ -270,13 +273,19 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         return {**model, **{n: np.empty(self.growing[n], model[n].dtype) for n in grown}}
 
     def check_values(self, model: Model, whose: str) -> None:
-        """Raise ``ModelError`` for NaN, and for infinities that the initial array does not have."""
+        """Raise ``ModelError`` for NaN, and for infinities that an array may not have."""
         finite = {}
         for name, array in model.items() if self.infinities else ():
             record, _, bare = name.rpartition(SEPARATOR)  # an algorithm's state may have them too
             if bare in self.infinities and record not in self.travelling:
                 finite[name] = array[~np.isin(array, np.multiply(self.infinities[bare], np.inf))]
-        check_finite({**model, **finite} if finite else model, whose)
+        model = {**model, **finite} if finite else model
+        try:
+            check_finite(model, whose)
+        except ModelError:  # most models are spared a second look
+            if not self.allows_log_zero:
+                raise
+            check_finite({name: _without_log_zero(array) for name, array in model.items()}, whose)
 
 
 BY_NAME = Roles()
@@ -478,6 +487,15 @@ def _sign(array: Array) -> str:
     if array.dtype.kind != "f" or array.min(initial=0) < 0:
         return "N"
     return "P" if array.any() else "Z"
+
+
+def has_log_zero(array: Array) -> bool:
+    """Return whether an array has -inf, and no NaN."""
+    return array.dtype.kind == "f" and bool(array.min(initial=0) == -np.inf)
+
+
+def _without_log_zero(array: Array) -> Array:
+    return np.where(np.isneginf(array), 0, array) if has_log_zero(array) else array
 
 
 def _real(array: Array) -> Array:

@@ -34,7 +34,14 @@ from flwr_gossip.server_free.arrays.models import (
     signature,
     with_metadata,
 )
-from flwr_gossip.server_free.arrays.roles import ALL_WEIGHTS, BY_NAME, Array, Handling, Roles
+from flwr_gossip.server_free.arrays.roles import (
+    ALL_WEIGHTS,
+    BY_NAME,
+    Array,
+    Handling,
+    Roles,
+    has_log_zero,
+)
 from flwr_gossip.server_free.arrays.serialization import MAX_DIMENSIONS
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.files import to_json
@@ -114,7 +121,7 @@ def compress(
     Parameters
     ----------
     model : Model
-        The model, with finite values; it is not changed.
+        The model; it is not changed. Tensors with -inf stay exact, and all others must be finite.
     bits : Words, optional
         Random words for stochastic rounding. Without them, numbers are rounded to nearest.
     base : Model, optional
@@ -141,6 +148,8 @@ def compress(
             continue
         must_verify = name in handling.fragile or name in handling.unchanged
         old = _counterpart(base, name, array.shape, array.dtype)
+        if has_log_zero(array) or (old is not None and has_log_zero(old)):
+            continue
         try:
             compressed = _compress_tensor(array, old, quantizer, bits)
         except OverflowError as error:

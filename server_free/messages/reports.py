@@ -181,19 +181,30 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The names in the reply of the last training whose model counts; None if there was none.
     form : ReplyForm, optional
         The array layout of the last completed training's reply, for a project's strategy.
+    fitted : int
+        The last round whose model has counted as it was returned, or 0.
+    unfit : list of int
+        The rounds whose replies had other shapes or wider floats than the model.
     shapes : tuple of TensorSpec
-        The arrays that the training of round 1 has returned, if they do not fit the initial ones
-        and the run may adopt their shapes.
+        The arrays of the last such reply, if they have other shapes.
+    rounded : dict of str to str
+        Or name -> dtype of its wider arrays, if the node has rounded them and kept the reply.
     wider : dict of str to str
-        Name -> dtype of the arrays that a training has returned in wider floats than the model's.
+        Name -> dtype of wider arrays that could neither be rounded, nor kept for a repetition.
+    awaits_form : bool
+        Whether the node has skipped a round, since it expects an earlier one to be repeated.
     """
 
     published: tuple[Count, Count] = (0, 0)
     omitted: list[str] = []
     returned: Names | None = None
     form: ReplyForm | None = None
+    fitted: Count = 0
+    unfit: list[int] = []
     shapes: Signature = ()
+    rounded: dict[str, str] = {}
     wider: dict[str, str] = {}
+    awaits_form: bool = False
 
 
 class TrafficFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -70,6 +70,8 @@ class Training:
 
     name: str
     key: bytes
+    resumed: int
+    run_no: int
     initial: Any  # reference to the initial arrays in the object store
     pinned: Collection[ModelId] = ()
 
@@ -173,6 +175,7 @@ class Shard:
         self._mailbox = ShardMailbox(nodes, machine_bytes(), self._ask)
         self._peer = InProcessPeer(mailbox=self._mailbox, address=address).start()
         self._training = ""
+        self._key = b""  # of its run, which changes if the model takes another form
         self._shards: Any = None
 
     def machine(self) -> str:
@@ -191,11 +194,11 @@ class Shard:
         export is skipped if its machine is gone.
         """
         self._shards, *arriving = references
-        if training and training.name != self._training:
-            if self._training:
+        if training and (training.name, training.key) != (self._training, self._key):
+            if self._training not in ("", training.name):
                 self._mailbox.trainings.close(self._training)
-            self._training = training.name
-            self._peer.open(training.name, training.key)
+            self._training, self._key = training.name, training.key
+            self._peer.open(training.name, training.key, training.resumed, training.run_no)
             self._peer.put_initial(training.name, ray.get(training.initial))
         if training:
             self._peer.pin(training.name, training.pinned)
@@ -451,7 +454,7 @@ class _Peer:
         self.address = self.local_address = new_address()
         self.max_bytes = int(ray.cluster_resources()["memory"])
         self.training: Training | None = None
-        self._opened = ("", b"")
+        self._opened = ("", b"", 0, 0)
 
     def __enter__(self) -> Self:
         return self
@@ -461,7 +464,7 @@ class _Peer:
 
     def open(self, training: str, key: bytes, resumed: int = 0, run_no: int = 0) -> None:
         """Register a training with the key of its run."""
-        self._opened = training, key
+        self._opened = training, key, resumed, run_no
 
     def put_initial(self, training: str, model: Model) -> None:
         """Give all shards the initial arrays with their next messages."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from flwr.app import RecordDict
+from msgspec import structs
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import content_bytes
@@ -29,7 +30,7 @@ from flwr_gossip.strategies.planning.mean_model import is_reusable
 from flwr_gossip.strategies.records.chronicle import absences
 from flwr_gossip.strategies.runtimes.runtime import Runtime
 from flwr_gossip.strategies.seams import AddOn
-from flwr_gossip.strategies.values.order import Order, SegmentOrder
+from flwr_gossip.strategies.values.order import Order, SegmentOrder, Task
 from flwr_gossip.strategies.values.outcome import (
     CostChange,
     MixingChange,
@@ -43,7 +44,7 @@ from flwr_gossip.strategies.values.spec import RunSpec
 from flwr_gossip.strategies.values.state import RunState
 
 from .agreement import check_one_mean, with_outvoted
-from .observed_arrays import ObservedArrays
+from .observed_arrays import ObservedArrays, check_dtypes
 
 _MIN_RECORD_BYTES = 20_000
 """Ordinary metrics may be larger than a very small model, but not larger than this."""
@@ -69,7 +70,12 @@ class Accounting:
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return what the answers change in a run with this ``state``."""
-        outcome = self.runtime.add_answers(state, order, answers)
+        done = order
+        if answers.new_form and isinstance(order, SegmentOrder):  # its tasks are repeated too
+            done = structs.replace(
+                order, last=answers.last, tasks=dict.fromkeys(order.tasks, Task())
+            )
+        outcome = self.runtime.add_answers(state, done, answers)
         failures = self.roster.take_failures()
         health = self.roster.health
         health.review(self.roster.members, at_once=answers.last >= state.plan.num_rounds)
@@ -77,8 +83,6 @@ class Accounting:
         last_read = partial(_last_read, spec, state.plan, order, answers)
         events = absences(self.roster, failures, answers.missing, state.last + 1, last_read)
         outcome.append(NewEvents(events))
-        if answers.needs_restart:
-            return outcome
         reports = {node: reported.report for node, reported in answers.reports.items()}
         warn_of_large_records(answers, spec.model_bytes, self.warned)
         if isinstance(order, SegmentOrder) and order.has_rounds:
@@ -88,6 +92,8 @@ class Accounting:
             # Add to the earlier counts, since a round may have several orders.
             counts = {t: state.num_trained.get(t, 0) + new_counts[t] for t in rounds}
             outcome += [ProgressChange(last=answers.last), NodeChange(num_trained=counts)]
+        if not (spec.settings.robust or answers.misfit or answers.new_form):
+            check_dtypes(reports)
         arrays = ObservedArrays(spec.signature, state.layout(spec), spec.settings, self.warned)
         names = arrays.read(reports)
         outcome.append(ModelChange(names=None if names == state.names else names))

@@ -4,8 +4,8 @@ The ServerApp checks the reports on each order. It stops the run in two cases:
 
 - A training omits arrays, and the option ``unreturned`` has no value. Handing them out again would
   overwrite a node's own layers, and dropping them would lose a frozen backbone.
-- A training returns wider floats than the model has, and the run could not restart with them
-  (:mod:`..nodes.first_shapes`).
+- Some trainings return wider floats than the model has, and the run could neither take these nor
+  round them (:mod:`..nodes.model_form`).
 
 Under ``robust``, no single node can stop the run in this way.
 
@@ -36,6 +36,7 @@ from flwr_gossip.server_free.errors import ModelError, PlanError
 from flwr_gossip.server_free.messages import Finding
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.support.logs import format_list, log, node_list, warn_once
+from flwr_gossip.server_free.support.names import node_name
 from flwr_gossip.strategies.settings import Settings
 
 _FINDINGS: dict[Finding, str] = {
@@ -75,8 +76,6 @@ class ObservedArrays:
 
     def read(self, reports: Mapping[int, Report]) -> Names | None:
         """Check the reports; return the new array names, or None if nobody trained."""
-        if not self.settings.robust:
-            _check_dtypes(reports)
         for report in reports.values():
             for finding, names in report.mixings.findings.items():
                 self._warn(_FINDINGS[finding], names)
@@ -133,8 +132,10 @@ class ObservedArrays:
             log(WARNING, "%s", text.format(names=format_list(arrays), first=arrays[0]))
 
 
-def _check_dtypes(reports: Mapping[int, Report]) -> None:
-    """Raise ``ModelError`` if a training has returned more precision than the model has."""
-    if nodes := [node for node in sorted(reports) if reports[node].model.wider]:
-        cause = too_wide(reports[nodes[0]].model.wider)
-        raise ModelError(f"the training of {node_list(nodes)} {cause}")
+def check_dtypes(reports: Mapping[int, Report]) -> None:
+    """Raise ``ModelError`` if wider floats have cost a node a round that is not repeated."""
+    for node, report in sorted(reports.items()):
+        model = report.model
+        # On a sparse graph, a node may wait in vain if all its neighbours have rounded too.
+        if wider := model.wider or (model.awaits_form and model.rounded):
+            raise ModelError(f"the training of {node_name(node)} {too_wide(wider)}")

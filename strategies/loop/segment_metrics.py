@@ -85,7 +85,9 @@ class SegmentMetrics:
     def add_evaluations(self, answers: Answers) -> list[Evaluated]:
         """Add the remaining evaluations, and return all that were part of the segment."""
         run, state = self.run, self.run.state
-        rounds = range(max(self.order.first, state.reached + 1), state.last + 1)
+        # A round that is repeated has begun with an evaluation, which counts.
+        last = answers.new_form.round if answers.new_form else state.last
+        rounds = range(max(self.order.first, state.reached + 1), last + 1)
         by_round = run.metrics_by_round(answers.replies.values(), evaluating=True)
         remaining = evaluated_within(run, rounds, self._due(rounds), by_round, answers.replies)
         for evaluated in [*self._failed, *remaining]:

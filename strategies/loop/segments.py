@@ -11,7 +11,7 @@ an add-on or Flower's loop drives :class:`SegmentLoop` instead.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +21,14 @@ from logging import DEBUG, INFO, WARNING
 from msgspec import structs
 
 from flwr_gossip.server_free.algorithms.registry import warn_of_bias
-from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable, RunStopped
+from flwr_gossip.server_free.errors import (
+    CheckpointError,
+    GossipError,
+    ModelError,
+    NoNodesLeft,
+    PeerUnreachable,
+    RunStopped,
+)
 from flwr_gossip.server_free.messages import FROM_SCRATCH, MIXER_FAILED
 from flwr_gossip.server_free.plans import holders, occupied_slots
 from flwr_gossip.server_free.runs.verdict import Verdict
@@ -29,6 +36,7 @@ from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
+from flwr_gossip.strategies.nodes.model_form import Misfit
 from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_shared
@@ -149,6 +157,8 @@ class SegmentLoop:
         self._runs_ahead = not self.policy.by_round  # on real machines, if not in this simulation
         self._prepared_after = -1  # the round after which the members were last decided
         self._stop_checked_after = -1  # the round after which should_stop was last called
+        self._fitted = run.spec.resumed  # the last round with a model that fits
+        self._misfit: Misfit | None = None
         self._warned: set[str] = set()
         run.stop.rescue = self.rescue
 
@@ -235,11 +245,20 @@ class SegmentLoop:
             order = self._plan_around(order, set(records.by_node)).only(records.by_node)
         warn_of_resting(run.state.plan, order.first, self._warned)
         order = with_stored_start(run, order)
-        metrics = SegmentMetrics(self.strategy, run, order)
-        answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
-        add_training(self.strategy, run, order.first, answers)
-        self.check_nodes()
-        evaluations = metrics.add_evaluations(answers)
+        evaluations: list[Evaluated] = []
+        while True:
+            metrics = SegmentMetrics(self.strategy, run, order)
+            answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
+            if answers.last >= order.first:
+                add_training(self.strategy, run, order.first, answers)
+            if answers.new_form is None:
+                break
+            evaluations += metrics.add_evaluations(answers)
+            run.adopt(answers.new_form)
+            order = order.from_round(answers.new_form.round)
+            records = replace(records, repeats=True)
+        self.check_nodes(self.rescue)
+        evaluations += metrics.add_evaluations(answers)
         if self.pauses:
             mix_again(run, with_mean=policy.fetches_mean or run.state.is_over)
         self.end_training()
@@ -281,6 +300,8 @@ class SegmentLoop:
         run = self.run
         order, is_adopted = run.checkpointer.identified(order, records)
         run.apply(ProgressChange(order=order))
+        if records.repeats:  # the checkpoint has the former form until this segment has ended
+            run.checkpointer.abandon_order()
         renewal = None
         if times_s := run.planner.scheduler.renewal_s(self.policy):
             renewal = Renewal.of(
@@ -293,6 +314,13 @@ class SegmentLoop:
             run.checkpointer.abandon_order()  # these rounds lack a site
             raise
         self._count_failures(order, answers)
+        self._fitted = max(self._fitted, answers.fitted)
+        self._misfit = answers.misfit or self._misfit
+        if answers.new_form:
+            return answers
+        has_model = any(order.first in r.report.rounds for r in answers.reports.values())
+        if records.repeats and order.first > 1 and not has_model:  # none has the former one either
+            run.roster.give_up()
         self._minimum.check_segment(order.first, answers)
         if not is_adopted:  # replayed rounds take no time
             num_rounds = answers.last - order.first + 1
@@ -410,10 +438,19 @@ class SegmentLoop:
                 plan = run.runtime.time.with_speeds(run.state.plan, first, answers)
                 run.apply(ProgressChange(plan=plan))
 
-    def check_nodes(self) -> None:
-        """Raise ``NoNodesLeft`` if no node can go on."""
+    def check_nodes(self, fetch_model: Callable[[], None]) -> None:
+        """Raise ``ModelError`` or ``NoNodesLeft`` if the run cannot go on with these nodes.
+
+        If their replies are the cause, ``fetch_model`` first brings the model to the ServerApp.
+        """
         run, state, retries = self.run, self.run.state, self.run.planner.retries
-        if retries.is_hopeless(state.failing):
+        if self._misfit and self._misfit.round > self._fitted:
+            self._keep_good_model(fetch_model)
+            round, cause = self._misfit
+            raise ModelError(f"no node's reply of round {round} fits the model: {cause}")
+        if retries.is_hopeless(state.failing, state.is_over):
+            if retries.has_trained:
+                self._keep_good_model(fetch_model)
             # If no node has ever trained, later rounds only repeat its first failure.
             run.roster.give_up(by_first_failure=not retries.has_trained)
         if state.is_over and state.plan.topology.spec == "alone":
@@ -423,6 +460,18 @@ class SegmentLoop:
         run.roster.check_alive()
         if state.is_over:
             self._check_trained()
+
+    def _keep_good_model(self, fetch_model: Callable[[], None]) -> None:
+        """Make the last model that fits the run's result, and keep later rounds from a resume."""
+        run = self.run
+        run.checkpointer.abandon_order()
+        if not self._fitted:
+            return
+        with suppress(GossipError):  # the cause of the end matters more
+            fetch_model()
+        served = run.state.served
+        if served and served.round > self._fitted:  # the later rounds have left it as it was
+            run.apply(ModelChange(served=replace(served, round=self._fitted)))
 
     def _check_trained(self) -> None:
         """Raise ``NoNodesLeft`` if no training has counted, before any site saves a model."""

@@ -130,7 +130,7 @@ class SharedPeer(Runtime):
         return self._traffic.transferred_bytes(state, order, answers, simulated)
 
     def _pooled(self, plan: Plan, order: Order, answers: Answers) -> Answers:
-        if self._sums is None or answers.needs_restart:
+        if self._sums is None or answers.new_form:
             return answers
         if isinstance(order, SegmentOrder) and order.has_rounds:
             return self._sums.pooled(answers, absent=self.time.sum_securely(plan, answers))
@@ -139,7 +139,7 @@ class SharedPeer(Runtime):
         return self._sums.pooled(answers)
 
     def _open(self, spec: RunSpec) -> None:
-        self._host.open(spec.training, spec.key, spec.resumed, spec.run_no)
+        self._host.open(spec.training, spec.key, spec.rewound, spec.run_no)
         self._host.put_initial(spec.training, from_record(spec.initial.shared))
         if spec.settings.secure and self.sequential:
             self._sums = self._sums_of(spec)

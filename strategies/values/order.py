@@ -140,6 +140,24 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """True if the user's code lets no node train."""
         return {task.sits_out for task in self.tasks.values()} == {True}
 
+    def from_round(self, first: int) -> SegmentOrder:
+        """Return the order that repeats the rounds from ``first`` on, but no earlier evaluation."""
+
+        def later(rounds: list[int]) -> list[int]:
+            return [round for round in rounds if round >= first]
+
+        tasks = {
+            node: replace(
+                task,
+                evaluate_after=later(task.evaluate_after),
+                evaluate_idle=later(task.evaluate_idle),
+                sketch_after=later(task.sketch_after),
+            )
+            for node, task in self.tasks.items()
+        }
+        evaluated = later(self.evaluated)
+        return replace(self, first=first, tasks=tasks, evaluated=evaluated, from_stored=False)
+
     def with_all(self) -> SegmentOrder:
         """Return the order in which no node sits out."""
         return replace(self, tasks={n: replace(t, sits_out=False) for n, t in self.tasks.items()})
@@ -238,3 +256,7 @@ class UserRecords:
     """The nodes that timed out in the round whose models are read."""
     early_cutoff: EarlyCutoff | None = None
     """Set if the order need not wait for all its nodes."""
+    repeats: bool = False
+    """As in :class:`.ArrayLayout`."""
+    keeps_form: bool = False
+    """True if the replies cannot change the model's form, since the round has further orders."""

@@ -66,7 +66,7 @@ def why_unmasked(settings: Settings, topology: str, has_tls: bool) -> str:
 
 
 class Reshaped(msgspec.Struct, frozen=True):
-    """The id and shapes of a training that replaced the first; see :mod:`..nodes.first_shapes`."""
+    """The form that a run has adopted, and its training id; see :mod:`..nodes.model_form`."""
 
     training: str
     shapes: Signature
@@ -209,16 +209,16 @@ class RunSpec:
         return Masks(first=self.first_masked, update_bits=update_bits, is_simulated=is_simulated)
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:
-        """Return the specification of the training that has the shapes of the first replies."""
+        """Return the specification of the training that has adopted another form."""
         initial = self.initial.reshaped(reshaped.shapes, self.settings)
         return self.with_initial(initial, reshaped.training)
 
     def with_initial(self, initial: InitialModel, training: str) -> RunSpec:
-        """Return the specification of a replacement training with this initial model and id."""
+        """Return the specification of the training with this initial model and id."""
         return replace(
             self,
             initial=initial,
             training=training,
-            discarded=self.training,
+            discarded=self.discarded if training == self.training else self.training,
             whole_models=not initial.fits_parts,
         )

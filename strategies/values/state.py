@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from flwr.app import ArrayRecord
+from msgspec import structs
 
 from flwr_gossip.server_free.arrays.layouts import KEEP, ArrayLayout, Names
 from flwr_gossip.server_free.arrays.parts import Cutting
@@ -97,9 +98,12 @@ class RunState:
 
     def layout(self, spec: RunSpec) -> ArrayLayout:
         """Return the array names and dtypes with which user code currently gets a model."""
+        layout = spec.initial.layout
+        if layout.follows_later and not self.plan.is_complete:
+            layout = structs.replace(layout, follows_later=False)
         if spec.drops_by_default and self.unreturned == KEEP:
-            return spec.initial.layout.keeping_all()
-        return spec.initial.layout.with_names(self.names)
+            return layout.keeping_all()
+        return layout.with_names(self.names)
 
     def sent_bytes(self, spec: RunSpec) -> int:
         """Return the mean model's size on the wire, or a full model's size if that is unknown."""

@@ -61,6 +61,7 @@ class Clients:
         rate = config.get("rate", 0.3) + config.get("proximal_mu", config.get("proximal-mu", 0.0))
         for _ in range(config.get("steps", 1)):
             model = [array + rate * (np.sin(array + node) + target - array) for array in model]
+        model = self._in_form(model, node, config)
         return model, EXAMPLES[node], {"loss": _loss(model, node), "count": count}
 
     def evaluate(self, context, model, config):
@@ -70,6 +71,16 @@ class Clients:
 
     def answer(self, context):
         return 0.05 * context.node_config["partition-id"] + 0.01 * self._count(context)
+
+    def _in_form(self, model, node, config):
+        """Return a trained model with the shapes and dtypes that the node has in this round."""
+        recipe, (weight, bias) = self.recipe, model
+        if recipe.form == "fixed" or _round_of(config) < recipe.form_round:
+            return model
+        if recipe.form == "grows":  # by a dimension, since server optimizers need to broadcast
+            return model if bias.ndim == 2 else [weight, np.stack([bias, bias + node, -bias])]
+        is_wide = recipe.form == "widens" or node % 2
+        return [array.astype(np.float64) for array in model] if is_wide else model
 
     def _count(self, context):
         """Return the number of this call, which a stateful client keeps in its context."""
@@ -81,7 +92,7 @@ class Clients:
 
     def _fail_if_due(self, kind, node, config):
         recipe = self.recipe
-        round = config.get("server-round") or config["round"]
+        round = _round_of(config)
         fails_alone = recipe.failures == kind and recipe.happens("failure", node, round)
         if (kind, round) == ("train", 1):  # if all fail at once, serverless ends the run
             fails_alone &= recipe.selection == "all" and node > 0
@@ -139,6 +150,10 @@ class _OldClient(NumPyClient):
         self._clients.see(self._context, "evaluate", model=parameters, config=dict(config))
         loss, examples = self._clients.evaluate(self._context, parameters, config)
         return loss, examples, {"is_good": loss < 1e9}
+
+
+def _round_of(config):
+    return config.get("server-round") or config["round"]
 
 
 def _loss(model, node):

@@ -47,6 +47,8 @@ class Recipe:
     evaluate_fn: bool = choice(False, True)
     stateful_clients: bool = choice(False, True)
     initial_from_client: bool = choice(False, True, chance=0.2)
+    # From a random round on, the replies have other shapes, or float64 in place of float32.
+    form: str = choice("fixed", "grows", "widens", "widens at some sites", chance=0.4)
 
     def __repr__(self):
         values = {one.name: getattr(self, one.name) for one in fields(self)}
@@ -57,6 +59,11 @@ class Recipe:
         """Return whether an event happens; the answer is always the same."""
         return random.Random(repr((self.seed, *event))).random() < chance
 
+    @property
+    def form_round(self):
+        """The first round whose replies have the new form."""
+        return random.Random(repr((self.seed, "form"))).randint(1, self.rounds)
+
     def simpler(self):
         """Return the recipes that have one feature less."""
         names = [one.name for one in fields(self)[1:] if getattr(self, one.name) != one.default]
@@ -65,12 +72,31 @@ class Recipe:
 
 _WITHOUT_SUBCLASS = {
     *("api", "shape", "base", "nodes", "rounds", "dtype", "selection", "evaluation", "failures"),
-    *("accept_failures", "evaluate_fn", "stateful_clients", "initial_from_client"),
+    *("accept_failures", "evaluate_fn", "stateful_clients", "initial_from_client", "form"),
 }
 _ONLY_IN = {
     "message": {"extra_records", "actions", "group_ids"},
     "old": {"initial_from_client"},
 }
+
+
+def _against_form(recipe):
+    """Return the features with which a change of the form cannot give exactly Flower's run."""
+    unused = set()
+    if recipe.selection == "replacement":  # a round of several orders keeps its form
+        unused.add("selection")
+    if recipe.mean == "updates":  # NumPy cannot add larger or wider updates in place
+        unused.add("mean")
+    if recipe.form == "grows":  # the adaptive optimizers of the Message API refuse other shapes
+        is_refused = recipe.api == "message" and recipe.base in OPTIMIZERS[1:]
+        return unused | ({"form"} if is_refused else set())
+    # The nodes keep float64 if a strategy goes back to float32, and FedAdam never has float32.
+    unused |= {"discards", "accept_failures"}
+    if recipe.change == "roll back":
+        unused.add("change")
+    if recipe.mean == "in place":
+        unused.add("mean")
+    return unused | ({"form"} if recipe.base == "FedAdam" else set())
 
 
 def draw(seed):
@@ -90,4 +116,8 @@ def draw(seed):
         unused.add("base")
     elif recipe.base in OPTIMIZERS:
         unused |= {"mean", "initial_from_client"}
+    if recipe.form != "fixed":
+        unused |= _against_form(recipe)
+    if recipe.form.startswith("widens"):
+        values["dtype"] = "float32"
     return Recipe(seed, **{name: value for name, value in values.items() if name not in unused})

@@ -108,7 +108,20 @@ def compare(recipe, carrier):
         found = observe(recipe, carrier)
     except Exception as error:
         return f"{type(error).__name__}: {error}"
+    if recipe.form == "widens at some sites":
+        found, wanted = _in_float32(found), _in_float32(wanted)
     return difference(found, wanted, TOLERANCE[recipe.dtype])
+
+
+def _in_float32(value):
+    """Hide which floats a run has: Flower's mean has those of the reply that it adds first."""
+    if isinstance(value, dict):
+        return {key: _in_float32(one) for key, one in value.items() if key != "bytes"}
+    if isinstance(value, list | tuple):
+        return [_in_float32(one) for one in value]
+    if isinstance(value, np.ndarray):
+        return value.astype(np.float32) if value.dtype == np.float64 else value
+    return "float32" if value == "float64" else value
 
 
 def smallest(recipe, carrier):

@@ -312,7 +312,11 @@ class _Inputs:
 def witnessed(meta: ModelMetadata, round: int, holders: Sequence[int]) -> ReceivedMetadata:
     """Return the metadata that a sum states for its witnesses; ``holders`` is indexed by slot."""
     typical = ModelMetadata(
-        examples=meta.examples, is_trained=meta.is_trained, names=meta.names, start=meta.start
+        examples=meta.examples,
+        is_trained=meta.is_trained,
+        is_rounded=meta.is_rounded,
+        names=meta.names,
+        start=meta.start,
     )
     return ReceivedMetadata(
         {ModelId(round, slot, holders[slot]): typical for slot in meta.witnesses}
@@ -329,8 +333,13 @@ def _majority_metadata(inputs: Sequence[ModelMetadata]) -> ModelMetadata:
     majority = [meta for meta in trained if (meta.names, meta.start) == (names, start)]
     majority.sort(key=lambda meta: not meta.examples)
     slots = [slot for meta in majority for slot in meta.witnesses][:_WITNESSES]
+    weighted = [meta for meta in trained if meta.examples != 0]
     return ModelMetadata(
-        is_trained=majority[0].is_trained, names=names, start=start, witnesses=tuple(slots)
+        is_trained=majority[0].is_trained,
+        is_rounded=all(meta.is_rounded for meta in weighted or trained),
+        names=names,
+        start=start,
+        witnesses=tuple(slots),
     )
 
 

@@ -118,10 +118,9 @@ def test_a_resumed_run_keeps_the_wider_dtype(tmp_path):
         ({"secure": True}, lambda node, round: True),
         ({"secure": True}, lambda node, round: node == 1),
         ({"overlap": True}, lambda node, round: True),
-        ({}, lambda node, round: node == 1),
-        ({}, lambda node, round: round > 1),
+        ({"topology": "ring"}, lambda node, round: round > 1),
     ],
-    ids=["secure", "secure, one node", "overlap", "one node", "later"],
+    ids=["secure", "secure, one node", "overlap", "later on a ring"],
 )
 def test_a_run_that_cannot_take_the_dtype_stops(options, is_wide):
     def update(given, node, round, state):

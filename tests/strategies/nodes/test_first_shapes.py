@@ -12,7 +12,7 @@ from flwr.clientapp import ClientApp
 from flwr.server import ServerAppComponents, ServerConfig
 from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
-from flwr.serverapp.strategy import FedAdam, FedAvg
+from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.addons.privacy.client import budget as privacy
 from flwr_gossip.addons.privacy.client import noise
@@ -21,7 +21,7 @@ from flwr_gossip.server_free.arrays.layouts import check_shapes
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.messages import FIRST_REPLY_RECORD, OPACUS
+from flwr_gossip.server_free.messages import KEPT_CALL_RECORD, OPACUS
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
@@ -153,7 +153,7 @@ def troubled_app(troubles, calls, more_metrics=()):
     @app.train()
     def train(msg, context):
         node, round = context.node_config["partition-id"], msg.content["config"]["server-round"]
-        assert not any(key.startswith(FIRST_REPLY_RECORD) for key in context.state)
+        assert not any(key.startswith(KEPT_CALL_RECORD) for key in context.state)
         calls[node, round] += 1
         trouble = troubles.get(node) if round == calls[node, round] == 1 else None
         given = from_record(msg.content["arrays"])
@@ -394,18 +394,15 @@ def test_one_node_cannot_change_the_shapes_for_the_others():
 @pytest.mark.parametrize(
     ("make", "named"),
     [
-        (lambda: Gossip(codec="bf16", **QUIET), "the option codec"),
         (lambda: Gossip(momentum=0.5, **QUIET), "the option momentum"),
         (lambda: Gossip(overlap=True, **QUIET), "the option overlap"),
         (lambda: Gossip("ring", algorithm="exact-diffusion", **QUIET), "the option algorithm"),
         (lambda: Gossip("complete", robust=1, **QUIET), "the option robust"),
         (lambda: Gossip(private=["intercept"], **QUIET), "the option private"),
-        (lambda: Gossip(roles={"intercept": "statistics"}, **QUIET), "the option roles"),
         (lambda: Gossip(unreturned="keep", **QUIET), "unreturned='keep'"),
-        (lambda: serverless(FedAdam(**QUIET)), "the server optimizer of FedAdam"),
         (
-            lambda: Gossip(codec="bf16", overlap=True, **QUIET),
-            "the option overlap and the option codec",
+            lambda: Gossip(unreturned="keep", overlap=True, **QUIET),
+            "the option overlap and unreturned='keep'",
         ),
     ],
 )

@@ -196,6 +196,7 @@ class PlannedRounds(Rounds):
         # (round, whether it is an evaluation) -> node -> the records of its reply
         self._replies: dict[tuple[int, bool], dict[int, RecordDict]] = {}
         self._forms: dict[int, ReplyForm] = {}
+        self._signature = run.spec.signature  # of the model when these were recorded
         self._trained: TrainedModels | None = None
         self._warned: set[str] = set()
 
@@ -388,7 +389,9 @@ class PlannedRounds(Rounds):
 
         Only a final reply has a form. A node that died before its first one gets another node's.
         """
-        reports = self._strategy.reports
+        reports = {node: r for node, r in self._strategy.reports.items() if r.rounds}
+        if self._signature != self._run.spec.signature:
+            self._signature, self._forms = self._run.spec.signature, {}
         self._forms |= {
             node: report.model.form for node, report in reports.items() if report.model.form
         }

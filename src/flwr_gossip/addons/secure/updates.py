@@ -144,7 +144,7 @@ class StartModel:
         findings = None if is_mask else measure(new, old, weight)
         if findings:
             return findings, False
-        if is_mask or not self.is_common:
+        if is_mask or not self.is_common or new.max() < math.inf:  # -inf is the logarithm of zero
             findings = measure(finite(new), finite(old), weight)
         if not findings:
             raise ModelError(
@@ -179,7 +179,7 @@ class StartModel:
             if name in twins or not (array.size and (findings.change or findings.counts.infinite)):
                 continue
             rounded = None
-            if update_bits and self._is_compressed(name, roles):
+            if update_bits and self._is_compressed(name, roles) and not findings.counts.infinite:
                 rounded = _rounded(findings, self._flat[name].size, size, update_bits, are_changes)
             may_guide = array.size > small and roles.of(name, array) != Role.STATISTICS
             codings[name] = rounded or self._limbs(name, findings, survey[-1], size, may_guide)

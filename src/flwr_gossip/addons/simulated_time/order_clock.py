@@ -533,7 +533,7 @@ class OrderClock(NodeOffers):
         tasks = {node: task for node, task in order.tasks.items() if node not in lost}
         answers = send(structs.replace(order, tasks=tasks))
         # With new shapes, the order is given again.
-        if answers.needs_restart or not (nodes or records.early_cutoff):
+        if answers.new_form or not (nodes or records.early_cutoff):
             return answers
         costs = self._costs.reported(answers, self.spec.model_bytes, ends_segment=True)
         amounts = [costs[node].amount if node in costs else 0.0 for node in nodes]

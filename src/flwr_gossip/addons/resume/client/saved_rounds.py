@@ -189,13 +189,9 @@ class SavedRounds(RoundSaver):
         exchange = self._session.exchange
         training = outcome.training
         evaluation = outcome.evaluation
-        if training.has_other_signature or training.awaits_shapes:  # the segment begins again
+        if training.is_unfit or training.awaits_form:  # a repetition would need the kept call
             return replace(self._log, release="")
-        storable = replace(
-            outcome,
-            training=replace(training, reply=None),
-            evaluation=evaluation and with_fields(evaluation, error=None),
-        )
+        storable = replace(outcome, evaluation=evaluation and with_fields(evaluation, error=None))
         saved = _SavedRound(
             outcome=storable,
             missing=exchange.missing[self._num_missing :],

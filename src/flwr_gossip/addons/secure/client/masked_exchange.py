@@ -34,7 +34,7 @@ from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
 
 from .group import without_result
 from .group_mean import publish_whole
-from .means import MaskedMeans, Reader
+from .means import Lack, MaskedMeans, Reader
 from .terms import StoredTerms, Term
 
 
@@ -62,11 +62,17 @@ class MaskedGroup:
         if round <= context.adopted:
             return Pooled(None, training)
         weight = training.examples if self.means.options.weighted_by else 1.0
-        own = {} if trained is not None and weight else {context.node: bool(training.fault)}
-        without_term = self.means.roll_call(round, tuple(sorted(slots)), own)
+        own = {context.node: Lack.ROUNDED} if training.rounded else {}
         if trained is None or not weight:
+            own = {context.node: Lack.FAILED if training.fault else Lack.UNTRAINED}
+        roll = self.means.roll_call(round, tuple(sorted(slots)), own)
+        # If all terms are rounded, the round is repeated with wider floats. It must have only one
+        # sum, since a node that dropped out in between would be the difference of the two.
+        if trained is None or not weight or roll.keys() == slots.keys():
             return Pooled(None, training)
 
+        training = replace(training, rounded={})
+        without_term = {node: lack for node, lack in roll.items() if lack != Lack.ROUNDED}
         nodes = tuple(sorted(slots.keys() - without_term.keys()))
         mean = self.means.mean(round, nodes, Term.of(trained, start, weight, self.signature))
         if isinstance(mean, Skipped):
@@ -74,7 +80,7 @@ class MaskedGroup:
         if training.names is None:  # it has not trained, and learns the arrays' names from others
             return Pooled(None, training)
         model, _, total_weight, missing = mean.term
-        failed = sorted(slots[node] for node, has_failed in without_term.items() if has_failed)
+        failed = sorted(slots[node] for node, lack in without_term.items() if lack == Lack.FAILED)
         absent = sorted([*failed, *(slots[node] for node in missing)])
         training = replace(training, examples=total_weight / (len(nodes) - len(missing)))
         return Pooled(model, training, tuple(absent), tuple(failed))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from functools import partial
 from typing import Annotated, NamedTuple
 
@@ -50,6 +51,17 @@ class Mean(NamedTuple):
 
     term: Term
     pack: Callable[[], bytes]
+
+
+class Lack(IntEnum):
+    """The reason why a node has no term, or only one whose floats it has had to round."""
+
+    UNTRAINED = 0
+    FAILED = 1
+    ROUNDED = 2
+
+
+Roll = dict[int, Lack]
 
 
 class Reader(NamedTuple):
@@ -99,11 +111,11 @@ class MaskedMeans:
             pack = partial(addend.packed, end, term.model)
         return Mean(term, pack)
 
-    def roll_call(self, round: int, nodes: Nodes, own: dict[int, bool]) -> dict[int, bool]:
-        """Return node -> whether its training has failed, for the ``nodes`` without a term.
+    def roll_call(self, round: int, nodes: Nodes, own: Roll) -> Roll:
+        """Return the ``nodes`` whose terms lack something; ``own`` has this node, if it does.
 
-        ``own`` is this node's entry, if it has none. The mean is then divided among the others
-        only, since the sum of a block with few terms would show them.
+        The mean is divided only among the nodes with a term, since the sum of a block with few
+        terms would show them.
         """
         groups = [stage.members for stage in sums_of(nodes, self.peer_client.context.node)]
         heard = own | self._hear(round, 0, own, groups[0], set(groups[0]))
@@ -117,18 +129,16 @@ class MaskedMeans:
         # Otherwise one false message could leave this node alone in a sum.
         return own | self._hear(round, 0, own, tuple(heard), set(heard))
 
-    def _hear(
-        self, round: int, step: int, known: dict[int, bool], senders: Nodes, nodes: Set[int]
-    ) -> dict[int, bool]:
+    def _hear(self, round: int, step: int, known: Roll, senders: Nodes, nodes: Set[int]) -> Roll:
         """Publish ``known``, and return the senders' entries: in step 0, only their own."""
-        codes = np.array([2 * node + has_failed for node, has_failed in known.items()], np.uint32)
+        codes = np.array([len(Lack) * node + lack for node, lack in known.items()], np.uint32)
         transport = self._transport(round, Purpose.ROLL_CALL, step)
         heard, others = {}, nodes - {self.peer_client.context.node}  # it knows its own entry
         for sender, message in transport.exchange(SumMessage(Pass(), (codes,)), senders).items():
             for code in (code for array in message.body for code in array[: len(nodes)].tolist()):
-                node, has_failed = divmod(code, 2)
+                node, lack = divmod(code, len(Lack))
                 if node in others and (step or node == sender):
-                    heard[node] = bool(has_failed)
+                    heard[node] = Lack(lack)
         return heard
 
     def _transport(self, round: int, purpose: Purpose, level: int) -> Transport:

@@ -8,7 +8,7 @@ nodes cannot reproduce is refused with a ``PlanError``.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,6 +41,7 @@ from .model_store import ModelRef
 from .server_steps import STEPS_AT_NODES
 from .step_watch import check_optimizer, check_replies, is_optimizer_step
 from .summed_models import SummedModels
+from .uploads import needed_shapes
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
 """The means of one round, keyed by their normalized weights."""
@@ -332,6 +333,8 @@ class DirectedRounds(Rounds):
         roster = self._run.roster
         contents = {id(message.model): message.model for message in sent}
         refs = {key: self._ref_of(content, round) for key, content in contents.items()}
+        if len(set(refs.values())) > 1:
+            self._check_forms(refs.values(), round)
         if trains and refs and self._strategy.optimizer:
             self._check_steps(set(refs.values()), round)
         settings = self._run.spec.settings
@@ -346,6 +349,17 @@ class DirectedRounds(Rounds):
                     group.append(_Batch(ref, {}))
                 next(b for b in group if node not in b.indices).indices[node] = index
         return [batch for group in batches.values() for batch in group]
+
+    def _check_forms(self, sent: Iterable[ModelRef], round: int) -> None:
+        """Refuse several models at once if any of them needs another form than the nodes have."""
+        records = (
+            self._store.records[ref]
+            for ref in sent
+            if not self._store.is_at_nodes(ref) and ref in self._store.records
+        )
+        if any(needed_shapes(record, self._run) for record in records):
+            remedy = "Change the shapes in a round in which all nodes get the same model."
+            self._refusals.refuse("sends several models, some with other shapes,", round, remedy)
 
     def _watch_step(self, sent: ModelRef, round: int) -> None:
         """Detect a custom server optimizer by comparing the ``sent`` model with the last mean."""

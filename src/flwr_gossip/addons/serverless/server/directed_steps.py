@@ -31,7 +31,7 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import ReplyForm
 from flwr_gossip.server_free.plans import VACANT, occupied_slots, with_turn
-from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes, ModelOrder
 from flwr_gossip.strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
@@ -101,6 +101,7 @@ class DirectedSteps:
         self._attendance: Attendance | None = None  # of the latest round, if it could close early
         self._start: ModelAtNodes | None = None  # the model that the nodes trained in that round
         self._averaged: frozenset[int] = frozenset()  # the slots in the round's latest mean
+        self._sent: ModelRef | None = None  # until the end of the training that begins with it
 
     @property
     def closes_early(self) -> bool:
@@ -131,8 +132,12 @@ class DirectedSteps:
         self._attendance, self._averaged = None, frozenset()
         trained: dict[int, TrainedReply] = {}
         silent = Silent(set(), set())
-        for cohort, averagers in zip(cohorts, by_cohort, strict=True):
-            answers = self._train_cohort(order, cohort, averagers, nodes)
+        self._sent = cohorts[0].model if cohorts else None
+        for index, (cohort, averagers) in enumerate(zip(cohorts, by_cohort, strict=True)):
+            # Another form would cost the other cohorts their models, except the initial one.
+            keeps_form = len(cohorts) > 1 and (index > 0 or round > 1)
+            records = replace(cohort.records, keeps_form=keeps_form)
+            answers = self._train_cohort(order, replace(cohort, records=records), averagers, nodes)
             # These may include trainings that began in an earlier round.
             ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
             for node, records in ended.items():
@@ -155,7 +160,8 @@ class DirectedSteps:
 
     def end_training(self) -> None:
         """Close the training after the caller has added metrics; raise if the run cannot go on."""
-        self._loop.check_nodes()
+        sent, self._sent = self._sent, None
+        self._loop.check_nodes(lambda: self.serve(sent) if sent else None)
         self._loop.end_training()
         self._loop.check_exchange()
 
@@ -212,6 +218,7 @@ class DirectedSteps:
 
     def serve(self, ref: ModelRef) -> None:
         """Fetch a model to the ServerApp, and make it the run's result so far."""
+        self.store.take_form(ref)
         record, initial, state = self.store.record(ref), self._run.spec.initial, self._run.state
         if self.store.is_initial(ref):  # its shapes need not be those of the run
             digest = content_digest(initial.layout.arranged(from_record(initial.shared)))
@@ -298,8 +305,15 @@ class DirectedSteps:
             model = structs.replace(model, keepers=model.keepers.union(buffers))
         tasks = {node: Task(trains_slot=cohort.slots[node]) for node in nodes}
         cohort_order = structs.replace(order, tasks=tasks, model=model)
-        answers = self._loop.carry_out(cohort_order, replace(cohort.records, early_cutoff=cutoff))
-        store.add_answers(cohort.model, model, _timely(answers))
+        records = replace(cohort.records, early_cutoff=cutoff)
+        answers = self._loop.carry_out(cohort_order, records)
+        store.add_answers(cohort.model, model, replace(_timely(answers), last=order.last))
+        if form := answers.new_form:
+            store.leave_nodes()
+            self._run.adopt(form)
+            # The nodes have kept the model from which they began.
+            cohort_order = structs.replace(cohort_order, model=ModelOrder(update_places=buffers))
+            answers = self._loop.carry_out(cohort_order, replace(records, repeats=True))
         if cutoff:
             self._note_working(answers)
             self._attendance = late.attendance(order.first, slot_nodes, answers)

@@ -26,7 +26,7 @@ from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.values.initial import InitialModel
 
 from .model_store import ModelRef, ModelStore
-from .uploads import shared_form
+from .uploads import needed_shapes
 
 
 @dataclass
@@ -76,7 +76,7 @@ class KnownModels:
                 and has_numbers_of(record, records[ref])
             ):
                 return ref
-        shared_form(record, run.spec.initial, run.state.names)
+        needed_shapes(record, run)
         self._recent.append(self.store.add(None, record))
         return self._recent[-1]
 

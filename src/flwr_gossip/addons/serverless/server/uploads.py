@@ -11,10 +11,11 @@ import numpy as np
 from flwr.app import ArrayRecord
 
 from flwr_gossip.server_free.arrays.layouts import Names
-from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.models import Model, Signature, signature
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.support.logs import sanitize
+from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.values.initial import InitialModel
 
 
@@ -23,6 +24,24 @@ class Shared(NamedTuple):
 
     model: Model
     names: Names
+
+
+def needed_shapes(record: ArrayRecord, run: TrainingRun) -> Signature:
+    """Return a record's arrays if the run must take them as its form; else return none.
+
+    Raises ``ModelError`` if the nodes cannot get the record in either way.
+    """
+    spec, layout = run.spec, run.state.layout(run.spec)
+    try:
+        shared_form(record, spec.initial, run.state.names)
+    except ModelError:
+        is_free = layout.follows_later and layout.follows_shapes and run.state.last and record
+        if not is_free or spec.settings.method.steps_after_mixing:
+            raise
+        shapes = signature(from_record(record))
+        shared_form(record, spec.initial.reshaped(shapes, spec.settings), ())
+        return shapes
+    return ()
 
 
 def shared_form(record: ArrayRecord, initial: InitialModel, names: Names) -> Shared:
