@@ -127,7 +127,9 @@ class LocalTrainer(Struct, frozen=True):
                 self._keep(start, outcome.fault or without_arrays(reply))
             noise, is_charged = reply.noise, kept is not None and kept.is_charged
             del reply, kept  # a reply may reference the message's records, which are freed next
-        if trained and not (is_charged or self.budget.charge(outcome.metrics or {}, noise)):
+        if is_charged:
+            self.budget.recall()  # for the report
+        elif trained and not self.budget.charge(outcome.metrics or {}, noise):
             self.calls.clear()
             return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
         return trained, self.budget.disclosed(outcome)

@@ -335,7 +335,7 @@ def test_a_legacy_fit_that_returns_another_number_of_arrays() -> None:
 
     app = ClientApp(client_fn, mods=[gossip_mod])
     with pytest.raises(NoNodesLeft, match=r"training returned 5 arrays, but must return the 4"):
-        play(Gossip("ring", codec="bf16", fraction_evaluate=0.0), app, 2, 1)
+        play(Gossip("ring", momentum=0.5, fraction_evaluate=0.0), app, 2, 1)
 
 
 def test_a_legacy_client_without_fit_is_told() -> None:

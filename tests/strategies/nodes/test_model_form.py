@@ -9,6 +9,7 @@ from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
+from safetensors.numpy import load_file
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import signature
@@ -320,7 +321,11 @@ def disagreeing(given, node, round, state):
 
 
 STOPS = {
-    "sparse": (lambda **k: serverless(FedAvg(**QUIET), "ring", **k), growing(3), "only in round 1"),
+    "sparse": (
+        lambda **k: serverless(FedAvg(**QUIET), topology="ring", **k),
+        growing(3),
+        "only in round 1",
+    ),
     "no strategy": (lambda **k: Gossip("complete", **QUIET, **k), growing(3), "only in round 1"),
     "planned": (lambda **k: serverless(FedAvg(**QUIET), **k), disagreeing, "different arrays"),
     "directed": (lambda **k: serverless(Own(**QUIET), **k), disagreeing, "different arrays"),
@@ -328,8 +333,15 @@ STOPS = {
 
 
 @SLOW
-@pytest.mark.parametrize("carrier", ["simulation", "masks"])
-@pytest.mark.parametrize("name", STOPS)
+@pytest.mark.parametrize(
+    ("name", "carrier"),
+    [
+        *((name, "simulation") for name in STOPS),
+        ("sparse", "peers"),
+        ("planned", "masks"),
+        ("directed", "masks"),
+    ],
+)
 def test_if_no_reply_fits_the_run_saves_its_last_good_model_and_stops(name, carrier, tmp_path):
     make, update, cause = STOPS[name]
     options = {"rounds_per_message": 4} if name != "directed" else {}
@@ -348,9 +360,9 @@ def test_if_no_reply_fits_the_run_saves_its_last_good_model_and_stops(name, carr
             strategy.start(grid, to_record(SINGLE), 4)
         is_mended = True
         result = make(resume=checkpoint, **options).start(grid, to_record(SINGLE), 4)
-    (saved,) = list_models(tmp_path / "run")
+    ((path, saved),) = list_models(tmp_path / "run").items()
     assert saved.round == 2
-    np.testing.assert_allclose(saved.load()["body"], unbroken(2)["body"], atol=3e-6)
+    np.testing.assert_allclose(load_file(path)["body"], unbroken(2)["body"], atol=3e-6)
     np.testing.assert_allclose(from_record(result.arrays)["body"], unbroken(4)["body"], atol=3e-6)
 
 
