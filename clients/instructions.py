@@ -18,7 +18,9 @@ class Instructions(Struct, frozen=True):
     config: ConfigRecord
     evaluate_config: ConfigRecord
     user_records: RecordDict  # further inputs of the train function, from ``configure_train``
-    original_arrays: ArrayRecord | None  # the user's initial arrays, if the run has adopted other shapes
+    original_arrays: (
+        ArrayRecord | None
+    )  # the user's initial arrays, if the run has adopted other shapes
     version: object  # the ServerApp's version of this package
 
     @staticmethod

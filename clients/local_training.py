@@ -195,7 +195,13 @@ class LocalTrainer(Struct, frozen=True):
         outcome = replace(self._completed(reply), travelled=tuple(returned.extra_records))
         if options.weighted_by and not outcome.examples and not self._may_count(model, start):
             return None, outcome
-        self.check(join(model, returned.extra_records), "its trained model")
+        try:
+            self.check(join(model, returned.extra_records), "its trained model")
+        except ModelError as error:
+            if not wider:
+                raise
+            # The numbers are too large for the model's dtype, which a repetition would change.
+            return None, self._unfit(reply, str(error), TrainingOutcome(rounded=wider))
         if code.private:
             code.private.keep(private)
         trained = TrainedModel(

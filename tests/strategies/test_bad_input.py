@@ -178,9 +178,9 @@ def test_a_number_of_rounds_that_is_none(num_rounds: Any) -> None:
         play(Gossip("ring"), quadratic_app(), 2, num_rounds)
 
 
-def test_empty_initial_arrays_with_a_codec() -> None:
+def test_empty_initial_arrays_with_an_algorithm() -> None:
     with pytest.raises(ModelError, match="initial_arrays is empty"):
-        play(Gossip("ring", codec="bf16"), quadratic_app(), 2, 1, ArrayRecord())
+        play(Gossip("ring", momentum=0.5), quadratic_app(), 2, 1, ArrayRecord())
 
 
 def test_initial_arrays_with_nan() -> None:

@@ -25,6 +25,7 @@ def cases():
         for seed in range(int(os.environ.get("FLWR_GOSSIP_TEST_SEEDS", total))):
             yield carrier, seed
     yield from (("simulation", seed) for seed in (44, 63))  # they reach code that no other does
+    yield from [("peers", 55), ("masks", 58)]  # wider floats within an order of several rounds
 
 
 @pytest.mark.slow

@@ -573,14 +573,14 @@ def test_should_stop_sees_the_metrics_and_the_model_of_the_strategy(caplog):
     assert_close(ours.arrays, theirs.arrays)
 
 
-def test_a_model_with_other_arrays_is_refused():
+def test_a_model_with_other_arrays_is_refused_if_an_option_fixes_them():
     class Growing(FedAvg):
         def aggregate_train(self, server_round, replies):
             arrays, metrics = super().aggregate_train(server_round, replies)
             return ArrayRecord([*arrays.to_numpy_ndarrays(), np.zeros(1)]), metrics
 
     with pytest.raises(PlanError, match="it has an array '2', which the nodes' models lack"):
-        Project().start(serverless(Growing()))
+        Project().start(serverless(Growing(), unreturned="keep"))
 
 
 def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():

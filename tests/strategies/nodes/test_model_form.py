@@ -160,6 +160,14 @@ def test_a_model_takes_wider_floats_in_a_later_round(line, carrier, first):
     assert_like_flower(make, update, SINGLE, carrier, atol, **options)
 
 
+def test_wider_floats_may_be_too_large_for_the_former_dtype():
+    def update(given, node, round, state):
+        return given | {"head": np.float32([1e5 + node])} if round > 1 else given
+
+    found = final(serverless(FedAvg(**QUIET)), update, HALF, 2)
+    assert found["head"] == pytest.approx(final(FedAvg(**QUIET), update, HALF, 2)["head"])
+
+
 @pytest.mark.parametrize(
     "carrier", ["simulation", pytest.param("peers", marks=SLOW), pytest.param("masks", marks=SLOW)]
 )

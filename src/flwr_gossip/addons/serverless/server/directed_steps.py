@@ -136,8 +136,8 @@ class DirectedSteps:
         for index, (cohort, averagers) in enumerate(zip(cohorts, by_cohort, strict=True)):
             # Another form would cost the other cohorts their models, except the initial one.
             keeps_form = len(cohorts) > 1 and (index > 0 or round > 1)
-            records = replace(cohort.records, keeps_form=keeps_form)
-            answers = self._train_cohort(order, replace(cohort, records=records), averagers, nodes)
+            cohort = replace(cohort, records=replace(cohort.records, keeps_form=keeps_form))
+            answers = self._train_cohort(order, cohort, averagers, nodes)
             # These may include trainings that began in an earlier round.
             ended = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
             for node, records in ended.items():
