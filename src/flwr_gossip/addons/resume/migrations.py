@@ -94,7 +94,7 @@ def journal_9_to_10(records: list[Json]) -> list[Json]:
 
 CHECKPOINT = Format(
     "checkpoint",
-    10,
+    11,
     CheckpointError,
     {
         1: journal_1_to_3,
@@ -105,5 +105,6 @@ CHECKPOINT = Format(
         7: journal_7_to_8,
         8: list,  # the new fields have defaults, but earlier releases would ignore them
         9: journal_9_to_10,
+        10: list,  # the model's form and a server optimizer's settings may now change in any round
     },
 )
