@@ -20,12 +20,15 @@ from typing import Any
 
 import numpy as np
 import pytest
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnOff, ShardedGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
 from support.apps import initial, local_update, play, quadratic_app, to_vector
 from support.code_blocks import blocks_of
@@ -106,6 +109,26 @@ def test_a_server_takes_the_simulated_time_of_a_single_process() -> None:
             found.append(FedAvg().start(grid, initial("float64"), 1000))
     assert 45 < found[0].simulated_seconds == found[1].simulated_seconds <= 60
     np.testing.assert_allclose(to_vector(found[0].arrays), to_vector(found[1].arrays))
+
+
+def test_a_model_grows_in_a_later_round() -> None:
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        (model,) = message.content["arrays"].to_numpy_ndarrays()
+        grown = np.append(model / 2, context.node_config["partition-id"])
+        records = {"arrays": ArrayRecord([grown]), "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(records), reply_to=message)
+
+    def final(strategy: Any, grid: Any) -> np.ndarray:
+        with grid:
+            result = strategy.start(grid, ArrayRecord([np.ones(2)]), 3)
+        return result.arrays.to_numpy_ndarrays()[0]
+
+    found = final(serverless(FedAvg(fraction_evaluate=0.0)), ShardedGrid(app, NODES, shards=2))
+    right = final(FedAvg(fraction_evaluate=0.0), InProcessGrid(app, NODES))
+    np.testing.assert_allclose(found, right)
 
 
 def test_gossip_on_a_network_gives_the_numbers_of_a_single_process() -> None:
