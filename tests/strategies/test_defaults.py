@@ -410,6 +410,27 @@ def test_a_resumed_run_has_the_weights_of_each_round(dies_in, tmp_path):
     assert not str(result.verdict)
 
 
+@pytest.mark.parametrize("first", [1, 3])
+@pytest.mark.parametrize("returns_plain", [False, True])
+def test_a_weighted_mean_never_turns_into_the_plain_one(first, returns_plain):
+    class Both(PlainMean):
+        def aggregate_train(self, server_round, replies):
+            replies = list(replies)
+            weighted = FedAvg.aggregate_train(self, server_round, replies)
+            if server_round < first:
+                return weighted
+            plain = super().aggregate_train(server_round, replies)
+            return plain if returns_plain else weighted
+
+    federation = Federation(num_rounds=first)
+    if returns_plain:
+        shares = federation.shares(Gossip(strategy=Both()))
+        np.testing.assert_allclose(shares, federation.shares(Both()))
+    else:
+        with pytest.raises(PlanError, match="only one kind of mean"):
+            federation.run(Gossip(strategy=Both()))
+
+
 @pytest.mark.parametrize(
     ("federation", "rounds", "says"),
     [

@@ -123,9 +123,11 @@ class PlannedMeans:
         if not (
             has_one_start and is_unmixed and has_all_models and self._strategy._weigh_equally()
         ):
-            remedy = "The nodes have counted by their examples: write weighting='equal'."
-            self._refusals.refuse("takes a plain mean of the replies", self.round, remedy)
+            self._refuse_plain()
         self._is_plain = True
+        for reference in self._project_refs:  # the nodes no longer compute these weighted means
+            if (weighted := reference()) is not None:
+                weighted.load = self._refuse_plain
         plain = Contributions(
             weights={self.round: dict.fromkeys(range(run.state.plan.num_slots), 1.0)}
         )
@@ -136,6 +138,8 @@ class PlannedMeans:
 
     def check(self, content: Any) -> None:
         """Refuse any content but the global model, except after a resume: the loop has none yet."""
+        if is_unread(content) and content.load == self._refuse_plain:
+            self._refuse_plain()
         if is_unread(content) or 0 < self._run.spec.resumed == self.round:
             return
         if not has_numbers_of(record_of(content), self._record(self.round)):
@@ -165,6 +169,13 @@ class PlannedMeans:
         cause, advice = self._strategy.planned_by, self._strategy.without_plan
         remedy = f"With {cause}, the nodes mix their models by a fixed rule. {advice}"
         self._refusals.refuse(action, self.round, remedy)
+
+    def _refuse_plain(self) -> NoReturn:
+        remedy = (
+            "The nodes can take only one kind of mean, and have counted by their examples. If the "
+            "plain mean is your model, write weighting='equal'."
+        )
+        self._refusals.refuse("takes a plain mean of the replies", self.round, remedy)
 
     def _lend(self, round: int) -> Any:
         record = self._record(round)
