@@ -542,6 +542,7 @@ def test_seeds_that_repeat_a_run_confirm_nothing(tmp_path, round_s, gain, headli
     found = answer(tmp_path, runner)
 
     assert found.headline == headline and found.verdict != "incomplete"
+    assert found.verdict == "no-clear-difference" or headline == SWITCH
     assert ("they confirm nothing" in found.reason) == (not found.code) == (headline == UNDECIDED)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import subprocess
 import sys
@@ -132,6 +133,16 @@ print(model.read_text(), *sorted(os.listdir()))
 
         assert printed == ["trained", "trial", "model", "old.txt"]
         assert contents(Path(name)) == files
+
+
+def test_a_trial_of_root_may_rename_a_folder(project):
+    skip_without_overlays()
+    if os.geteuid() or Path("/proc/self/uid_map").read_text().split()[2] != str(2**32 - 1):
+        pytest.skip("this needs the machine's own root")
+    code = "import os; os.rename('models', 'old'); print(*os.listdir('old'))"
+
+    assert run_covered(code, project, project, project.parent) == ["latest"]
+    assert (project.parent / "models/latest").exists()
 
 
 def test_a_trial_reaches_the_socket_of_its_database(project):

@@ -16,7 +16,7 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -71,7 +71,10 @@ def enter(changes: Path, own: Path, project: Path) -> None:
         # Its overlays refuse to write below a folder of another owner, such as /var/tmp in /var.
         usual = (gettempdir(), "/var/tmp", os.path.expanduser("~"), project.parent)
         points |= {Path(os.path.realpath(folder)) for folder in usual}
-    root = _NewRoot(changes, points, ",userxattr" if has_user_namespace else "")
+    # Renaming a folder needs redirect_dir, which the kernel allows only to the machine's own root.
+    root = _NewRoot(
+        changes, points, ["userxattr"] if has_user_namespace else ["redirect_dir=on", ""]
+    )
     root.cover(_ROOT)
     root.cover(Path("/dev/shm").resolve())
     # An overlay shows a socket, such as that of the app's database, but cannot connect to it.
@@ -103,10 +106,10 @@ def _enter_namespace() -> bool:
 class _NewRoot:
     """A root folder under construction. It starts empty, so a path that is missed stays unchanged.
 
-    Each of the ``points`` gets an overlay of its own, with these further ``options``.
+    Each of the ``points`` gets an overlay of its own, with the first of the ``options`` that works.
     """
 
-    def __init__(self, changes: Path, points: Collection[Path], options: str) -> None:
+    def __init__(self, changes: Path, points: Collection[Path], options: Sequence[str]) -> None:
         self._changes = changes
         self._points = points
         self._options = options
@@ -167,13 +170,16 @@ class _NewRoot:
             lower, upper, work = (f"/proc/self/fd/{handle}" for handle in handles)
             # Without "volatile", the end of each overlay would wait for all writes to its disk.
             layers = f"lowerdir={lower},upperdir={upper},workdir={work},volatile"
-            _mount("overlay", place, "overlay", 0, layers + self._options)
+            for option in self._options:
+                with suppress(OSError):
+                    _mount("overlay", place, "overlay", 0, f"{layers},{option}")
+                    return True
+            return False
         except OSError:
             return False
         finally:
             for handle in handles:
                 os.close(handle)
-        return True
 
     def _make_read_only(self, path: Path) -> None:
         try:
