@@ -231,10 +231,13 @@ READS = {"fl/main.py": f"{SIMULATION}open('./data/train.csv')"}
         (READS | {"README.md": "python fl/main.py"}, "."),
         (READS | {"README.md": "python -m fl.main"}, "."),
         (READS | {"fl/run.sh": "python3 main.py"}, "fl"),
+        ({"fl/main.py": f"{SIMULATION}os.listdir('data')", "data/x": ""}, "."),
     ],
 )
 def test_the_working_directory_is_the_one_that_the_project_shows(tmp_path, files, expected):
-    assert app_of(plan_conversion(write(tmp_path, files)))["config"]["working-dir"] == expected
+    conversion = plan_conversion(write(tmp_path, files))
+    assert app_of(conversion)["config"]["working-dir"] == expected
+    assert "change working-dir" in str(conversion.notes)
 
 
 @pytest.mark.parametrize(
@@ -245,6 +248,7 @@ def test_the_working_directory_is_the_one_that_the_project_shows(tmp_path, files
         READS | {"data/train.csv": "", "fl/data/train.csv": ""},
         READS | {"data/train.csv": "", "README.md": "python main.py"},
         {"fl/main.py": f"{SIMULATION}open(HERE / 'data' / 'x')", "fl/data/x": ""},
+        {"fl/main.py": f"{SIMULATION}print('docs', 3)", "docs/x": ""},
         {"a/server.py": SERVER, "b/client.py": CLIENT},
     ],
 )

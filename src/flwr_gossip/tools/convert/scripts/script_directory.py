@@ -29,6 +29,8 @@ not show which it is. Write it into pyproject.toml{}:
     [tool.flwr.app.config]
     working-dir = "FOLDER"
 FOLDER may be {}."""
+_PLACES = {".": "the project's top folder", "": "each script's own folder"}
+_TAKES_PATH = re.compile(r"(\bopen|Path|\bos\..*|\bglob)$")
 
 
 def settle_directory(
@@ -64,10 +66,12 @@ def settle_directory(
             found[choice] |= {(script, path) for path in commanded if start / path == script}
     for choice in choices:
         if all(found[choice] > found[other] for other in choices if other != choice):
+            place = _PLACES.get(choice, choice)
+            note = f"The scripts run in {place}. If you start them elsewhere, change working-dir."
+            conversion.notes[note] += map(conversion.name, scripts)
             return choice
 
-    words = {".": '"." for the project\'s top folder', "": '"" for each script\'s own'}
-    offered = ", or ".join(words.get(choice, f'"{choice}"') for choice in choices)
+    offered = ", or ".join(f'"{c}" for {_PLACES[c]}' if c in _PLACES else f'"{c}"' for c in choices)
     question = _QUESTION.format(", in place of the commands there" if has_moved else "", offered)
     conversion.obstacles[question] += map(conversion.name, scripts)
     return "."
@@ -92,6 +96,9 @@ def _begins_path(node: ast.AST, module: Module) -> bool:
         return node is outer.left
     if isinstance(outer, ast.Call):
         function = ast.unparse(outer.func)
+        is_word = ast.unparse(node).strip("'").isidentifier()  # as in print("results")
+        if is_word and not _TAKES_PATH.search(function):
+            return False
         return node in outer.args[:1] and not function.endswith(("joinpath", "with_name"))
     if isinstance(outer, ast.Dict):
         return node not in outer.keys
