@@ -139,9 +139,9 @@ def test_a_trial_of_root_may_rename_a_folder(project):
     skip_without_overlays()
     if os.geteuid() or Path("/proc/self/uid_map").read_text().split()[2] != str(2**32 - 1):
         pytest.skip("this needs the machine's own root")
-    code = "import os; os.rename('models', 'old'); print(*os.listdir('old'))"
+    code = "import os; os.rename('models', 'old'); print(Path('old/latest').read_text())"
 
-    assert run_covered(code, project, project, project.parent) == ["latest"]
+    assert run_covered(code, project, project, project.parent) == ["m"]
     assert (project.parent / "models/latest").exists()
 
 
