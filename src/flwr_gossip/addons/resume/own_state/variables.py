@@ -84,6 +84,8 @@ class Variables:
     def has_no_state(self, value: object) -> bool:
         """Return whether a value needs no storing while its variable keeps it."""
         kind = type(value)
+        if kind in (list, tuple, dict):  # a scope has only the functions among its entries
+            return False
         if id(value) in self.owners or issubclass(kind, _STATELESS + _LOCKS):
             return True
         package = kind.__module__.partition(".")[0]
@@ -149,10 +151,10 @@ def _scopes_of(name: str, value: Any) -> list[Scope]:
         return [_of_partial(name, value)]
     if issubclass(kind, type):
         return [_of_class(value)] if is_of_project(value) and not issubclass(value, Enum) else []
-    if kind in (list, tuple) and value and all(type(item) in _FUNCTIONS for item in value):
-        return [_fixed(name, {f"[{index}]": item for index, item in enumerate(value)})]
-    if kind is dict and _has_functions(value):  # as for a strategy's keyword arguments
-        return [Scope(name, lambda: value, value.__setitem__)]
+    if kind in (list, tuple, dict):  # as for callbacks, or a strategy's keyword arguments
+        items = value.items() if kind is dict else enumerate(value)
+        functions = {f"[{key!r}]": item for key, item in items if type(item) in _FUNCTIONS}
+        return [_fixed(name, functions)] if functions else []
     if kind is Context:
         return [_fixed(name, {"state": value.state})]
     is_own = is_of_project(kind) and is_plain(value)
@@ -165,11 +167,6 @@ def _is_strategy(kind: type) -> bool:
     """Return True for a strategy of either API of Flower, such as one inside a wrapper."""
     bases = kind.__mro__
     return any(b.__name__ == "Strategy" and b.__module__.startswith("flwr.") for b in bases)
-
-
-def _has_functions(entries: dict[Any, Any]) -> bool:
-    has_names = all(type(key) is str and "." not in key for key in entries)
-    return has_names and any(type(item) in _FUNCTIONS for item in entries.values())
 
 
 def _of_instance(name: str, value: object) -> list[Scope]:
