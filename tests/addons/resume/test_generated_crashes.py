@@ -5,9 +5,11 @@ To try more seeds, set for example ``FLWR_GOSSIP_TEST_SEEDS=500``.
 
 import os
 
+import numpy as np
 import pytest
 
-from generated.own_checkpoints import draw_crashes, resumed, unbroken
+from flwr_gossip.server_free.errors import CheckpointError
+from generated.own_checkpoints import draw_crashes, resumed, saved_models, unbroken
 from generated.runs import TOLERANCE, difference
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "no_charts")
@@ -21,7 +23,15 @@ def test_a_resumed_app_has_the_result_and_the_files_of_flower(seed, tmp_path, mo
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
     crashes = draw_crashes(seed)
     wanted = unbroken(crashes, tmp_path / "flower")
-    found = resumed(crashes, tmp_path / "serverless")
+    try:
+        found = resumed(crashes, tmp_path / "serverless")
+    except CheckpointError as error:
+        # If the app's rounds have left its model as it was, its count looks like an edit.
+        models = saved_models(tmp_path / "serverless")
+        assert "Has it loaded a checkpoint of its own" in str(error)
+        assert crashes.by_hand
+        assert all(map(np.array_equal, models[0], models[max(models)]))
+        return
     assert not difference(found, wanted, TOLERANCE[crashes.recipe.dtype]), crashes
 
 

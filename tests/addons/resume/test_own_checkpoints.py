@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from argparse import Namespace
+from collections import namedtuple
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.common import ndarrays_to_parameters
@@ -43,7 +44,8 @@ clients = ClientApp(mods=[gossip_mod])
 @clients.train()
 def add_one(message: Message, context: Context) -> Message:
     (model,) = message.content["arrays"].to_numpy_ndarrays()
-    reply = {"arrays": ArrayRecord([model + 1]), "metrics": MetricRecord({"num-examples": 1})}
+    arrays = ArrayRecord([model + message.content["config"].get("epochs", 1)])
+    reply = {"arrays": arrays, "metrics": MetricRecord({"num-examples": 1})}
     return Message(RecordDict(reply), reply_to=message)
 
 
@@ -93,6 +95,25 @@ def test_two_resumes_by_hand(make: Any, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_resume_asks_about_an_offset_in_a_tuple(tmp_path: Path) -> None:
+    def run(should_stop: Any, **options: Any) -> None:
+        position = newest(tmp_path)
+
+        def save(round: int, arrays: ArrayRecord) -> None:
+            np.save(tmp_path / f"{position[0] + round}.npy", arrays["0"].numpy())
+
+        with InProcessGrid(clients, 2) as grid:
+            arguments = {"evaluate_fn": save, "should_stop": should_stop}
+            done, model = position
+            fedavg(**options).start(grid, ArrayRecord([model]), ROUNDS - done, **arguments)
+
+    run(stop_after(2), checkpoint=tmp_path / "saved")
+    with pytest.raises(CheckpointError, match=r"another \S+position\[0\]"):
+        run(None, resume=tmp_path / "saved")
+    assert files_in(tmp_path) == {0: 0, 1: 1, 2: 2}
+
+
+@pytest.mark.slow
 def test_a_stopped_training_is_continued(tmp_path: Path, monkeypatch) -> None:
     def ask_to_stop(round: int, _: Any) -> bool:
         if round == 4:
@@ -127,6 +148,44 @@ def test_a_checkpoint_with_only_digests_has_the_first_start_too(tmp_path: Path) 
         path.write_text(json.dumps(state))
     main(tmp_path, fedavg(resume=tmp_path / "saved"))
     assert files_in(tmp_path) == FILES
+
+
+@pytest.mark.slow
+def test_the_app_saves_its_final_model_under_its_own_count(tmp_path: Path) -> None:
+    def run(should_stop: Any, **options: Any) -> None:
+        done, model = newest(tmp_path)
+        rest = ROUNDS - done
+
+        def save(round: int, arrays: ArrayRecord) -> None:
+            np.save(tmp_path / f"{done + round}.npy", arrays["0"].numpy())
+
+        with InProcessGrid(clients, 2) as grid:
+            arguments = {"evaluate_fn": save, "should_stop": should_stop}
+            result = fedavg(**options).start(grid, ArrayRecord([model]), rest, **arguments)
+        if should_stop is None:
+            save(rest, result.arrays)
+
+    run(stop_after(2), checkpoint=tmp_path / "saved")
+    run(None, resume=tmp_path / "saved")
+    assert files_in(tmp_path) == FILES
+
+
+def train_epochs(num_rounds: int, epochs: int, last: int, **options: Any) -> float:
+    with InProcessGrid(clients, 2) as grid:
+        result = fedavg(**options).start(
+            grid,
+            ArrayRecord([np.zeros(2)]),
+            num_rounds,
+            train_config=ConfigRecord({"epochs": epochs}),
+            should_stop=Mock(side_effect=stop_after(last)),
+        )
+    return result.arrays["0"].numpy()[0]
+
+
+@pytest.mark.slow
+def test_half_the_rounds_with_twice_the_epochs_are_edits(tmp_path: Path) -> None:
+    train_epochs(10, 5, last=2, checkpoint=tmp_path / "saved")
+    assert train_epochs(5, 10, last=5, resume=tmp_path / "saved") == pytest.approx(2 * 5 + 3 * 10)
 
 
 def old_main(folder: Path, loop: Any, dies_in: int | None, **options: Any) -> None:
@@ -231,9 +290,8 @@ PLACES = {
     "inner strategy": (lambda n: old.FedAvg(evaluate_fn=lambda: n), lambda s: s.evaluate_fn()),
     "argparse": (lambda n: Namespace(done=n), vars),
     "nested": (lambda n: {"a": [SimpleNamespace(done=n + 3)]}, repr),
-    "history": (lambda n: ["title", *range(n)], list),
-    "history by round": (lambda n: dict.fromkeys(range(n), 0.5), dict),
-    "remaining rates": (lambda n: [0.4, 0.3, 0.2][n:], list),
+    "beside a function": (lambda n: {"log": print, 7: n, "f": identity}, lambda d: d[7]),
+    "empty text": (lambda n: f"{n}.npy" if n else "", str),
 }
 
 
@@ -252,7 +310,62 @@ def test_a_variable_gets_its_first_value_back(place: str, tmp_path: Path) -> Non
     with own_state(tmp_path, app, is_resumed=True) as state:
         assert state.undo(state.compare_starts()[1])
         assert state.compare_starts()[1] == []
-    assert read(app.value) == read(make(0)) != read(make(2))
+        assert read(app.value) == read(make(0)) != read(make(2))
+    assert read(app.value) == read(make(2))
+
+
+def test_a_variable_that_the_run_has_changed_keeps_that_value(tmp_path: Path) -> None:
+    with own_state(tmp_path, App(0), is_resumed=False) as state:
+        state.save_start()
+    app = App(2)
+    with own_state(tmp_path, app, is_resumed=True) as state:
+        assert state.undo(state.compare_starts()[1])
+        app.value = ROUNDS
+    assert app.value == ROUNDS
+
+
+class Trainer(App):
+    def state_dict(self) -> dict[str, Any]:
+        return {"done": self.value}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.value = state["done"]
+
+
+FIXED_PLACES = {
+    "tuple": lambda n: (n, "name"),
+    "nested tuple": lambda n: {"position": (n, "name")},
+    "named tuple": lambda n: namedtuple("Position", "done name")(n, "name"),
+    "range": lambda n: range(n, 13),
+    "text": lambda n: f"outputs/2027-01-09/round{n:03}.npy",
+    "path": lambda n: Path(f"{n}.npy"),
+    "state_dict": Trainer,
+    "history": lambda n: ["title", *range(n)],
+    "added key": lambda n: {"round": n} if n else {},
+}
+
+
+@pytest.mark.parametrize("is_same_app", [True, False])
+@pytest.mark.parametrize("place", FIXED_PLACES)
+def test_a_count_that_cannot_go_back_is_not_mixed(place, is_same_app, tmp_path: Path) -> None:
+    make = FIXED_PLACES[place]
+    with own_state(tmp_path, App(make(0)), is_resumed=False) as state:
+        state.save_start()
+    with own_state(tmp_path, App(make(4)), is_resumed=True) as state:
+        start = second_start(8, 4, state.compare_starts()[1])
+        with suppress(CheckpointError):  # the question, which a failed undo also leads to
+            assert not state.undo(start.of_own_resume(is_same_app))
+    assert "another strategy.value" in str(start.question())
+
+
+def test_a_dict_with_a_function_is_not_restored_in_part(tmp_path: Path) -> None:
+    app = App({"function": identity, "calls": 0})
+    with own_state(tmp_path, app, is_resumed=False) as state:
+        app.value |= {"calls": 1, 1: 0.5, "accuracy@0.5": 0.9}
+        state.save(1, False, [])
+    stored = json.loads((tmp_path / "state" / "1.json").read_text())
+    assert list(stored["lost"]) == ["strategy.value"]
+    assert not [name for name in stored["values"] if name.startswith("strategy")]
 
 
 def test_secrets_and_times_are_neither_stored_nor_taken_back(tmp_path: Path) -> None:
@@ -262,18 +375,30 @@ def test_secrets_and_times_are_neither_stored_nor_taken_back(tmp_path: Path) -> 
     stored = (tmp_path / "state" / "0.json").read_text()
     assert not any(str(value) in stored for value in first)
     with own_state(tmp_path, App(second), is_resumed=True) as state:
-        assert state.compare_starts()[1] == []
+        start = second_start(8, 4, state.compare_starts()[1])
+    assert start.of_own_resume(is_same_app=True) == []
+
+
+@pytest.mark.parametrize("text", ["outputs/2027-01-04/09-04-04", "run_2027_01_04", "0a4f4-4c1e"])
+def test_a_time_or_a_token_is_not_taken_for_the_count(text: str) -> None:
+    start = second_start(8, 4, [DONE, Difference("folder", text)])
+    assert start.of_own_resume(is_same_app=True) == start.of_own_resume(is_same_app=False) == [DONE]
+
+
+def test_texts_and_tuples_may_differ_in_an_app_that_has_not_resumed() -> None:
+    differences = [Difference("folder", "run_4"), Difference("began", (9, 4))]
+    assert second_start(12, None, differences).of_own_resume(is_same_app=True) is None
 
 
 # ----- telling the app's own resume from an edit, after 4 of 12 rounds
 
 
-def moved(path: str, first: int, now: int) -> Difference:
-    return Difference(path, None, False, first, now - first)
+def moved(path: str, first: float, now: float) -> Difference:
+    return Difference(path, now, Mock(), first)
 
 
-DONE, RATE = moved("done", 0, 4), Difference("rate", None, False)
-BEST, EPOCHS = Difference("best", None, True), moved("train_config['epochs']", 1, 5)
+DONE, RATE = moved("done", 0, 4), moved("rate", 0.1, 0.05)
+EPOCHS = moved("train_config['epochs']", 1, 5)
 
 
 def second_start(num_rounds: int, loaded: int | None, differences: list[Difference]) -> SecondStart:
@@ -284,12 +409,18 @@ def second_start(num_rounds: int, loaded: int | None, differences: list[Differen
 @pytest.mark.parametrize(
     ("num_rounds", "loaded", "differences", "undone"),
     [
-        (8, 0, [DONE, BEST, moved("left", 12, 8)], ["done", "best", "left"]),
-        (10, 0, [moved("start", 1, 3)], ["start"]),
-        (5, 0, [moved("done", 3, 10)], ["done"]),
+        (8, 4, [DONE, moved("left", 12, 8)], ["done", "left"]),
+        (8, 4, [moved("done", 3, 7)], ["done"]),
+        (10, None, [moved("done", 0, 2)], ["done"]),  # it has loaded an older model
+        (7, None, [moved("done", 0, 5)], ["done"]),  # or one that the run has not saved yet
         (8, 4, [], []),
         (12, 4, [DONE], ["done"]),
         (8, 4, [DONE, moved("stop", 4, 8), moved("batch", 32, 64)], ["done"]),
+        (6, 0, [moved("epochs", 6, 12)], None),
+        (6, None, [moved("epochs", 6, 12)], None),
+        (10, 0, [moved("epochs", 1, 3)], None),
+        (16, 0, [moved("epochs", 1, 7)], None),
+        (16, 0, [moved("warmup", 0, 2)], None),
         (12, 0, [RATE, EPOCHS], None),
         (12, 4, [RATE], None),
         (16, 0, [moved("total", 12, 16)], None),
@@ -308,7 +439,12 @@ def test_a_resume_by_hand_keeps_the_edits(num_rounds, loaded, differences, undon
         (8, 0, []),
         (10, None, []),
         (12, 0, [DONE]),
-        (12, 0, [moved("done", 0, 2)]),
+        (8, 0, [DONE]),
+        (10, 0, [moved("done", 0, 2)]),
+        (8, None, [moved("epochs", 1, 5)]),
+        (12, None, [moved("done", 0, 2)]),
+        (10, None, [moved("epochs", 2, 4)]),
+        (8, 4, [DONE, moved("best", 0.0, 0.9)]),
         (8, 4, [DONE, RATE]),
         (8, 4, [DONE, moved("steps", 0, 400)]),
         (10, 4, [DONE]),
@@ -319,3 +455,10 @@ def test_only_an_app_that_may_be_edited_is_asked(num_rounds, loaded, differences
     assert start.of_own_resume(is_same_app=True) == differences
     with pytest.raises(CheckpointError, match="Has it loaded a checkpoint of its own"):
         start.of_own_resume(is_same_app=False)
+
+
+@pytest.mark.parametrize(("first", "now"), [(1, 5), (0, 2)])
+def test_a_finished_run_is_extended_with_an_edit(first: int, now: int) -> None:
+    rounds = {"num_rounds": 6, "first_rounds": 3, "last": 3, "furthest": 3}
+    start = SecondStart(differences=[moved("epochs", first, now)], loaded=0, **rounds)
+    assert start.of_own_resume(is_same_app=False) is None

@@ -27,7 +27,7 @@ from flwr_gossip.server_free.support.generators import GeneratorStates, global_g
 from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.loop.start_arguments import CurrentModel
 
-from .first_start import Comparison, Difference, is_small
+from .first_start import Comparison, Difference, Entry, counts_in, is_small
 from .sharing import FirstReading, Labeller, Originals, SharedObjects
 from .start_values import (
     STATE_DICT,
@@ -64,8 +64,8 @@ GROWTH = 20
 _ENDED: dict[Path, tuple[Digests, Digests]] = {}
 """Checkpoint -> the digests at the start and at the end of its latest run in this process."""
 
-_USUAL = {digests_in({"": number})[""]: number for number in (None, 0, 1)}
-"""Digest -> value, for the start values of counters. Version 0.15 has stored only digests."""
+_USUAL = {digests_in({"": value})[""]: value for value in (None, 0, 1, "")}
+"""Digest -> value, for the usual start values. Version 0.15 has stored only digests."""
 
 _ONLY_LISTED = (
     "Only this state of the ServerApp's code was restored: %s. All else begins anew, such as other "
@@ -143,6 +143,7 @@ class OwnState:
         self._warned: set[str] = set()
         self._has_code = self._variables.has_code
         self._numbers: dict[str, Any] = {}
+        self._undone: Sequence[Difference] = ()
         self._note_start()
 
     def _note_start(self) -> None:
@@ -161,23 +162,22 @@ class OwnState:
         """Return the ``num_rounds`` of the run to resume, and how the app has begun otherwise."""
         state = self._read() or StoredState()
         self._numbers |= state.numbers  # the app's objects may have what that run has left in them
-        reached = digests_in({name: value.tree for name, value in state.values.items()})
-        comparison = Comparison(state.digests or {}, self._digests, reached, self._numbers | _USUAL)
-        differences: list[Difference] = []
-        for name, value in self._variables.values().items():
-            differences += comparison.differences(name, value, partial(self._variables.write, name))
-        return state.num_rounds, differences
+        comparison = Comparison(state.digests or {}, self._digests, self._numbers | _USUAL)
+        values = self._variables.values()
+        entries = [Entry(n, v, partial(self._variables.write, n)) for n, v in values.items()]
+        entries += counts_in(values, {name for name, first in self._first.items() if first.digest})
+        return state.num_rounds, [d for entry in entries for d in comparison.differences(entry)]
 
     def undo(self, differences: Sequence[Difference]) -> bool:
         """Take the variables back to the app's first start; return whether that was possible."""
         for difference in differences:
-            if difference.undo is None:
+            if difference.write is None:
                 return False
             try:
-                with suppress(KeyError):  # two names may lead to the same entry
-                    difference.undo()
+                difference.write(difference.first)
             except Unstorable:
                 return False
+        self._undone = differences
         self._note_start()
         return True
 
@@ -187,8 +187,16 @@ class OwnState:
             self._files.write(0, self._state_with({}, {}), 0)
 
     def close(self) -> None:
-        """Note how the run leaves the variables, in case this process resumes it."""
-        _ENDED[self._checkpoint.folder] = self._digests, self._read_first()[0].digests
+        """Note how the run leaves the variables, in case this process resumes it.
+
+        What :meth:`undo` has replaced and the run has not changed goes back to the app's value:
+        the rest of ``main`` combines it with local variables, which still belong to this start.
+        """
+        last = self._read_first()[0].digests
+        _ENDED[self._checkpoint.folder] = self._digests, last
+        for difference in self._undone:
+            if difference.write and last.get(difference.path) == self._digests.get(difference.path):
+                difference.write(difference.value)
 
     def begin(self, current: CurrentModel | None = None) -> None:
         """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
@@ -341,6 +349,8 @@ class OwnState:
             for name, value in values.items()
             if is_plain(value) and name not in readings
         }
+        for path, count, _ in counts_in(values, readings):
+            trees[path] = None if count is None else int(count)
         buffers: Buffers = {}
         for name, reading in readings.items():
             trees[name] = reading.tree
