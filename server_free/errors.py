@@ -11,7 +11,7 @@ GossipError
 ├── RunStopped                     the user has stopped a run that has no model to return
 ├── CheckpointError                a checkpoint is damaged, in use or belongs to another run
 ├── FlowerVersionError             Flower has removed or changed something that a feature needs
-├── NoNodesLeft                    every node failed or stopped responding
+├── NoNodesLeft                    the nodes failed or stopped responding
 └── PeerError                      the connections between nodes
     ├── PeerUnreachable            no peer answers at an address
     ├── MailboxFull                the memory limit of a peer is exceeded
@@ -86,7 +86,7 @@ class FlowerVersionError(GossipError):
 
 
 class NoNodesLeft(GossipError):
-    """Every node failed or stopped responding; the message lists the reasons."""
+    """No node is left, or none can complete a round; the message lists the reasons."""
 
 
 class PeerError(GossipError):

@@ -77,6 +77,8 @@ _WITHOUT_ABSENT = (
     "takes slot 0. result.plan has the nodes that were active."
 )
 
+_NO_SUCCESS = "no round has succeeded"
+
 Configure = Callable[[SegmentOrder], UserRecords]
 """Returns the records that go with the order of a segment."""
 
@@ -327,7 +329,7 @@ class SegmentLoop:
             return answers
         has_model = any(order.first in r.report.rounds for r in answers.reports.values())
         if records.repeats and order.first > 1 and not has_model:  # none has the former one either
-            run.roster.give_up()
+            run.roster.give_up(f"no node has completed round {order.first} with the new arrays")
         self._minimum.check_segment(order.first, answers)
         if not is_adopted:  # replayed rounds take no time
             num_rounds = answers.last - order.first + 1
@@ -455,11 +457,13 @@ class SegmentLoop:
             self._keep_good_model(fetch_model)
             round, cause = self._misfit
             raise ModelError(f"no node's reply of round {round} fits the model: {cause}")
-        if retries.is_hopeless(state.failing, state.is_over):
+        if retries.is_hopeless(state.failing):
             if retries.has_trained:
                 self._keep_good_model(fetch_model)
-            # If no node has ever trained, later rounds only repeat its first failure.
-            run.roster.give_up(by_first_failure=not retries.has_trained)
+                run.roster.give_up("all nodes keep returning invalid models")
+            since = " since the resume" if run.spec.resumed else ""
+            # Later rounds only repeat a node's first failure.
+            run.roster.give_up(_NO_SUCCESS + since, by_first_failure=True)
         if state.is_over and state.plan.topology.spec == "alone":
             # A node that has never trained must not present the initial arrays as its result.
             untrained = [node for node, backoff in state.failing.items() if backoff.since == 1]
@@ -467,6 +471,8 @@ class SegmentLoop:
         run.roster.check_alive()
         if state.is_over:
             self._check_trained()
+            if state.failing and not (retries.has_trained or any(state.num_trained.values())):
+                run.roster.give_up(_NO_SUCCESS, by_first_failure=True)
 
     def _keep_good_model(self, fetch_model: Callable[[], None]) -> None:
         """Make the last model that fits the run's result, and keep later rounds from a resume."""
@@ -632,7 +638,7 @@ def _check_mixer(run: TrainingRun, answers: Answers) -> None:
     failed.difference_update(*(report.rounds for report in reports))
     if 2 in failed:
         run.checkpointer.abandon_order()
-        run.roster.give_up(by_first_failure=True)
+        run.roster.give_up("the mixer has failed at all nodes", by_first_failure=True)
 
 
 def _check_travelling(run: TrainingRun, answers: Answers) -> None:

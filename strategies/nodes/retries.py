@@ -17,8 +17,8 @@ exact diffusion, the node passes its model on untrained instead of having none.
   the node's next reply. If all active nodes average exactly, as with "complete", it is asked in
   every round, as FedAvg does, and pauses only if it crashes, since others may then wait for it.
 - If all nodes fail before any has trained, the run ends at once with ``NoNodesLeft``. In
-  Teleportation, eight are enough, or all that had a turn in the run. The checkpoint of a resumed
-  run then stays as it was.
+  Teleportation, eight are enough. The checkpoint of a resumed run then stays as it was.
+- So does a run in which no round has succeeded by its end, counting those before a resume.
 - If all fail later, none pauses: the run goes on, and warns that the models stay as they are. Only
   five invalid models in a row from all nodes end it, since the training has diverged, and so do
   shapes that the run cannot take (:mod:`.model_form`). It first saves its last good model.
@@ -116,16 +116,14 @@ class Retries:
             self._is_stalled = answers.last not in trained
         return failing
 
-    def is_hopeless(self, failing: Failing, is_over: bool) -> bool:
-        """Return whether further attempts would only repeat the failures, or none is left.
+    def is_hopeless(self, failing: Failing) -> bool:
+        """Return whether further attempts would only repeat the failures.
 
         That is so if nodes fail and none has ever trained: the app has a mistake. Also if all keep
         returning invalid models: the training has diverged, and would do so again.
         """
         if self.has_trained:
             return self.roster.live <= self._invalid & _persistent(failing)
-        if is_over and self._failed:
-            return True
         return self.roster.live <= self._failed or len(self._failed) >= _ENOUGH_NODES
 
     def without_crashing(

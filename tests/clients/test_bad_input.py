@@ -237,7 +237,7 @@ def test_bad_models_of_all_nodes_are_one_error(what: str) -> None:
     def train(msg: Message, ctxt: Context) -> Message:
         return Message(RecordDict(spoiled(msg.content["arrays"])), reply_to=msg)
 
-    says = r"^no node is left in the run: nodes 0 to 2: round 1: .*[.)]$"
+    says = r"^no round has succeeded: nodes 0 to 2: round 1: .*[.)]$"
     with pytest.raises(NoNodesLeft, match=says):
         play(Gossip("ring", unreturned="keep"), app, 3, 2, initial("float64"))
 

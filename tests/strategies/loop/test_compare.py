@@ -144,7 +144,7 @@ def test_a_comparison_that_fails_does_not_lose_the_model(caplog: pytest.LogCaptu
     strategy = Gossip("ring", compare="alone", folder="")
     result = play(strategy, quadratic_app(calls, before_train=fail), NODES, ROUNDS)
     assert result.served_round == ROUNDS and result.alone is None
-    assert "The nodes could not be compared: no node is left" in caplog.text
+    assert "The nodes could not be compared: no round has succeeded" in caplog.text
     assert sorted(result.failures) == list(range(NODES))
 
 

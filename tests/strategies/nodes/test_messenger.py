@@ -154,7 +154,7 @@ def test_only_invalid_models_from_all_nodes_end_a_run_that_has_trained(nodes, ca
     for is_invalid in (True, False):
         says = dict.fromkeys(failing, report(failed_rounds={1: "failed"}, is_invalid=is_invalid))
         failing = retries.add_segment(plan, failing, exchange(nodes, says))
-        assert retries.is_hopeless(failing, is_over=False) == is_invalid
+        assert retries.is_hopeless(failing) == is_invalid
     assert caplog.text.count("No node has completed round 1") == 1
 
 

@@ -388,5 +388,21 @@ def test_a_run_in_which_no_round_succeeds_raises_the_cause():
 
     with InProcessGrid(app_of(update), 20) as grid:
         strategy = serverless(FedAvg(fraction_train=0.1, **QUIET))
-        with pytest.raises(NoNodesLeft, match="no data at all"):
+        with pytest.raises(NoNodesLeft, match=r"(?s)^no round has succeeded:.*no data at all"):
             strategy.start(grid, to_record(SINGLE), 2)
+
+
+def test_the_rounds_before_a_resume_count_as_successes(tmp_path):
+    def update(given, node, round, state):
+        if round == 3:
+            raise ValueError("no data today")
+        return given | {"head": given["head"] + 1}
+
+    def run(rounds, **options):
+        with InProcessGrid(app_of(update), 10) as grid:
+            strategy = serverless(FedAvg(fraction_train=0.2, **QUIET), **options)
+            return strategy.start(grid, to_record(SINGLE), rounds)
+
+    run(2, checkpoint=tmp_path)
+    result = run(3, resume=tmp_path)
+    assert from_record(result.arrays)["head"] == pytest.approx(3) and len(result.failures) == 2
