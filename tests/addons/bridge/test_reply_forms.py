@@ -36,9 +36,9 @@ LAYERS = {"head.w": np.zeros(3), "body.w": np.ones(3), "body.b": np.full(2, -1.0
 RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
 
 
-def app_of(update, more=lambda node, round: {}):
+def app_of(update, more=lambda node, round: {}, kind=ClientApp):
     """Return an app that trains with ``update(model, node, round, state)``; ``more`` metrics."""
-    app = ClientApp(mods=[gossip_mod])
+    app = kind(mods=[gossip_mod])
 
     @app.train()
     def train(msg, context):

@@ -8,7 +8,7 @@ import pytest
 from flwr.serverapp.strategy import FedAvg
 from msgspec.structs import replace
 
-from flwr_gossip.addons.secure.client.means import MaskedMeans
+from flwr_gossip.addons.secure.client.means import Lack, MaskedMeans
 from flwr_gossip.addons.secure.client.transport import Transport
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
 from flwr_gossip.addons.secure.protocol import Member
@@ -38,6 +38,6 @@ def test_a_member_that_excludes_others_twice_is_not_left_alone_with_one(hosts):
 
 def test_a_roll_call_believes_nobody_about_the_node_itself():
     means = MaskedMeans(SimpleNamespace(context=SimpleNamespace(node=0)), None, None, frozenset)
-    claims = {4: SumMessage(Pass(), (np.array([2 * 0, 2 * 8 + 1], np.uint32),))}
+    claims = {4: SumMessage(Pass(), (np.array([len(Lack) * 0, len(Lack) * 8 + Lack.FAILED], np.uint32),))}
     with patch.object(Transport, "exchange", return_value=claims):
-        assert means.roll_call(1, tuple(range(40)), own={}) == {8: True}
+        assert means.roll_call(1, tuple(range(40)), own={}) == {8: Lack.FAILED}

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from support.apps import over_grpc, peers
+from support.apps import Crash, CrashingApp, over_grpc, peers
 from support.secure_stage import own_peers
 
 from ...addons.bridge.test_reply_forms import NODES, QUIET, app_of, final
@@ -158,6 +158,22 @@ def test_a_model_takes_wider_floats_in_a_later_round(line, carrier, first):
         return {n: a.astype("f8") for n, a in trained.items()} if round >= first else trained
 
     assert_like_flower(make, update, SINGLE, carrier, atol, **options)
+
+
+@SLOW
+def test_a_dead_site_does_not_keep_a_masked_model_from_taking_wider_floats():
+    def update(given, node, round, state):
+        if round == 1:
+            return given
+        if node == 3:
+            raise Crash("killed")
+        return {"w": given["w"].astype("f4") + np.float32(2e-4)}
+
+    with grid_on("masks", app_of(update, kind=CrashingApp)) as grid:
+        strategy = serverless(FedAvg(**QUIET), rounds_per_message=3)
+        result = strategy.start(grid, to_record({"w": np.ones(3_000, "f2")}), 3)
+    np.testing.assert_allclose(from_record(result.arrays)["w"], 1.0004, atol=3e-6)
+    assert list(result.failures) == [3]
 
 
 def test_wider_floats_may_be_too_large_for_the_former_dtype():

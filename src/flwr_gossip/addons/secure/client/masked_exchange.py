@@ -62,18 +62,22 @@ class MaskedGroup:
         if round <= context.adopted:
             return Pooled(None, training)
         weight = training.examples if self.means.options.weighted_by else 1.0
-        own = {context.node: Lack.ROUNDED} if training.rounded else {}
+        own = {} if training.rounded else {context.node: Lack.NOTHING}
         if trained is None or not weight:
             own = {context.node: Lack.FAILED if training.fault else Lack.UNTRAINED}
         roll = self.means.roll_call(round, tuple(sorted(slots)), own)
+        if trained is None or not weight:
+            return Pooled(None, training)
+
+        without_term = {node: lack for node, lack in roll.items() if lack != Lack.NOTHING}
+        nodes = tuple(sorted(slots.keys() - without_term.keys()))
         # If all terms are rounded, the round is repeated with wider floats. It must have only one
         # sum, since a node that dropped out in between would be the difference of the two.
-        if trained is None or not weight or roll.keys() == slots.keys():
+        if Lack.NOTHING not in roll.values():
+            self.means.decline(round, nodes)  # others may have heard a node that has died since
             return Pooled(None, training)
 
         training = replace(training, rounded={})
-        without_term = {node: lack for node, lack in roll.items() if lack != Lack.ROUNDED}
-        nodes = tuple(sorted(slots.keys() - without_term.keys()))
         mean = self.means.mean(round, nodes, Term.of(trained, start, weight, self.signature))
         if isinstance(mean, Skipped):
             return Pooled(None, without_result(training, mean, 0))

@@ -54,11 +54,11 @@ class Mean(NamedTuple):
 
 
 class Lack(IntEnum):
-    """The reason why a node has no term, or only one whose floats it has had to round."""
+    """The reason why a node has no term, or ``NOTHING`` if it has one that it has not rounded."""
 
     UNTRAINED = 0
     FAILED = 1
-    ROUNDED = 2
+    NOTHING = 2
 
 
 Roll = dict[int, Lack]
@@ -104,16 +104,21 @@ class MaskedMeans:
                 transport = replace(transport, on_sum=addend.send_part)
             end, _, model = masked_mean(addend, replace(params, label=label), transport)
             if isinstance(end, Skipped):
-                for later in range(level + 1, len(stages)):
-                    self._transport(round, Purpose.SURVEY, later).decline()
+                self.decline(round, nodes, level + 1)
                 return end
             term = addend.result(end, model or {})
             pack = partial(addend.packed, end, term.model)
         return Mean(term, pack)
 
-    def roll_call(self, round: int, nodes: Nodes, own: Roll) -> Roll:
-        """Return the ``nodes`` whose terms lack something; ``own`` has this node, if it does.
+    def decline(self, round: int, nodes: Nodes, first_level: int = 0) -> None:
+        """Stay out of the sums from ``first_level`` on, so that nobody waits for this node."""
+        for level in range(first_level, len(sums_of(nodes, self.peer_client.context.node))):
+            self._transport(round, Purpose.SURVEY, level).decline()
 
+    def roll_call(self, round: int, nodes: Nodes, own: Roll) -> Roll:
+        """Return the entries of the ``nodes``, given this node's ``own``.
+
+        A node has none if it is silent, or if it has had to round the floats of its term.
         The mean is divided only among the nodes with a term, since the sum of a block with few
         terms would show them.
         """
@@ -124,10 +129,12 @@ class MaskedMeans:
         # The first group is asked again, in case a node has died after only some have heard it.
         for step, senders in enumerate(groups, 1):
             heard |= self._hear(round, step, heard, senders, set(nodes))
-        if 2 * len(heard) < len(nodes):
+        fitting = {node: lack for node, lack in heard.items() if lack == Lack.NOTHING}
+        lacking = tuple(node for node in heard if node not in fitting)
+        if 2 * len(lacking) < len(nodes):
             return heard
         # Otherwise one false message could leave this node alone in a sum.
-        return own | self._hear(round, 0, own, tuple(heard), set(heard))
+        return fitting | own | self._hear(round, 0, own, lacking, set(lacking))
 
     def _hear(self, round: int, step: int, known: Roll, senders: Nodes, nodes: Set[int]) -> Roll:
         """Publish ``known``, and return the senders' entries: in step 0, only their own."""
