@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from flwr_gossip.server_free.algorithms.weights_only import ClientAlgorithm
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout, too_wide
-from flwr_gossip.server_free.arrays.models import Model, is_finite
+from flwr_gossip.server_free.arrays.models import Model, is_finite, signature
 from flwr_gossip.server_free.arrays.weighting import examples_in, is_examples
 from flwr_gossip.server_free.errors import ModelError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record
@@ -183,11 +183,13 @@ class LocalTrainer(Struct, frozen=True):
         try:
             returned = code.adapter.arrays(reply.content, full_start, start.layout)
         except OtherShapes as error:
-            return None, self._unfit(reply, str(error), TrainingOutcome(shapes=error.shapes))
+            form = TrainingOutcome(shapes=signature(error.arrays))
+            return None, self._unfit(reply, error.arrays, str(error), form)
+        unrounded = {**returned.model, **returned.wider}
         wider = self._needed_dtypes(returned.wider, full_start, start)
         if wider and not (start.may_restart and start.layout.follows_dtypes):
             reason = f"its training {too_wide(wider)}"
-            return None, self._unfit(reply, reason, TrainingOutcome(wider=wider))
+            return None, self._unfit(reply, unrounded, reason, TrainingOutcome(wider=wider))
         model: Model = returned.model
         private: Model = {}
         if code.private:
@@ -201,7 +203,7 @@ class LocalTrainer(Struct, frozen=True):
             if not wider:
                 raise
             # The numbers are too large for the model's dtype, which a repetition would change.
-            return None, self._unfit(reply, str(error), TrainingOutcome(rounded=wider))
+            return None, self._unfit(reply, unrounded, str(error), TrainingOutcome(rounded=wider))
         if code.private:
             code.private.keep(private)
         trained = TrainedModel(
@@ -276,12 +278,19 @@ class LocalTrainer(Struct, frozen=True):
             shared=_shared(metrics, run.plan.mixer.shares) if run.plan.mixer else {},
         )
 
-    def _unfit(self, reply: TrainReply, reason: str, form: TrainingOutcome) -> TrainingOutcome:
-        """Return the outcome of a reply whose model cannot be published, given its ``form``."""
+    def _unfit(
+        self, reply: TrainReply, arrays: Model, reason: str, form: TrainingOutcome
+    ) -> TrainingOutcome:
+        """Return the outcome of a reply whose ``arrays`` cannot be published, given their ``form``.
+
+        Raises ``ModelError`` if their values are invalid, since a run that took the form of such a
+        reply would give up its model for nothing.
+        """
         if self.code.run.options.weighted_by:
             outcome = self._completed(reply)
             if not outcome.examples:
                 return outcome
+        self.code.run.options.roles.check_values(arrays, "its trained model")
         return replace(form, call_s=reply.call_s, fault=Fault(reason, is_invalid=True))
 
 

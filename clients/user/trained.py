@@ -43,13 +43,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from flwr_gossip.server_free.arrays.layouts import ArrayLayout, Names, is_wider
-from flwr_gossip.server_free.arrays.models import (
-    Model,
-    Signature,
-    check_dtypes,
-    difference,
-    signature,
-)
+from flwr_gossip.server_free.arrays.models import Model, check_dtypes, difference, signature
 from flwr_gossip.server_free.errors import ModelError, ModError
 
 Matches = dict[str, str]
@@ -76,11 +70,11 @@ _NOISE_STEPS = 16
 
 
 class OtherShapes(ModelError):
-    """A reply has arrays that do not fit the run's model; ``shapes`` describes the whole reply."""
+    """A reply has arrays that do not fit the run's model; ``arrays`` is the whole reply."""
 
-    def __init__(self, message: str, shapes: Signature) -> None:
+    def __init__(self, message: str, arrays: Model) -> None:
         super().__init__(message)
-        self.shapes = shapes
+        self.arrays = arrays
 
 
 def completed(
@@ -107,7 +101,7 @@ def completed(
         advice = "" if layout.follows_later else _ONLY_FIRST
         if layout.fixed_by:
             advice = _NEEDS_SHAPES.format(options=layout.fixed_by)
-        raise OtherShapes(_misfit(returned, start, growing) + advice, signature(returned))
+        raise OtherShapes(_misfit(returned, start, growing) + advice, returned)
     is_named = not _is_list(returned)
     if is_named and unmatched and len(returned) < len(start):
         is_certain = False  # a new array may just have the shape of one that is left out
@@ -131,15 +125,9 @@ def needed_dtypes(wider: Model, start: Model, is_first: bool, follows_all: bool)
     counts for float32: the updates of a run that has converged are as small as any rounding error.
     """
     judged = [name for name in wider if is_first or follows_all or start[name].dtype == np.float16]
-    if any(_has_diverged(wider[name], start[name]) for name in judged):
-        return {}  # it fails as an invalid model
     if judged and (follows_all or _loses_update({name: wider[name] for name in judged}, start)):
         return {name: array.dtype.name for name, array in wider.items()}
     return {}
-
-
-def _has_diverged(trained: NDArray[Any], start: NDArray[Any]) -> bool:
-    return bool(np.isfinite(start).all() and not (trained.real < np.inf).all())
 
 
 def _loses_update(trained: Model, start: Model) -> bool:

@@ -390,6 +390,22 @@ def test_if_no_reply_fits_the_run_saves_its_last_good_model_and_stops(name, carr
     np.testing.assert_allclose(from_record(result.arrays)["body"], unbroken(4)["body"], atol=3e-6)
 
 
+@pytest.mark.parametrize("line", ["planned", "directed"])
+@pytest.mark.parametrize(
+    "invalid",
+    [{"head": np.full(2, np.nan, "f4")}, {"head": np.ones(1), "body": SINGLE["body"] * np.nan}],
+    ids=["shapes", "floats"],
+)
+def test_an_invalid_reply_of_another_form_is_an_ordinary_failure(invalid, line):
+    def update(given, node, round, state):
+        if round == 2 and node:
+            raise ValueError("no data today")
+        return given | (invalid if round == 2 else {"head": given["head"] + 1})
+
+    found = final(serverless(LINES[line][0]()), update, SINGLE, 3)
+    assert signature(found) == signature(SINGLE) and found["head"] == pytest.approx(3)
+
+
 def test_an_optimizer_needs_shapes_that_flower_could_subtract():
     def update(given, node, round, state):
         return given | {"body": np.ones(5, "f4")}
