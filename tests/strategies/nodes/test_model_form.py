@@ -203,6 +203,22 @@ def test_wider_floats_of_some_nodes_count(initial, carrier):
 
 
 @SLOW
+def test_wider_floats_of_a_whole_neighbourhood_cost_no_round_on_peers():
+    def update(given, node, round, state):
+        trained = growing(ROUNDS + 1)(given, node, round, state)
+        return {n: a.astype("f8") for n, a in trained.items()} if node < 3 else trained
+
+    def run(carrier):
+        with grid_on(carrier, app_of(update)) as grid:
+            strategy = serverless(FedAvg(**QUIET), topology="ring", rounds_per_message=3)
+            result = strategy.start(grid, to_record(SINGLE), 3)
+        assert (result.failures, result.missing_models) == ({}, [])
+        return from_record(result.arrays)["body"]
+
+    np.testing.assert_allclose(run("peers"), run("simulation"), atol=3e-6)
+
+
+@SLOW
 @pytest.mark.parametrize(
     ("line", "carrier", "rounds", "nodes"),
     [
