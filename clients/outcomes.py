@@ -119,7 +119,7 @@ class Progress(msgspec.Struct, frozen=True):
     completed: int = 0  # the latest round that it has trained
     has_trained_model: bool = False  # a trained model of this node has counted
     fitted: int = 0  # the latest round in which its model has counted as it was returned
-    unfit: int = 0  # the latest round in which it has had or awaited another form
+    unfit: int = 0  # the latest round in which it has offered or awaited another form
 
     def after(
         self, round: int, training: TrainingOutcome, plan: Plan, signature: Signature
@@ -133,6 +133,7 @@ class Progress(msgspec.Struct, frozen=True):
         layout = self.layout
         if training.names is not None:
             layout = layout.after(training.names, signature)
+        may_repeat = training.is_unfit and layout.may_restart_in(round)
         return Progress(
             layout=layout,
             backoff=backoff,
@@ -140,7 +141,7 @@ class Progress(msgspec.Struct, frozen=True):
             completed=self.completed if training.metrics is None else round,
             has_trained_model=self.has_trained_model or training.names is not None,
             fitted=round if training.fits else self.fitted,
-            unfit=round if training.is_unfit or training.awaits_form else self.unfit,
+            unfit=round if may_repeat or training.awaits_form else self.unfit,
         )
 
 

@@ -264,7 +264,7 @@ def _why_no_model(instructions: Instructions, start: Start, training: TrainingOu
 
     The ServerApp has the node's own report.
     """
-    if training.is_unfit and training.fault:
+    if training.is_unfit and training.fault and start.may_restart:  # its readers then wait
         return OTHER_FORM
     if training.fault:
         from_mixer = training.fault.reason.startswith(MIXER_FAILED)

@@ -36,7 +36,7 @@ from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
-from flwr_gossip.strategies.nodes.model_form import Misfit
+from flwr_gossip.strategies.nodes.model_form import Fit
 from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_shared
@@ -160,8 +160,7 @@ class SegmentLoop:
         self._runs_ahead = not self.policy.by_round  # on real machines, if not in this simulation
         self._prepared_after = -1  # the round after which the members were last decided
         self._stop_checked_after = -1  # the round after which should_stop was last called
-        self._fitted = run.spec.resumed  # the last round with a model that fits
-        self._misfit: Misfit | None = None
+        self._fit = Fit(run.spec.resumed)
         self._warned: set[str] = set()
         run.stop.rescue = self.rescue
 
@@ -323,11 +322,11 @@ class SegmentLoop:
             run.checkpointer.abandon_order()  # these rounds lack a site
             raise
         self._count_failures(order, answers)
-        self._fitted = max(self._fitted, answers.fitted)
-        self._misfit = answers.misfit or self._misfit
+        reports = {node: reported.report for node, reported in answers.reports.items()}
+        self._fit.add(reports, answers.fitted, answers.misfit, run.spec.initial.roles)
         if answers.new_form:
             return answers
-        has_model = any(order.first in r.report.rounds for r in answers.reports.values())
+        has_model = any(order.first in report.rounds for report in reports.values())
         if records.repeats and order.first > 1 and not has_model:  # none has the former one either
             run.roster.give_up(f"no node has completed round {order.first} with the new arrays")
         self._minimum.check_segment(order.first, answers)
@@ -453,11 +452,11 @@ class SegmentLoop:
         If their replies are the cause, ``fetch_model`` first brings the model to the ServerApp.
         """
         run, state, retries = self.run, self.run.state, self.run.planner.retries
-        if self._misfit and self._misfit.round > self._fitted:
+        is_hopeless = retries.is_hopeless(state.failing)
+        if why := self._fit.why_stop(state.is_over, is_hopeless or len(run.roster.live) == 1):
             self._keep_good_model(fetch_model)
-            round, cause = self._misfit
-            raise ModelError(f"no node's reply of round {round} fits the model: {cause}")
-        if retries.is_hopeless(state.failing):
+            raise ModelError(why)
+        if is_hopeless:
             if retries.has_trained:
                 self._keep_good_model(fetch_model)
                 run.roster.give_up("all nodes keep returning invalid models")
@@ -476,15 +475,15 @@ class SegmentLoop:
 
     def _keep_good_model(self, fetch_model: Callable[[], None]) -> None:
         """Make the last model that fits the run's result, and keep later rounds from a resume."""
-        run = self.run
+        run, fitted = self.run, self._fit.round
         run.checkpointer.abandon_order()
-        if not self._fitted:
+        if not fitted:
             return
         with suppress(GossipError):  # the cause of the end matters more
             fetch_model()
         served = run.state.served
-        if served and served.round > self._fitted:  # the later rounds have left it as it was
-            run.apply(ModelChange(served=replace(served, round=self._fitted)))
+        if served and served.round > fitted:  # the later rounds have left it as it was
+            run.apply(ModelChange(served=replace(served, round=fitted)))
 
     def _check_trained(self) -> None:
         """Raise ``NoNodesLeft`` if no training has counted, before any site saves a model."""

@@ -9,15 +9,20 @@ and reports the form; see :mod:`flwr_gossip.clients.user.kept_calls`. One rule h
 - Otherwise the run repeats the round with the new form, without a second call of a train function.
   The nodes must agree on the shapes, and each array gets the widest dtype of any node.
 - If the run cannot do that (:class:`.ArrayLayout` says when), it stops with its last good model.
+  But a single faulty node must not end it, so a round's only such reply counts as a failure, until
+  that has happened in five rounds since the last model that fitted, or in two by the run's end.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from flwr_gossip.server_free.arrays.layouts import broadcasts, is_wider
 from flwr_gossip.server_free.arrays.models import Signature, TensorSpec
+from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.connectivity.backoff import PATIENCE
 from flwr_gossip.server_free.errors import ModelError
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.messages.requests import RunSetup
@@ -40,13 +45,73 @@ class Misfit(NamedTuple):
 
     round: int
     cause: str
+    failed: tuple[int, ...] = ()
+    """The round of each such reply, if the nodes have counted them as failures and gone on."""
+
+
+@dataclass(slots=True)
+class Fit:
+    """Tracks the replies after ``round``, the last round in which a model has fitted."""
+
+    round: int
+    _misfits: list[Misfit] = field(default_factory=list)
+    _log_zero: str = ""  # says who has brought -inf into the model
+    _is_invalid: bool = False  # all failures of a later order were invalid models
+
+    def add(
+        self, reports: Mapping[int, Report], fitted: int, misfit: Misfit | None, roles: Roles
+    ) -> None:
+        """Record the reports on an order, and what :func:`judge` has found in them."""
+        log_zero = _log_zero_in(reports, fitted, roles)
+        if fitted > self.round:
+            self.round, self._misfits, self._is_invalid = fitted, [], False
+            self._log_zero = self._log_zero if log_zero else ""
+        self._log_zero = self._log_zero or log_zero
+        if misfit and misfit.round > self.round:
+            self._misfits.append(misfit)
+        failed = [r for r in reports.values() if max(r.failed_rounds, default=0) > self.round]
+        self._is_invalid |= bool(failed) and all(r.trainings.is_invalid for r in failed)
+
+    def why_stop(self, is_over: bool, has_no_other_node: bool) -> str:
+        """Return why the run must stop with the model of ``round``, or "".
+
+        ``has_no_other_node`` means that no further node could return a model that fits.
+        """
+        if self._misfits:
+            rounds = [round for misfit in self._misfits for round in misfit.failed]
+            is_lone = all(m.failed for m in self._misfits) and len(set(rounds)) == len(rounds)
+            if is_lone and not has_no_other_node and len(rounds) < (2 if is_over else PATIENCE):
+                return ""
+            first = self._misfits[0]
+            return f"no node's reply of round {first.round} fits the model: {first.cause}"
+        if self._log_zero and self._is_invalid and (is_over or has_no_other_node):
+            return (
+                f"the training has returned only invalid models after round {self.round}. "
+                f"{self._log_zero}, which the mean keeps as the logarithm of zero. If that is not "
+                "intended, lower the learning rate or clip gradients, and start a new run."
+            )
+        return ""
+
+
+def _log_zero_in(reports: Mapping[int, Report], round: int, roles: Roles) -> str:
+    """Describe the replies of ``round`` that have counted with -inf; "" if there are none."""
+    arrays = {
+        node: names
+        for node, report in sorted(reports.items())
+        if report.rounds[-1:] == [round] and report.model.returned is not None
+        if (names := [name for name in report.model.non_finite if name not in roles.infinities])
+    }
+    if not (arrays and roles.allows_log_zero):
+        return ""
+    name = sanitize(next(iter(arrays.values()))[0])
+    return f"In round {round}, {node_list(arrays)} returned -inf in {name!r}"
 
 
 def judge(reports: Mapping[int, Report], fitted: int, run: RunSetup) -> NewForm | Misfit | None:
     """Judge the replies after ``fitted``, the last round in which a model has fitted."""
-    rounds = {
+    rounds = tuple(
         round for report in reports.values() for round in report.model.unfit if round > fitted
-    }
+    )
     if not rounds:
         return None
     layout = run.layout
@@ -75,7 +140,8 @@ def judge(reports: Mapping[int, Report], fitted: int, run: RunSetup) -> NewForm 
         for node, by_round in failed.items()
         if round in by_round
     )
-    return Misfit(round, sanitize(next(causes, "the nodes report no cause."), 2_000))
+    cause = sanitize(next(causes, "the nodes report no cause."), 2_000)
+    return Misfit(round, cause, () if layout.may_restart_in(round) else rounds)
 
 
 def _widest(dtypes: Iterable[tuple[str, str]]) -> dict[str, str]:

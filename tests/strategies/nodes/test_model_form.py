@@ -422,6 +422,70 @@ def test_an_invalid_reply_of_another_form_is_an_ordinary_failure(invalid, line):
     assert signature(found) == signature(SINGLE) and found["head"] == pytest.approx(3)
 
 
+def wrong_at(is_wrong):
+    def update(given, node, round, state):
+        return given | {"head": np.ones(2, "f4") if is_wrong(node, round) else given["head"] + 1}
+
+    return update
+
+
+@pytest.mark.parametrize("carrier", ["simulation", pytest.param("peers", marks=SLOW)])
+def test_a_faulty_node_that_trains_alone_only_fails(carrier):
+    with grid_on(carrier, app_of(wrong_at(lambda node, round: node == 2 and round > 1))) as grid:
+        strategy = Teleportation(1, seed=1, rounds_per_message=12, **QUIET)
+        result = strategy.start(grid, to_record(SINGLE), 12)
+    assert list(result.failures) == [2]
+    assert from_record(result.arrays)["head"] == pytest.approx(1 + 12 - len(result.failures[2]))
+
+
+def test_a_faulty_node_only_fails_if_the_others_fail_in_the_last_round():
+    def update(given, node, round, state):
+        if round == 2 and node != 2:
+            raise ValueError("no data today")
+        return wrong_at(lambda node, round: round == 2)(given, node, round, state)
+
+    assert final(Gossip("complete", **QUIET), update, SINGLE, 2)["head"] == pytest.approx(2)
+
+
+@pytest.mark.parametrize(
+    ("carrier", "rounds"),
+    [("simulation", 4), ("simulation", 30), pytest.param("peers", 4, marks=SLOW)],
+)
+def test_single_replies_that_go_on_not_fitting_stop_the_run(carrier, rounds, tmp_path):
+    asked = []
+
+    def is_wrong(node, round):
+        asked.append(round)
+        return round >= 3
+
+    with grid_on(carrier, app_of(wrong_at(is_wrong))) as grid:
+        strategy = Teleportation(1, seed=1, folder=tmp_path, **QUIET)
+        with pytest.raises(ModelError, match="no node's reply of round 3 fits"):
+            strategy.start(grid, to_record(SINGLE), rounds)
+    ((path, saved),) = list_models(tmp_path).items()
+    assert (saved.round, load_file(path)["head"], max(asked)) == (2, 3, min(rounds, 7))
+
+
+@pytest.mark.parametrize(
+    ("line", "carrier", "rounds"),
+    [
+        ("planned", "simulation", 3),
+        ("directed", "simulation", 30),
+        pytest.param("planned", "masks", 4, marks=SLOW),
+    ],
+)
+def test_a_stray_logarithm_of_zero_that_ruins_the_training_is_named(line, carrier, rounds):
+    def update(given, node, round, state):
+        is_stray = (node, round) == (2, 2)
+        head = np.where(np.isinf(given["head"]), np.nan, -np.inf if is_stray else given["head"])
+        return given | {"head": head}
+
+    make, options, _ = LINES[line]
+    cause = "only invalid models after round 2. In round 2, node 2 returned -inf in 'head'"
+    with grid_on(carrier, app_of(update)) as grid, pytest.raises(ModelError, match=cause):
+        serverless(make(), **options).start(grid, to_record(SINGLE), rounds)
+
+
 def test_an_optimizer_needs_shapes_that_flower_could_subtract():
     def update(given, node, round, state):
         return given | {"body": np.ones(5, "f4")}
