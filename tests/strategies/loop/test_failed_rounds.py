@@ -104,7 +104,8 @@ def test_failed_rounds_give_the_model_of_fedavg(
 @pytest.mark.parametrize("grid", ["sequential", "threads", "peers"], indirect=True)
 def test_a_mistake_of_all_nodes_ends_the_run_at_once(grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda node, round: True))
-    with pytest.raises(NoNodesLeft, match=r"^no node .*: nodes .*: round 1: RuntimeError: .*$"):
+    says = r"^no round has succeeded: nodes .*: round 1: RuntimeError: .*$"
+    with pytest.raises(NoNodesLeft, match=says):
         play(Gossip(), app, NODES, 10**6, grid=grid)
 
 
