@@ -36,7 +36,7 @@ from flwr_gossip.server_free.support.logs import format_list, log, warn_once
 from flwr_gossip.strategies.control.stopping import Interrupted
 from flwr_gossip.strategies.nodes.interims import EndedRounds
 from flwr_gossip.strategies.nodes.messenger import Answers
-from flwr_gossip.strategies.nodes.model_form import Misfit
+from flwr_gossip.strategies.nodes.model_form import Fit
 from flwr_gossip.strategies.planning.early_end import Renewal
 from flwr_gossip.strategies.planning.initial_model import is_needed_after
 from flwr_gossip.strategies.planning.mean_model import is_shared
@@ -76,6 +76,8 @@ _WITHOUT_ABSENT = (
     "Your schedule goes on without the absent nodes. If it names no other in a round, a live node "
     "takes slot 0. result.plan has the nodes that were active."
 )
+
+_NO_SUCCESS = "no round has succeeded"
 
 Configure = Callable[[SegmentOrder], UserRecords]
 """Returns the records that go with the order of a segment."""
@@ -158,8 +160,7 @@ class SegmentLoop:
         self._runs_ahead = not self.policy.by_round  # on real machines, if not in this simulation
         self._prepared_after = -1  # the round after which the members were last decided
         self._stop_checked_after = -1  # the round after which should_stop was last called
-        self._fitted = run.spec.resumed  # the last round with a model that fits
-        self._misfit: Misfit | None = None
+        self._fit = Fit(run.spec.resumed)
         self._warned: set[str] = set()
         run.stop.rescue = self.rescue
 
@@ -321,13 +322,13 @@ class SegmentLoop:
             run.checkpointer.abandon_order()  # these rounds lack a site
             raise
         self._count_failures(order, answers)
-        self._fitted = max(self._fitted, answers.fitted)
-        self._misfit = answers.misfit or self._misfit
+        reports = {node: reported.report for node, reported in answers.reports.items()}
+        self._fit.add(reports, answers.fitted, answers.misfit, run.spec.initial.roles)
         if answers.new_form:
             return answers
-        has_model = any(order.first in r.report.rounds for r in answers.reports.values())
+        has_model = any(order.first in report.rounds for report in reports.values())
         if records.repeats and order.first > 1 and not has_model:  # none has the former one either
-            run.roster.give_up()
+            run.roster.give_up(f"no node has completed round {order.first} with the new arrays")
         self._minimum.check_segment(order.first, answers)
         if not is_adopted:  # replayed rounds take no time
             num_rounds = answers.last - order.first + 1
@@ -451,15 +452,17 @@ class SegmentLoop:
         If their replies are the cause, ``fetch_model`` first brings the model to the ServerApp.
         """
         run, state, retries = self.run, self.run.state, self.run.planner.retries
-        if self._misfit and self._misfit.round > self._fitted:
+        is_hopeless = retries.is_hopeless(state.failing)
+        if why := self._fit.why_stop(state.is_over, is_hopeless or len(run.roster.live) == 1):
             self._keep_good_model(fetch_model)
-            round, cause = self._misfit
-            raise ModelError(f"no node's reply of round {round} fits the model: {cause}")
-        if retries.is_hopeless(state.failing, state.is_over):
+            raise ModelError(why)
+        if is_hopeless:
             if retries.has_trained:
                 self._keep_good_model(fetch_model)
-            # If no node has ever trained, later rounds only repeat its first failure.
-            run.roster.give_up(by_first_failure=not retries.has_trained)
+                run.roster.give_up("all nodes keep returning invalid models")
+            since = " since the resume" if run.spec.resumed else ""
+            # Later rounds only repeat a node's first failure.
+            run.roster.give_up(_NO_SUCCESS + since, by_first_failure=True)
         if state.is_over and state.plan.topology.spec == "alone":
             # A node that has never trained must not present the initial arrays as its result.
             untrained = [node for node, backoff in state.failing.items() if backoff.since == 1]
@@ -467,18 +470,20 @@ class SegmentLoop:
         run.roster.check_alive()
         if state.is_over:
             self._check_trained()
+            if state.failing and not (retries.has_trained or any(state.num_trained.values())):
+                run.roster.give_up(_NO_SUCCESS, by_first_failure=True)
 
     def _keep_good_model(self, fetch_model: Callable[[], None]) -> None:
         """Make the last model that fits the run's result, and keep later rounds from a resume."""
-        run = self.run
+        run, fitted = self.run, self._fit.round
         run.checkpointer.abandon_order()
-        if not self._fitted:
+        if not fitted:
             return
         with suppress(GossipError):  # the cause of the end matters more
             fetch_model()
         served = run.state.served
-        if served and served.round > self._fitted:  # the later rounds have left it as it was
-            run.apply(ModelChange(served=replace(served, round=self._fitted)))
+        if served and served.round > fitted:  # the later rounds have left it as it was
+            run.apply(ModelChange(served=replace(served, round=fitted)))
 
     def _check_trained(self) -> None:
         """Raise ``NoNodesLeft`` if no training has counted, before any site saves a model."""
@@ -632,7 +637,7 @@ def _check_mixer(run: TrainingRun, answers: Answers) -> None:
     failed.difference_update(*(report.rounds for report in reports))
     if 2 in failed:
         run.checkpointer.abandon_order()
-        run.roster.give_up(by_first_failure=True)
+        run.roster.give_up("the mixer has failed at all nodes", by_first_failure=True)
 
 
 def _check_travelling(run: TrainingRun, answers: Answers) -> None:

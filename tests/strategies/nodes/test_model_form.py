@@ -18,7 +18,7 @@ from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from support.apps import over_grpc, peers
+from support.apps import Crash, CrashingApp, over_grpc, peers
 from support.secure_stage import own_peers
 
 from ...addons.bridge.test_reply_forms import NODES, QUIET, app_of, final
@@ -160,6 +160,22 @@ def test_a_model_takes_wider_floats_in_a_later_round(line, carrier, first):
     assert_like_flower(make, update, SINGLE, carrier, atol, **options)
 
 
+@SLOW
+def test_a_dead_site_does_not_keep_a_masked_model_from_taking_wider_floats():
+    def update(given, node, round, state):
+        if round == 1:
+            return given
+        if node == 3:
+            raise Crash("killed")
+        return {"w": given["w"].astype("f4") + np.float32(2e-4)}
+
+    with grid_on("masks", app_of(update, kind=CrashingApp)) as grid:
+        strategy = serverless(FedAvg(**QUIET), rounds_per_message=3)
+        result = strategy.start(grid, to_record({"w": np.ones(3_000, "f2")}), 3)
+    np.testing.assert_allclose(from_record(result.arrays)["w"], 1.0004, atol=3e-6)
+    assert list(result.failures) == [3]
+
+
 def test_wider_floats_may_be_too_large_for_the_former_dtype():
     def update(given, node, round, state):
         return given | {"head": np.float32([1e5 + node])} if round > 1 else given
@@ -184,6 +200,22 @@ def test_wider_floats_of_some_nodes_count(initial, carrier):
     precision = 8 * np.finfo(initial["body"].dtype).eps
     np.testing.assert_allclose(from_record(result.arrays)["body"], right["body"], rtol=precision)
     assert (result.failures, result.missing_models) == ({}, [])
+
+
+@SLOW
+def test_wider_floats_of_a_whole_neighbourhood_cost_no_round_on_peers():
+    def update(given, node, round, state):
+        trained = growing(ROUNDS + 1)(given, node, round, state)
+        return {n: a.astype("f8") for n, a in trained.items()} if node < 3 else trained
+
+    def run(carrier):
+        with grid_on(carrier, app_of(update)) as grid:
+            strategy = serverless(FedAvg(**QUIET), topology="ring", rounds_per_message=3)
+            result = strategy.start(grid, to_record(SINGLE), 3)
+        assert (result.failures, result.missing_models) == ({}, [])
+        return from_record(result.arrays)["body"]
+
+    np.testing.assert_allclose(run("peers"), run("simulation"), atol=3e-6)
 
 
 @SLOW
@@ -374,6 +406,86 @@ def test_if_no_reply_fits_the_run_saves_its_last_good_model_and_stops(name, carr
     np.testing.assert_allclose(from_record(result.arrays)["body"], unbroken(4)["body"], atol=3e-6)
 
 
+@pytest.mark.parametrize("line", ["planned", "directed"])
+@pytest.mark.parametrize(
+    "invalid",
+    [{"head": np.full(2, np.nan, "f4")}, {"head": np.ones(1), "body": SINGLE["body"] * np.nan}],
+    ids=["shapes", "floats"],
+)
+def test_an_invalid_reply_of_another_form_is_an_ordinary_failure(invalid, line):
+    def update(given, node, round, state):
+        if round == 2 and node:
+            raise ValueError("no data today")
+        return given | (invalid if round == 2 else {"head": given["head"] + 1})
+
+    found = final(serverless(LINES[line][0]()), update, SINGLE, 3)
+    assert signature(found) == signature(SINGLE) and found["head"] == pytest.approx(3)
+
+
+def wrong_at(is_wrong):
+    def update(given, node, round, state):
+        return given | {"head": np.ones(2, "f4") if is_wrong(node, round) else given["head"] + 1}
+
+    return update
+
+
+@pytest.mark.parametrize("carrier", ["simulation", pytest.param("peers", marks=SLOW)])
+def test_a_faulty_node_that_trains_alone_only_fails(carrier):
+    with grid_on(carrier, app_of(wrong_at(lambda node, round: node == 2 and round > 1))) as grid:
+        strategy = Teleportation(1, seed=1, rounds_per_message=12, **QUIET)
+        result = strategy.start(grid, to_record(SINGLE), 12)
+    assert list(result.failures) == [2]
+    assert from_record(result.arrays)["head"] == pytest.approx(1 + 12 - len(result.failures[2]))
+
+
+def test_a_faulty_node_only_fails_if_the_others_fail_in_the_last_round():
+    def update(given, node, round, state):
+        if round == 2 and node != 2:
+            raise ValueError("no data today")
+        return wrong_at(lambda node, round: round == 2)(given, node, round, state)
+
+    assert final(Gossip("complete", **QUIET), update, SINGLE, 2)["head"] == pytest.approx(2)
+
+
+@pytest.mark.parametrize(
+    ("carrier", "rounds"),
+    [("simulation", 4), ("simulation", 30), pytest.param("peers", 4, marks=SLOW)],
+)
+def test_single_replies_that_go_on_not_fitting_stop_the_run(carrier, rounds, tmp_path):
+    asked = []
+
+    def is_wrong(node, round):
+        asked.append(round)
+        return round >= 3
+
+    with grid_on(carrier, app_of(wrong_at(is_wrong))) as grid:
+        strategy = Teleportation(1, seed=1, folder=tmp_path, **QUIET)
+        with pytest.raises(ModelError, match="no node's reply of round 3 fits"):
+            strategy.start(grid, to_record(SINGLE), rounds)
+    ((path, saved),) = list_models(tmp_path).items()
+    assert (saved.round, load_file(path)["head"], max(asked)) == (2, 3, min(rounds, 7))
+
+
+@pytest.mark.parametrize(
+    ("line", "carrier", "rounds"),
+    [
+        ("planned", "simulation", 3),
+        ("directed", "simulation", 30),
+        pytest.param("planned", "masks", 4, marks=SLOW),
+    ],
+)
+def test_a_stray_logarithm_of_zero_that_ruins_the_training_is_named(line, carrier, rounds):
+    def update(given, node, round, state):
+        is_stray = (node, round) == (2, 2)
+        head = np.where(np.isinf(given["head"]), np.nan, -np.inf if is_stray else given["head"])
+        return given | {"head": head}
+
+    make, options, _ = LINES[line]
+    cause = "only invalid models after round 2. In round 2, node 2 returned -inf in 'head'"
+    with grid_on(carrier, app_of(update)) as grid, pytest.raises(ModelError, match=cause):
+        serverless(make(), **options).start(grid, to_record(SINGLE), rounds)
+
+
 def test_an_optimizer_needs_shapes_that_flower_could_subtract():
     def update(given, node, round, state):
         return given | {"body": np.ones(5, "f4")}
@@ -388,5 +500,21 @@ def test_a_run_in_which_no_round_succeeds_raises_the_cause():
 
     with InProcessGrid(app_of(update), 20) as grid:
         strategy = serverless(FedAvg(fraction_train=0.1, **QUIET))
-        with pytest.raises(NoNodesLeft, match="no data at all"):
+        with pytest.raises(NoNodesLeft, match=r"(?s)^no round has succeeded:.*no data at all"):
             strategy.start(grid, to_record(SINGLE), 2)
+
+
+def test_the_rounds_before_a_resume_count_as_successes(tmp_path):
+    def update(given, node, round, state):
+        if round == 3:
+            raise ValueError("no data today")
+        return given | {"head": given["head"] + 1}
+
+    def run(rounds, **options):
+        with InProcessGrid(app_of(update), 10) as grid:
+            strategy = serverless(FedAvg(fraction_train=0.2, **QUIET), **options)
+            return strategy.start(grid, to_record(SINGLE), rounds)
+
+    run(2, checkpoint=tmp_path)
+    result = run(3, resume=tmp_path)
+    assert from_record(result.arrays)["head"] == pytest.approx(3) and len(result.failures) == 2
