@@ -81,9 +81,10 @@ def records_in(file):
     content = file.read_bytes()
     after_first_line = content.partition(b"\n")[2]
     if file.parent.name == "state":  # its variables are up to the app
-        return "strategy state", [
-            json.dumps(json.loads(content) | {"values": {}, "lost": {}, "digests": {}})
-        ]
+        state = json.loads(content) | {"values": {}, "lost": {}, "digests": {}}
+        # A piece is cut from a state's text at any place.
+        pieces = ["text" if isinstance(one, str) else one for one in state.get("pieces", [])]
+        return "strategy state", [json.dumps(state | {"pieces": pieces})]
     if file.parent.parent.name in ("trainings", "submissions"):
         return "supervised training", [content]
     if file.suffix == ".invite":
