@@ -15,7 +15,8 @@ from common.race_app.race_app import cnn
 from common.race_app.race_app.task import BATCH, EVALUATIONS, Setting, smooth
 from common.race_cases import MODEL_BYTES, Case, Outcome, simulate, task_of
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.simulation.network.transfer_clock import SERVER, Move, TransferClock
+from flwr_gossip.server_free.arrays.mean_steps import SERVER, Move
+from flwr_gossip.server_free.simulation.network.transfer_clock import TransferClock
 
 TUNING_SEEDS = range(100, 106)
 MOST_SERVER_ROUNDS = 1000

@@ -4,15 +4,15 @@ A *job* is the training of a slot in a round, and a *transfer* brings it a model
 timelines create both and advance this clock.
 
 A node that goes offline pauses: its training stops, and its transfers stall until it is back. Its
-timeout starts as soon as it is needed, because a job is due on it, one of its transfers stalls or
-others wait for its sum. Idle readers ask early, so for them it starts a round sooner.
+timeout starts as soon as it is needed, because a job is due on it or one of its transfers stalls.
+Idle readers ask early, so for them it starts a round sooner.
 After ``timeout_s`` seconds the other nodes give it up until it is back. Then its job ends without a
 model, transfers from and to it count as missing, and later rounds do not wait for it again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -21,11 +21,18 @@ from typing import Any
 
 import numpy as np
 
+from flwr_gossip.server_free.arrays.mean_steps import Move
 from flwr_gossip.server_free.errors import NoNodesLeft
 
+from .distributions import Bools, Floats, Ints
 from .jobs import Flows, Job, Node, RoundJobs, Transfer
 from .networks import Network
 from .server_link import ServerFlows
+
+DRAWS_PER_TRY, DRAWS_PER_STEP = 1 << 26, 1 << 20
+"""Added to a round, so that repeated transfers and its other steps get other random numbers."""
+
+MAX_TRIES = 20
 
 _SPARE_NODES = 1024
 
@@ -185,6 +192,56 @@ class Clock:
 
     # --- transfers ----------------------------------------------------------------------------
 
+    def chances(self, senders: Ints, receivers: Ints, draw: int) -> tuple[Floats, Bools]:
+        """Return the latencies of transfers, and which are lost; ``draw`` selects the numbers."""
+        network = self.network
+        return network.latency(senders, receivers, draw), network.lost(senders, receivers, draw)
+
+    def drawn(self, moves: Sequence[Move], nodes: Mapping[int, Node], draw: int) -> list[Transfer]:
+        """Return a transfer for each move, with its :meth:`chances`."""
+        if not moves:
+            return []
+        senders, receivers, _ = np.array(moves, np.int64).T
+        latencies, is_lost = (values.tolist() for values in self.chances(senders, receivers, draw))
+        transfers = []
+        for move, latency, fails in zip(moves, latencies, is_lost, strict=True):
+            ends, size = (nodes[move.sender], nodes[move.receiver]), move.size
+            transfer = Transfer.between(*ends, size + self.network.overhead_bytes, latency)
+            transfer.fails = fails
+            transfers.append(transfer)
+        return transfers
+
+    def deliver(
+        self,
+        transfer: Transfer,
+        draw: int,
+        then: Callable[[Transfer], None],
+        begun: list[Transfer],
+        tries: int = MAX_TRIES,
+    ) -> None:
+        """Begin a transfer, and repeat it while it is lost; ``then`` gets the last at its end.
+
+        Each is added to ``begun``.
+        """
+
+        def ended(_: Transfer) -> None:
+            if transfer.reason != "lost" or not tries:
+                then(transfer)
+                return
+            nodes = {node.node: node for node in (transfer.sender, transfer.receiver)}
+            move = Move(
+                transfer.sender.node,
+                transfer.receiver.node,
+                transfer.size - self.network.overhead_bytes,
+            )
+            (again,) = self.drawn([move], nodes, draw + DRAWS_PER_TRY)
+            again.is_part = transfer.is_part
+            self.deliver(again, draw + DRAWS_PER_TRY, then, begun, tries - 1)
+
+        transfer.then = ended
+        begun.append(transfer)
+        self.fetch(transfer)
+
     def fetch(self, transfer: Transfer) -> None:
         """Start a transfer after its latency: its model is there, and its reader has asked."""
         if transfer.latency:
@@ -293,26 +350,13 @@ class Nodes:
             node.next_check = node.next_change
             self._clock.at(node.next_change, self._check, node)
 
-    def watch(self, node: Node, on_give_up: Callable[[], None]) -> None:
-        """Count a node as needed until :meth:`unwatch`, or until ``on_give_up`` is called."""
-        node.on_give_up = on_give_up
-        self.monitor(node)
-        if node.given_up:
-            self._clock.at(self._clock.now, _tell_watcher, node)
-        elif not node.online:
-            self.start_timeout(node)
-
     def miss(self, node: Node, readers: Sequence[int]) -> None:
         """Start the timeout of an offline node if a reader of its next model has no other work."""
         if not all(reader in self._nodes and self._nodes[reader].jobs for reader in readers):
             self.start_timeout(node)
 
-    def unwatch(self, node: Node) -> None:
-        """Take note that nobody waits for a node's next step any more."""
-        node.on_give_up = None
-
     def _check(self, node: Node) -> None:
-        if node.job is not None or node.busy or node.on_give_up:
+        if node.job is not None or node.busy:
             self.monitor(node)
 
     def _go_offline(self, node: Node) -> None:
@@ -322,7 +366,7 @@ class Nodes:
             job = None  # a job that ends at the very moment the node leaves counts as done
         if job is not None and not isnan(job.start):
             job.seconds, job.finish = job.finish - self._clock.now, nan
-        if job is not None or node.stalled or node.on_give_up:
+        if job is not None or node.stalled:
             self.start_timeout(node)
 
     def _go_online(self, node: Node) -> None:
@@ -349,7 +393,6 @@ class Nodes:
         for transfer in tuple(node.stalled):
             self._clock.flows.stop(transfer, self._clock.now)
             self._clock.mark_missing(transfer, _offline_end(transfer))
-        _tell_watcher(node)
         if node.job is not None:
             self._clock.end_job(node.job, trained=False)
         for job in tuple(node.jobs):
@@ -367,11 +410,6 @@ class Nodes:
         now = self._clock.now
         retained += [n for n in self._nodes.values() if not n.online and n.next_change > now]
         self._nodes = {node.node: node for node in retained}
-
-
-def _tell_watcher(node: Node) -> None:
-    if node.on_give_up and node.given_up:
-        node.on_give_up()
 
 
 def _offline_end(transfer: Transfer) -> str:

@@ -2,7 +2,7 @@
 
 A *job* is the training of a slot in a round. A *transfer* brings one of the models that a job mixes
 before it begins. :mod:`.timeline` creates both, and :mod:`.clock` runs them. In an all-reduce,
-:mod:`.tree_average` creates the transfers, which carry parts of models.
+:mod:`.exact_mean` creates the transfers, which carry parts of models.
 
 Each node divides its upload rate equally among its running uploads, and its download rate among its
 downloads. A transfer runs at the smaller of its two shares. Max-min fairness would also give the
@@ -59,8 +59,6 @@ class Node:
         Whether the latest timeout has already ended one of its jobs.
     newest : int
         The latest round that it has trained.
-    on_give_up : callable, optional
-        Set while others wait for its next step in an exact average, and called if it is given up.
     """
 
     node: int
@@ -80,7 +78,6 @@ class Node:
     given_up: bool = False
     timeout_used: bool = False
     newest: int = 0
-    on_give_up: Callable[[], None] | None = None
 
     @property
     def busy(self) -> bool:
@@ -202,6 +199,11 @@ class Transfer:
     def __post_init__(self) -> None:
         self.left = float(self.size)
 
+    @staticmethod
+    def between(sender: Node, receiver: Node, size: int, latency: float) -> Transfer:
+        """Return a transfer that belongs to no job, and so goes on when the receiver's jobs end."""
+        return Transfer(sender, receiver, size, Job(_NO_ROUND, 0, receiver, 0.0), 0, latency)
+
     @property
     def is_stalled(self) -> bool:
         """True if the sender or the receiver is offline."""
@@ -223,8 +225,8 @@ class RoundJobs:
         Number of jobs that have not ended, and of those that ended with a model.
     ended_at : float
         Time at which the latest job ended or was given up.
-    secure : list of Transfer
-        The transfers of the secure sums before the round, which belong to none of its jobs.
+    of_means : list of Transfer
+        The transfers of the exact means before the round, which belong to none of its jobs.
     """
 
     number: int
@@ -232,7 +234,7 @@ class RoundJobs:
     unfinished: int = 0
     trained: int = 0
     ended_at: float = 0.0
-    secure: list[Transfer] = field(default_factory=list)
+    of_means: list[Transfer] = field(default_factory=list)
 
     def add(self, slot: int, node: Node, seconds: float) -> Job:
         """Add and return a job. A node runs one at a time, in the order in which they are added."""
@@ -244,7 +246,10 @@ class RoundJobs:
     @property
     def transfers(self) -> list[Transfer]:
         """All transfers that bring models or averages to the jobs of this round."""
-        return [transfer for job in self.jobs.values() for transfer in job.inputs] + self.secure
+        return [transfer for job in self.jobs.values() for transfer in job.inputs] + self.of_means
+
+
+_NO_ROUND = RoundJobs(0)
 
 
 def mean_transfer_s(transfers: Iterable[Transfer]) -> float:

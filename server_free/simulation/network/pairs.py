@@ -25,7 +25,7 @@ class Average(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ArrivalTimes(Mapping[Pair, float]):
-    """``Step.arrivals``: a model arrived at its ``direct`` time, or with the reader's average."""
+    """``Step.arrivals``: a model arrived with the reader's average, or at its ``direct`` time."""
 
     direct: Mapping[Pair, float]
     averages: Mapping[int, Average]
@@ -36,17 +36,16 @@ class ArrivalTimes(Mapping[Pair, float]):
                 average = self.averages[reader]
                 if source not in average.slots:
                     raise KeyError(pair)
-                return self.direct.get(pair, average.seconds)
+                return average.seconds
         return self.direct[pair]
 
     def __iter__(self) -> Iterator[Pair]:
-        yield from (pair for pair in self.direct if pair[0] not in self.averages)
+        yield from self.direct
         for reader, average in self.averages.items():
             yield from ((reader, source) for source in sorted(average.slots))
 
     def __len__(self) -> int:
-        num_direct = sum(reader not in self.averages for reader, _ in self.direct)
-        return num_direct + sum(len(average.slots) for average in self.averages.values())
+        return len(self.direct) + sum(len(average.slots) for average in self.averages.values())
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -96,7 +96,7 @@ def test_a_round_costs_the_order_the_training_the_report_and_the_parts():
 
 @pytest.mark.slow
 def test_many_nodes_average_in_levels():
-    # The times are those of test_tree_average.py: the last nodes have the mean after 11 s.
+    # The times are those of test_exact_mean.py: the last nodes have the mean after 11 s.
     network = Network(upload_bytes_per_s=8000)
     result, _ = run(unmasked(Own()), network, num_nodes=17, rounds=1, initial=[np.ones(1000)])
     assert result.simulated_seconds == pytest.approx(1 + 11 + 1, abs=0.1)

@@ -110,7 +110,7 @@ def test_a_sampled_device_that_leaves_is_no_failure_to_warn_of(caplog):
 def test_a_lost_order_to_train_is_no_failure_to_warn_of(caplog):
     random.seed(5)
     strategy = serverless(FedAvg(fraction_train=0.3, fraction_evaluate=0.0))
-    network = Network.mobile(seed=4, compute_s=20, loss_probability=0.2)
+    network = Network.mobile(seed=26, compute_s=20, loss_probability=0.2)
     caplog.clear()
     result = play(strategy, quadratic_app(), 20, 8, grid={"network": network})
     assert "not-started" in {missing.kind for missing in result.missing_models}

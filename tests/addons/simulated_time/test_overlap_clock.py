@@ -28,7 +28,7 @@ UNEVEN = Network(
     compute_s=LogNormal(1.0, 0.6), latency_s=0.02, upload_bytes_per_s=LogNormal(2e5, 0.5)
 )
 # Only a grid ends a segment early, so the two clocks agree if outages are too few for that.
-ONE_OUTAGE = OnlineTrace({n: [(0, 3 if n == 1 else 20), (20, np.inf)] for n in range(4)})
+ONE_OUTAGE = OnlineTrace({n: [(0, 3 if n == 1 else 14), (14, np.inf)] for n in range(4)})
 ROUGH = replace(UNEVEN, availability=ONE_OUTAGE, loss_probability=0.1)
 
 

@@ -12,12 +12,13 @@ from flwr.app import Array, ArrayRecord, MetricRecord
 from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays.mean_steps import SERVER, Move
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff, Timeline
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.jobs import Flows, direct_rate
-from flwr_gossip.server_free.simulation.network.transfer_clock import SERVER, Move, TransferClock
+from flwr_gossip.server_free.simulation.network.transfer_clock import TransferClock
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from support.apps import play, shifting_app
 

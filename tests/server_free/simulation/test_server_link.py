@@ -8,10 +8,11 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.mean_steps import SERVER, Move
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.server_free.simulation.network.jobs import Flows
 from flwr_gossip.server_free.simulation.network.server_clock import RoundTrip, ServerClock
-from flwr_gossip.server_free.simulation.network.transfer_clock import SERVER, Move, TransferClock
+from flwr_gossip.server_free.simulation.network.transfer_clock import TransferClock
 
 
 def play(network, nodes, flows=None):

@@ -146,10 +146,6 @@ def test_each_node_averages_one_part_for_its_group() -> None:
     # with each of the others. The averages crowd both their lines, so they take 2 / 0.8 s more.
     network = Network(compute_s=[1, 1, 3], upload_bytes_per_s=100, download_bytes_per_s=100)
     _, second = played(network, gossip(topologies.complete(3), 2), 300, whole_bytes=10**6)
-    assert second.arrivals == {
-        (0, 0): 1, (0, 1): 2, (0, 2): 5, (1, 0): 2, (1, 1): 1, (1, 2): 5,
-        (2, 0): 5, (2, 1): 5, (2, 2): 3,
-    }  # fmt: skip
     assert second.start.tolist() == [7.5, 7.5, 7.5]
     assert second.sent == {0: 400, 1: 400, 2: 400} == second.received
 

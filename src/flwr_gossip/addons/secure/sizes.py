@@ -1,4 +1,4 @@
-"""Computes the message sizes of secure aggregation, for simulations.
+"""Describes the steps of secure aggregation and the sizes of its messages, for simulations.
 
 Without shared noise, a training takes two sums: a *survey* of the updates' range, then the updates.
 By default, many nodes add in several levels (:mod:`.groups`), and those of a planned run first find
@@ -8,17 +8,21 @@ out in a *roll call* which of them have a model.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import chain
 from math import ceil
+from typing import NamedTuple
 
 import numpy as np
 
+from flwr_gossip.server_free.arrays.mean_steps import SERVER, AllToAll, MeanSteps, Move
 from flwr_gossip.server_free.arrays.models import Model, signature
 from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.arrays.serialization import encoded_bytes
+from flwr_gossip.server_free.arrays.speeds import fastest_first
+from flwr_gossip.server_free.schedules import SMALLEST_GROUP
 from flwr_gossip.server_free.sections.secure_sums import Secure
 
 from .groups import MOST_MEMBERS, Nodes, Stage, blocks_of, sums_of
@@ -27,11 +31,14 @@ from .messages import Ack, Hello, Note, Part, Pass, Release, Sum, SumMessage, to
 from .metrics import Reply
 from .noise import NoisyBodies
 from .pooling import Heads, Input, group_of
-from .protocol import Step
+from .protocol import quorum_of
 from .updates import StartModel
 
-StepBytes = dict[Step, int]
-"""The steps of one sum without a retry -> the bytes that each member sends to each other one."""
+StepBytes = tuple[int, bool, int]
+"""The ``size``, ``is_part`` and ``num_repeated`` of a step; see :class:`.AllToAll`."""
+
+ONLY_ZEROS = 1
+"""The size of the update of a member with a model but no real input, as without examples."""
 
 _TYPICAL_INPUT = Input(1.0, Reply({"train_loss": 1.0, "num-examples": 1}, {}))
 """Stands for each member's metrics, whose size hardly matters."""
@@ -70,32 +77,26 @@ class SumSizes:
         return body_bytes * self.body_bytes(new_size) // max(1, self.body_bytes(size))
 
     def of_training(self, size: int, body_bytes: int) -> list[StepBytes]:
-        """Return the message sizes of each sum of a training among ``size`` members."""
+        """Return the steps of a training's sums among ``size`` members."""
         update = _steps(size, self._about, self._head_words, body_bytes)
         if self.secure and self.secure.noise:
-            return [update]
-        return [_steps(size, self._about, self._survey_words, 0), update]
+            return update
+        return _steps(size, self._about, self._survey_words, 0) + update
 
-    def of_evaluation(self, size: int) -> list[StepBytes]:
-        """Return the message sizes of each sum of an evaluation among ``size`` members."""
-        if not self.secure or self.secure.site_metrics:
-            return []
-        return [_steps(size, self._about, self._head_words, 0)]
+    def of_evaluation(self, nodes: Collection[int]) -> MeanSteps:
+        """Return the steps of an evaluation's sum, if it has one."""
+        sums = []
+        if self.secure and not self.secure.site_metrics and len(nodes) >= SMALLEST_GROUP:
+            sums = _steps(len(nodes), self._about, self._head_words, 0)
+        return MeanSteps([[AllToAll(sorted(nodes), *step)] for step in sums], frozenset(nodes))
 
     def fetched_bytes(
         self, members: Collection[int], called: Collection[int], omitted: Collection[str]
     ) -> Counter[int]:
-        """Return node -> the bytes that it fetches for a mean under the default masks.
-
-        The ``called`` nodes have a roll call before.
-        """
-        fetched = Counter[int]()
-        for nodes, _ in chain(*roll_call(called)):
-            fetched.update(dict.fromkeys(nodes, (len(nodes) - 1) * roll_call_bytes()))
-        for nodes, blocks in chain(*sum_levels(members)):
-            sums = self.of_training(len(nodes), self.body_bytes(len(blocks), omitted))
-            fetched.update(dict.fromkeys(nodes, (len(nodes) - 1) * pair_bytes(sums)))
-        return fetched
+        """Return node -> its bytes for a mean of ``members``, after a roll call of ``called``."""
+        size = max(ONLY_ZEROS + 1, self.body_bytes(len(members), omitted))
+        updates = dict.fromkeys(called, 0) | dict.fromkeys(members, size)
+        return MaskedMean(self, updates, len(members), bool(called)).steps().received_bytes()
 
     @cached_property
     def _base(self) -> StartModel:
@@ -118,6 +119,57 @@ class SumSizes:
         )
 
 
+class MaskedMean(NamedTuple):
+    """The masked mean of a round; ``updates`` is node -> its bytes, or 0 without a model.
+
+    The sizes are those in a mean of ``num_planned`` nodes. With ``read_bytes``, the fastest member
+    sends so many to the server, or if it ``is_read_in_parts``, its last group sends the sums.
+    """
+
+    sizes: SumSizes
+    updates: Mapping[int, int]
+    num_planned: int
+    has_roll_call: bool = True
+    read_bytes: int = 0
+    is_read_in_parts: bool = False
+    speeds: Mapping[int, float] = {}
+
+    def steps(self, gone: frozenset[int] = frozenset(), num_passes: int = 0) -> MeanSteps:
+        """Return the steps without the nodes that are ``gone``."""
+        nodes = tuple(sorted(self.updates.keys() - gone))
+        with_model = frozenset(node for node in nodes if self.updates[node])
+        hiding = frozenset(node for node in nodes if self.updates[node] > ONLY_ZEROS)
+        body_bytes = max(self.updates.values(), default=0)
+        if self.sizes.secure:
+            # A majority keeps a split network from getting two results. With only two real inputs,
+            # each member could subtract its own.
+            spare = min(len(with_model) - quorum_of(self.num_planned), len(hiding) - SMALLEST_GROUP)
+            sums = self.sizes.of_training(len(nodes), body_bytes) if spare >= 0 else []
+            return MeanSteps([[AllToAll(nodes, *step)] for step in sums], with_model, spare)
+        steps: list[list[Move | AllToAll]] = [[*s] for s in _roll_call(nodes) if self.has_roll_call]
+        if not hiding:
+            return MeanSteps(steps, frozenset(nodes), 0 if nodes else -1)
+        levels = sum_levels(hiding)
+        for level in levels:
+            sums_by_group = [self._sums(stage, body_bytes) for stage in level]
+            steps += map(list, zip(*sums_by_group, strict=True))
+        sender = fastest_first(sorted(hiding), self.speeds)[0]
+        if self.read_bytes and self.is_read_in_parts:
+            # The sums of the parts travel before the acknowledgements and the release.
+            (last,) = (work for work in steps[-3] if sender in work.senders)
+            steps[-3] += [Move(node, SERVER, last.size) for node in last.senders]
+        elif self.read_bytes:
+            steps.append([Move(sender, SERVER, self.read_bytes)])
+        needed = min(quorum_of(len(hiding)), SMALLEST_GROUP)
+        return MeanSteps(steps, hiding, len(hiding) - needed)
+
+    def _sums(self, stage: Stage, body_bytes: int) -> list[AllToAll]:
+        size = self.sizes.rescaled(body_bytes, self.num_planned, len(stage.blocks))
+        is_lowest = len(stage.blocks[0]) == 1
+        sums = self.sizes.of_training(len(stage.members), max(1, size))
+        return [AllToAll(stage.members, *step, is_lowest) for step in sums]
+
+
 def sum_levels(members: Collection[int]) -> list[Level]:
     """Return the sums of all ``members`` of a mean under the default masks, level by level."""
     nodes: Nodes = tuple(sorted(members))
@@ -128,35 +180,24 @@ def sum_levels(members: Collection[int]) -> list[Level]:
     return [*lower, list(dict.fromkeys(sums_of(nodes, node)[-1] for node in blocks[0]))]
 
 
-def roll_call(nodes: Collection[int]) -> list[Level]:
-    """Return the groups in each step of a roll call."""
-    levels = sum_levels(nodes)
-    return [levels[0], *levels] if len(levels) > 1 else levels
-
-
-def roll_call_bytes() -> int:
-    """Return the size of a message of a roll call."""
-    return _wire_bytes(Pass(), (np.zeros(0, np.uint32),))
-
-
-def pair_bytes(sums: list[StepBytes]) -> int:
-    """Return the total bytes that a member sends to each other member in these sums."""
-    return sum(sum(steps.values()) for steps in sums)
+def _roll_call(nodes: Collection[int]) -> list[list[AllToAll]]:
+    levels, size = sum_levels(nodes), _wire_bytes(Pass(), (np.zeros(0, np.uint32),))
+    levels = [levels[0], *levels] if len(levels) > 1 else levels
+    return [[AllToAll(stage.members, size) for stage in level] for level in levels]
 
 
 @lru_cache(maxsize=64)
-def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> StepBytes:
+def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> list[StepBytes]:
     secret = bytes(SECRET_BYTES)
     secrets = dict.fromkeys(range(size), secret)
     body = (np.broadcast_to(np.uint8(0), ceil(body_bytes / size)),) if body_bytes else ()
-    steps = {
-        Step.HELLO: _wire_bytes(Hello(secret, secret, True, (), about)),
-        Step.PARTS: _wire_bytes(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body),
-        Step.SUMS: _wire_bytes(Sum(secret), body),
-        Step.ACK: _wire_bytes(Ack(secret, secret)),
-        Step.RELEASE: _wire_bytes(Release(secret, secrets, dict.fromkeys(range(1, size), secret))),
-    }
-    return {step: nbytes for step, nbytes in steps.items() if body or step != Step.SUMS}
+    return [
+        (_wire_bytes(Hello(secret, secret, True, (), about)), False, 0),
+        (_wire_bytes(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body), True, 1),
+        *([(_wire_bytes(Sum(secret), body), True, 2)] if body else []),
+        (_wire_bytes(Ack(secret, secret)), False, 0),
+        (_wire_bytes(Release(secret, secrets, dict.fromkeys(range(1, size), secret))), False, 0),
+    ]
 
 
 def _wire_bytes(note: Note, body: Body = ()) -> int:

@@ -11,7 +11,7 @@ ServerApp needs the model. Its cost model:
   the model is small. Other nodes that train the mean fetch it from them, and each forwards it to
   two more. They fetch as much as the simulated clients did: with a server optimizer's state and the
   travelling records, and without frozen arrays.
-- Under masks, :mod:`.secure_sum` replaces that exchange, in an order of its own. With ``secure``,
+- Under masks, a masked sum replaces that exchange, in an order of its own. With ``secure``,
   it follows the training at once, and an evaluation costs its sum.
 - Reading a mean at the server (``collect``) costs one transfer; the final model is always read. A
   masked mean that is read in every round goes there in parts, while its members exchange them.
@@ -47,9 +47,10 @@ from flwr.app import Message, MetricRecord, RecordDict
 from msgspec import structs
 
 from flwr_gossip.addons.secure.server.unmasked_sums import sum_sizes
-from flwr_gossip.addons.secure.sizes import SumSizes
+from flwr_gossip.addons.secure.sizes import ONLY_ZEROS, MaskedMean, SumSizes
 from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.arrays.broadcast import MIN_NODES
+from flwr_gossip.server_free.arrays.broadcast import MIN_NODES, num_parts
+from flwr_gossip.server_free.arrays.mean_steps import SERVER
 from flwr_gossip.server_free.compression.codec import NONE
 from flwr_gossip.server_free.errors import NoNodesLeft, NoRoundFits
 from flwr_gossip.server_free.flower_internals import content_bytes, unavailable
@@ -64,27 +65,25 @@ from flwr_gossip.server_free.sections.model_orders import (
 )
 from flwr_gossip.server_free.sections.secure_sums import is_read_in_parts
 from flwr_gossip.server_free.simulation.network import transfer_clock
-from flwr_gossip.server_free.simulation.network.app_timeline import broadcast_rates, broadcast_s
+from flwr_gossip.server_free.simulation.network.app_timeline import broadcast_s
 from flwr_gossip.server_free.simulation.network.description import add_work
+from flwr_gossip.server_free.simulation.network.exact_mean import MeanEnd, cost_alone
 from flwr_gossip.server_free.simulation.network.jobs import Job, Transfer
+from flwr_gossip.server_free.simulation.network.known_speeds import KnownSpeeds
 from flwr_gossip.server_free.simulation.network.lease_times import LeaseTimes
 from flwr_gossip.server_free.simulation.network.networks import Network, cutting_on
-from flwr_gossip.server_free.simulation.network.secure_sum import SumEnd, SumWork, evaluation_cost
 from flwr_gossip.server_free.simulation.network.server_clock import (
     OFFLINE,
     warn_of_absent_model,
     warn_of_waiting,
 )
 from flwr_gossip.server_free.simulation.network.transfer_clock import (
-    SERVER,
-    Averaged,
     MeanWork,
     TrainingEnd,
     TrainingOrder,
     TransferClock,
     Turn,
 )
-from flwr_gossip.server_free.simulation.network.tree_average import KnownSpeeds
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.planning.codec_choice import CodecChoice
@@ -139,12 +138,12 @@ class Whereabouts:
         copies = dict(self.holders), set(self.at_server), set(self.started)
         return Whereabouts(clock, self.leases, self.speeds.copy(), *copies, self.averaging)
 
-    def average(self, number: int, mean: MeanWork, round: int) -> Averaged:
+    def average(self, number: int, mean: MeanWork, round: int) -> MeanEnd:
         """Simulate the averaging of model ``number``."""
         self._report_averaging(round)
-        averaged = transfer_clock.average(self.clock, mean, self.speeds, round)
+        averaged, is_at_server = transfer_clock.average(self.clock, mean, self.speeds, round)
         self.holders[number] = self.averaging = averaged.holders
-        if averaged.is_at_server:
+        if is_at_server:
             self.at_server.add(number)
             self.averaging = frozenset()
         elif mean.masked:  # no other work shares its order
@@ -179,7 +178,7 @@ class Whereabouts:
         if seconds > limit_s:
             return False
         self.started.update(nodes)
-        self.speeds.add(broadcast_rates(clock.network, nodes, size))
+        self.speeds.add(clock.network, nodes, size // num_parts(len(nodes)))
         return True
 
     def train(
@@ -297,8 +296,8 @@ class _Round:
     is_shared: bool = False
     """True once its nodes have averaged together, which they can do only once."""
     timeout_s: float = inf
-    secure: SumWork | None = None
-    summed: SumEnd | None = None
+    secure: MaskedMean | None = None
+    summed: MeanEnd | None = None
 
 
 class OrderClock(NodeOffers):
@@ -374,8 +373,8 @@ class OrderClock(NodeOffers):
             return ()
         slots = {node: slot for slot, node in enumerate(plan.active(round.number))}
         updates = {node: round.sizes.get(slots[node], 0) for node in answers.reports}
-        work = SumWork.of(sizes, updates, num_planned=len(plan.row(0, round.number)))
-        summed = transfer_clock.secure_sum(self.clock, answers.reports, work, round.number)
+        work = MaskedMean(sizes, updates, num_planned=len(plan.row(0, round.number)))
+        summed, _ = transfer_clock.play_mean(self.clock, work.steps, updates, round.number)
         # After a skipped sum, the look-ahead has no mean to simulate.
         model_sizes = {} if summed.is_skipped else round.sizes
         self._round = replace(round, sizes=model_sizes, secure=work, summed=summed)
@@ -384,7 +383,7 @@ class OrderClock(NodeOffers):
     def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
         """Charge the secure sum of an evaluation at these nodes."""
         if sizes := sum_sizes(self.spec):
-            seconds, between = evaluation_cost(self._network, sizes, nodes, round)
+            seconds, between = cost_alone(self._network, sizes.of_evaluation(nodes), round)
             self.clock.run_until(self.clock.now + seconds)
             self._traffic.add_bytes(between)
 
@@ -452,9 +451,9 @@ class OrderClock(NodeOffers):
             self._latest = model.number
             self._transfer_s = averaged.transfer_s
             self._repeated_s += averaged.repeated_s
-            if averaged.is_lost:
+            if averaged.is_skipped:
                 self.lost[model.number] = model.round
-            missing = {slot for slot in slots if active[slot] in averaged.missing}
+            missing = {slot for slot in slots if active[slot] not in averaged.members}
             self._missing_slots[model.number] = missing
             reader = min(averaged.holders)
             reader_slot = active.index(reader)
@@ -511,7 +510,8 @@ class OrderClock(NodeOffers):
     ) -> MeanWork:
         """Return how a deployment averages the updates of these nodes under the default masks."""
         body_bytes = messages.rescaled(max(sizes.values()), num_planned, len(sizes))
-        work = SumWork(messages, body_bytes, len(sizes), sizes, sizes, is_planned=False)
+        updates = dict.fromkeys(sizes, max(ONLY_ZEROS + 1, body_bytes))
+        work = MaskedMean(messages, updates, len(sizes), has_roll_call=False)
         whole_bytes = self.spec.model_bytes
         in_parts = self._as_change and is_read_in_parts(body_bytes, whole_bytes)
         return MeanWork(sizes, whole_bytes=whole_bytes, as_change=in_parts, masked=work)
@@ -641,8 +641,8 @@ class OrderClock(NodeOffers):
         sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
         mean = MeanWork(sizes)
         if round.secure:
-            work = round.secure._replace(num_planned=len(turns), with_model=nodes, hiding=nodes)
-            summed = transfer_clock.secure_sum(clock, nodes, work, round.number + 1)
+            work = round.secure._replace(num_planned=len(turns), updates=sizes)
+            summed, _ = transfer_clock.play_mean(clock, work.steps, nodes, round.number + 1)
             if summed.is_skipped:
                 return number
             mean = MeanWork(sizes, holders=summed.holders)

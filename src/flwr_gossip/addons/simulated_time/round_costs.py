@@ -13,7 +13,7 @@ import numpy as np
 from flwr.app import Message, MetricRecord
 
 from flwr_gossip.addons.secure.server.unmasked_sums import sum_sizes
-from flwr_gossip.addons.secure.sizes import SumSizes
+from flwr_gossip.addons.secure.sizes import ONLY_ZEROS, SumSizes
 from flwr_gossip.server_free.arrays.models import num_bytes
 from flwr_gossip.server_free.compression import Codec, coded_bytes
 from flwr_gossip.server_free.compression.choco import WHOLE_EVERY
@@ -22,7 +22,6 @@ from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages.reports import Report
 from flwr_gossip.server_free.simulation.network.app_timeline import Cost
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.secure_sum import ONLY_ZEROS
 from flwr_gossip.server_free.simulation.warm_up import WarmUp, call_of
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.nodes.replies import Reported

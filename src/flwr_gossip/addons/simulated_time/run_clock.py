@@ -21,7 +21,7 @@ What is charged:
   transfer. A node that has missed a round waits for the models once. The report's timeline shows a
   transfer during a training as training. The start of a real client's fetching process is not
   counted: add it to ``message_s``.
-- Under masks, the exchange is that of :mod:`.secure_sum`, and a node that was not in it fetches the
+- Exact and masked means are timed by :mod:`.exact_mean`. A node that was not in one fetches the
   mean. With ``secure``, an evaluation's sum delays all later rounds, but not the devices' outages.
 - A node that needs the initial model gets it at the start of a segment in which it is active.
 
@@ -84,9 +84,9 @@ from flwr_gossip.server_free.simulation.network.app_timeline import (
     Segments,
     missing_models_in,
 )
+from flwr_gossip.server_free.simulation.network.exact_mean import cost_alone
 from flwr_gossip.server_free.simulation.network.lease_times import LeaseTimes
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.secure_sum import evaluation_cost
 from flwr_gossip.server_free.simulation.network.server_clock import (
     warn_of_absent_model,
     warn_of_waiting,
@@ -436,7 +436,7 @@ class RunClock(Timekeeper):
     def sum_evaluation(self, nodes: Sequence[int], round: int) -> None:
         """Charge the secure sum of an evaluation at these nodes."""
         if sizes := sum_sizes(self.spec):
-            seconds, between = evaluation_cost(self.network, sizes, nodes, round)
+            seconds, between = cost_alone(self.network, sizes.of_evaluation(nodes), round)
             self.totals.add_delay(seconds)
             self.totals.add_traffic(between, 0)
 

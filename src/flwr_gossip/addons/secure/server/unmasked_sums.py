@@ -26,7 +26,7 @@ from flwr_gossip.addons.secure.masks import Vector, added_up
 from flwr_gossip.addons.secure.metrics import Reply
 from flwr_gossip.addons.secure.pooling import NO_MODEL, Heads, Input, group_of
 from flwr_gossip.addons.secure.protocol import SumParams
-from flwr_gossip.addons.secure.sizes import SumSizes, pair_bytes
+from flwr_gossip.addons.secure.sizes import SumSizes
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import RECORD, Arrived
 from flwr_gossip.server_free.messages.reports import ModelFacts, Report
@@ -129,12 +129,10 @@ class UnmaskedSums:
         reports = [answers.reports[node].report for node in members]
         if len(members) < SMALLEST_GROUP:
             return {}
-        sums = self.sizes.of_evaluation(len(members))
-        if trains:
-            omitted = [set(r.model.omitted) for r in reports if r.model.published[0]] or [set()]
-            body_bytes = self.sizes.body_bytes(len(members), set.intersection(*omitted))
-            sums = self.sizes.of_training(len(members), body_bytes)
-        return dict.fromkeys(members, (len(members) - 1) * pair_bytes(sums))
+        if not trains:
+            return self.sizes.of_evaluation(members).received_bytes()
+        omitted = [set(r.model.omitted) for r in reports if r.model.published[0]] or [set()]
+        return self.sizes.fetched_bytes(members, (), set.intersection(*omitted))
 
 
 def _params_of(request: WorkRequest) -> SumParams:

@@ -1,4 +1,4 @@
-"""Exact averages in trees on the timeline, with times that are worked out by hand.
+"""Exact means on the clock, mostly in trees, with times that are worked out by hand.
 
 With 17 nodes and one part, the cells are 0-2, 3-5, 6-9, 10-12 and 13-16, and their first nodes own
 the part. Node 0 owns it in the top cell too.
@@ -15,11 +15,14 @@ import pytest
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import parts, trees
+from flwr_gossip.server_free.arrays.mean_steps import AllReduce, AllToAll, MeanSteps, Member
 from flwr_gossip.server_free.arrays.speeds import MIN_STREAMED_BYTES
 from flwr_gossip.server_free.arrays.trees import edges
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff, Timeline
+from flwr_gossip.server_free.simulation.network.clock import Clock
+from flwr_gossip.server_free.simulation.network.exact_mean import ExactMean
 from flwr_gossip.server_free.simulation.network.timeline import Step
 
 SIZE, TWO_PARTS = 100, 2 * parts.MIN_PART_BYTES
@@ -53,7 +56,7 @@ def test_each_model_of_an_average_has_a_time_of_arrival() -> None:
     _, second, _ = played(Network(upload_bytes_per_s=SIZE), complete(17))
     assert list(second.arrivals) == list(product(range(17), repeat=2))
     assert len(second.arrivals) == 17 * 17
-    assert [second.arrivals[3, source] for source in (3, 4, 16)] == [1, 2, 9]
+    assert [second.arrivals[3, source] for source in (3, 4, 16)] == [9, 9, 9]
     assert (3, 17) not in second.arrivals
 
 
@@ -81,51 +84,59 @@ def test_the_clock_plays_the_edges_of_the_trees(nodes: int, num_parts: int) -> N
     assert last.bytes == 2 * (nodes - 1) * size
 
 
-def test_a_parent_does_the_work_of_an_owner_that_leaves() -> None:
-    # Node 3 has its sum at 2 s, leaves while its members wait, and is given up at 2.5 + 5 s. Node 0
-    # has the models of 4 and 5 after 1 s, and they and the other owners have the average 1 s later.
-    _, second, _ = played(leaving(3, 2.5), complete(17))
-    assert second.start[[0, 1, 6, 7]].tolist() == [8.5, 9.5, 9.5, 10.5]
-    assert second.start[[4, 5]].tolist() == [9.5, 9.5]
-    assert second.missing == {(s, 1, 3): "sender offline" for s in range(17) if s != 3}
-    assert second.arrivals.keys() == set(product(set(range(17)) - {3}, repeat=2))
+def test_a_node_that_leaves_while_it_trains_costs_only_the_timeout() -> None:
+    # Node 4 is given up at 0.5 + 5 s. Its owner's sum and the mean then take three transfers.
+    _, second, _ = played(leaving(4, 0.5), complete(17))
+    assert second.start[[0, 1, 3, 5]].tolist() == [6.5, 7.5, 7.5, 8.5]
+    assert second.missing == {(slot, 1, 4): "untrained" for slot in range(17) if slot != 4}
+    assert second.bytes == 2 * 15 * SIZE
 
 
-def test_the_children_of_a_top_owner_that_leaves_compute_the_average() -> None:
-    # Node 0 has the average at 3 s, leaves while it trains, and is given up at 3.5 + 5 s. Its
-    # children then fetch the sums in 1 s, and the models of its cell in 1 s more.
+def test_a_node_that_leaves_with_a_part_unsent_costs_a_timeout_and_a_repetition() -> None:
+    # Node 0 has part 0 of node 2. Node 1 owns part 1, and asks for it at 4 s, when node 2 has left.
+    online = {node: [(0.0, 2.5 if node == 2 else inf)] for node in range(4)}
+    network = Network(compute_s=[1, 3, 1, 1], latency_s=0.5, availability=OnlineTrace(online))
+    _, second, _ = played(network, complete(4), TWO_PARTS, whole_bytes=10**6)
+    assert second.missing == {(slot, 1, 2): "sender offline" for slot in (0, 1, 3)}
+    # It is given up 5 s later. The means of the parts take 1 s, and the repetition 2 s.
+    assert second.start[[0, 1, 3]].tolist() == [12, 12, 12]
+
+
+def test_the_mean_is_settled_once_a_node_has_it() -> None:
+    # Node 0 has the mean at 3 s, leaves while it trains, and is given up at 3.5 + 5 s.
     _, second, _ = played(leaving(0, 3.5), complete(17))
-    assert second.start[[1, 2, 3, 4]].tolist() == [10.5, 10.5, 10.5, 11.5]
-    assert second.missing.keys() == {(slot, 1, 0) for slot in range(1, 17)}
+    assert second.start[[1, 3, 4]].tolist() == [8.5, 8.5, 9.5]
+    assert not second.missing
 
 
-def test_a_model_that_one_part_lacks_is_left_out_of_all() -> None:
-    # Node 0 owns part 0 of node 2, and node 1 its part 1, but is busy until node 2 has left.
-    online = {node: [(0.0, 2.5 if node == 2 else inf)] for node in range(17)}
-    network = Network(compute_s=[1, 3] + [1] * 15, latency_s=0.5, availability=OnlineTrace(online))
-    _, second, _ = played(network, complete(17), TWO_PARTS)
-    assert second.missing.keys() == {(slot, 1, 2) for slot in range(17) if slot != 2}
-    # Node 2 has sent one part. The others go through both trees, and again through that of part 0.
-    assert second.bytes == (1 + 3 * 2 * 15) * TWO_PARTS // 2
+def test_a_lost_part_is_sent_again() -> None:
+    _, whole, _ = played(Network(), complete(8), 10**6)
+    _, lossy, _ = played(Network(loss_probability=0.1), complete(8), 10**6)
+    assert not lossy.missing and lossy.bytes > whole.bytes
+    assert lossy.mixed_s >= whole.mixed_s + 5
 
 
-def test_all_parts_take_one_tree_if_several_models_are_in_only_some() -> None:
-    # As above, in three cells. Only the busy nodes 1, 4 and 7 lack a model, each one of its cell.
-    leavers, busy = {2, 5, 8}, {1, 4, 7}
-    online = {node: [(0.0, 2.5 if node in leavers else inf)] for node in range(17)}
-    compute_s = [3 if node in busy else 1 for node in range(17)]
-    network = Network(compute_s=compute_s, latency_s=0.5, availability=OnlineTrace(online))
-    _, second, _ = played(network, complete(17), TWO_PARTS)
-    assert second.missing.keys() == set(product(set(range(17)) - leavers, [1], leavers))
-    # The 14 others go through both trees, and then with both parts through one.
-    assert second.bytes == (3 + 4 * 2 * 13) * TWO_PARTS // 2
+def test_a_dropout_makes_only_its_group_repeat_an_exchange() -> None:
+    # Each exchange takes 2 s. Node 0 is given up at 1 + 5 s, and its group then has larger parts.
+    step = [AllToAll(group, SIZE, is_part=True, num_repeated=2) for group in ((0, 1, 2), (3, 4, 5))]
+    online = {node: [(0.0, inf if node else 1.0)] for node in range(6)}
+    network = Network(upload_bytes_per_s=SIZE, availability=OnlineTrace(online))
+    clock, times = Clock(network, 5.0, lambda job: None), {}
+    nodes = dict(enumerate(clock.nodes.get(range(6))))
+    plan = MeanSteps([step], frozenset(nodes))
+    mean = ExactMean(clock, 1, lambda *_: plan, nodes, lambda n: times.update({n: clock.now}))
+    for node in nodes:
+        mean.enter(node)
+    while not mean.end:
+        clock.advance()
+    assert times == {1: 9, 2: 9, 3: 2, 4: 2, 5: 2}
+    assert mean.end.holders == {1, 2, 3, 4, 5}
 
 
-def test_in_one_cell_only_the_reader_of_a_lost_transfer_does_without_the_model() -> None:
-    network, plan = Network(loss_probability=0.1), complete(8)
-    _, in_parts, _ = played(network, plan, 10**6)
-    _, whole, _ = played(network, plan, 10**6, whole_bytes=0)
-    assert in_parts.missing == whole.missing != {}
+def test_the_description_has_the_traffic_that_the_clock_plays() -> None:
+    members = [Member(node, node, TWO_PARTS) for node in range(17)]
+    plan = AllReduce(members, 2, TWO_PARTS, TWO_PARTS).steps()
+    assert played(Network(), complete(17), TWO_PARTS)[1].received == plan.received_bytes()
 
 
 def test_a_node_that_returns_fetches_only_the_average() -> None:
@@ -173,3 +184,5 @@ def test_every_round_ends_on_a_rough_network(seed: int) -> None:
         untrained = [s for s, node in enumerate(before.active) if node == VACANT != held[s]]
         readers = [slot for slot, node in enumerate(step.active) if node != VACANT]
         assert {(r, before.round, s) for r in readers for s in untrained} <= step.missing.keys()
+        with_mean = [slot for slot in readers if any(one == slot for one, _ in step.arrivals)]
+        assert len({frozenset(step.missing.by_reader.get(slot, ())) for slot in with_mean}) <= 1
