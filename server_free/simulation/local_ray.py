@@ -30,12 +30,16 @@ from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
 _POLL_S = 0.5
 _LEAVING_S = 2.0
 """The time for the rest of ``ray.shutdown``, which still calls Ray once it has disconnected."""
+_OF_DRIVER = ("log_to_driver", "namespace", "configure_logging", "logging_format")
+"""The options of ``ray.init`` that concern this process, and not the Ray that is started."""
 _ADDRESS = "address="
 _LAUNCHER = f"""
-import json, logging, sys, warnings, ray
+import json, logging, signal, sys, warnings, ray
 
 warnings.simplefilter("ignore", FutureWarning)
-context = ray.init(logging_level=logging.WARNING, log_to_driver=False, **json.loads(sys.argv[1]))
+options = json.loads(sys.argv[1]) | {{"logging_level": logging.WARNING, "log_to_driver": False}}
+context = ray.init(**options)
+signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # Ray's own handler prints a stack trace
 print("{_ADDRESS}" + context.address_info["gcs_address"], flush=True)
 sys.stdin.read()
 """
@@ -52,7 +56,7 @@ def connect(options: Mapping[str, Any], runtime_env: dict[str, Any]) -> None:
             return
         launcher, address = _launch(options)
         try:
-            init(address=address)
+            init(address=address, **{n: options[n] for n in _OF_DRIVER if n in options})
         finally:
             watch = partial(_end_when_unused, launcher)
             threading.Thread(target=watch, name="flwr-gossip-ray", daemon=True).start()

@@ -150,7 +150,9 @@ from flwr_gossip.server_free.support.process_tree import process_tree
 channel, forks = grpc.insecure_channel("127.0.0.1:1"), []
 channel.subscribe(lambda state: None)
 os.register_at_fork(before=lambda: forks.append(1))
-start_ray(address="local", num_cpus=1, object_store_memory=100_000_000, include_dashboard=False)
+small = {"num_cpus": 1, "object_store_memory": 100_000_000, "include_dashboard": False}
+start_ray(address="local", log_to_driver=False, namespace="own", **small)
+assert ray.get_runtime_context().namespace == "own"
 assert ray.get(ray.remote(lambda: 7).remote()) == 7
 assert not forks  # the child of each would run gRPC's fork handlers
 print(*(process.pid for process in process_tree(os.getpid())[1:]), flush=True)
@@ -170,6 +172,7 @@ def test_a_process_that_has_used_grpc_starts_ray_without_a_fork_and_ends_it(endi
         command = [sys.executable, "-c", AFTER_GRPC, ending]
         variables = os.environ | {"RAY_TMPDIR": short}
         done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=200)
+        assert "SIGTERM" not in done.stderr
         assert done.returncode == (-9 if ending == "kill" else 0), done.stderr
         pids = [int(pid) for pid in done.stdout.split()]
         assert len(pids) > 2
