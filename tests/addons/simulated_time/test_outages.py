@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip import Gossip, Network, Teleportation, gossip_mod, serverless
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.runs.verdict import OUTAGES, expects_outages
-from flwr_gossip.server_free.simulation import OnlineTrace
+from flwr_gossip.server_free.simulation import OnlineTrace, OnOff
 from flwr_gossip.tools.report import page, read_all
 from flwr_gossip.tools.report.race import race_of
 from support.apps import play, quadratic_app
@@ -110,7 +110,9 @@ def test_a_sampled_device_that_leaves_is_no_failure_to_warn_of(caplog):
 def test_a_lost_order_to_train_is_no_failure_to_warn_of(caplog):
     random.seed(5)
     strategy = serverless(FedAvg(fraction_train=0.3, fraction_evaluate=0.0))
-    network = Network.mobile(seed=26, compute_s=20, loss_probability=0.2)
+    network = Network.mobile(
+        seed=21, compute_s=20, availability=OnOff(100, 12), loss_probability=0.2
+    )
     caplog.clear()
     result = play(strategy, quadratic_app(), 20, 8, grid={"network": network})
     assert "not-started" in {missing.kind for missing in result.missing_models}
