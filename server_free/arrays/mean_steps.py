@@ -6,9 +6,8 @@ one of these protocols changes, its description is all that a simulation needs t
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from itertools import chain
 from math import ceil
 from typing import NamedTuple
@@ -71,13 +70,15 @@ class AllToAll(NamedTuple):
 class MeanSteps(NamedTuple):
     """The transfers of a mean in which nothing fails, after which the ``holders`` have it.
 
-    A node begins a step when it has received all of the earlier ones. The mean is skipped if it
-    loses more than ``num_spare`` members, which is negative if there are too few from the start.
+    A node begins a step when it has received all of the earlier ones.
     """
 
     steps: Sequence[Sequence[Move | AllToAll]]
     holders: Nodes
-    num_spare: int = sys.maxsize
+    is_enough: Callable[[Set[int], bool], bool] = lambda members, has_parts: True
+    """Whether the mean goes on with these members, before or after they have exchanged parts."""
+    num_calls: int = 0
+    """The first steps, which only find out who is there. A dropout in them changes the others."""
 
     def received_bytes(self) -> Counter[int]:
         """Return node -> the bytes that it receives."""

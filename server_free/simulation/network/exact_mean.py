@@ -5,8 +5,8 @@ still train. A lost transfer is repeated after the timeout. A node that stays of
 given up, and the others repeat what it has spoiled:
 
 - After an all-to-all exchange, only its group repeats, as much as the description says.
-- After single transfers, some nodes have parts that others lack. All finish the steps, and then do
-  them again without that node. Real nodes also fetch around the gap, which takes longer.
+- After single transfers, some nodes may have parts that others lack. All finish the steps, and
+  repeat them without that node. Real nodes also fetch around the gap, which takes longer.
 
 Once any node has the mean, a dropout costs only the timeout. So all get the same mean, where real
 nodes may end with different ones.
@@ -69,10 +69,9 @@ class _Attempt:
         self.plan = plan
         self.members = set(nodes - gone)
         self.working = set(self.members)
-        self.num_spare = plan.num_spare
-        self.is_spoiled = self.has_gap_at_server = False
-        self.has_begun = False  # to exchange parts
-        self.movers: set[int] = set()  # that have begun to send parts to single nodes
+        self.is_skipped = not plan.is_enough(self.members, False)
+        self.is_spoiled = self.has_gap_at_server = self.has_begun = self.has_parts = False
+        self.spoilers: set[int] = set()  # they pass on others' parts, or have sent some of theirs
         self.unsent = Counter[int]()  # the tasks that a node's model depends on
         self.unreceived = Counter[tuple[int, int]]()  # by node and step
         self.tasks = defaultdict[tuple[int, int], list[_Task]](list)  # the same
@@ -81,6 +80,9 @@ class _Attempt:
             for work in works:
                 if len(ends := {*work.senders, *work.receivers}) > 1:
                     self._add(_Task(step, work, ends - {SERVER}))
+        only_reading = {node for node, _ in self.unreceived} - self.unsent.keys()
+        self.awaited = self.members - only_reading  # nobody has the mean before these have entered
+        self.held: list[int] = []
 
     def _add(self, task: _Task) -> None:
         for node in task.awaited:
@@ -89,6 +91,9 @@ class _Attempt:
             self.num_for_server += 1
         else:
             self.unsent.update(task.work.senders if task.work.has_inputs else ())
+            self.spoilers.update(
+                task.work.senders if task.step and isinstance(task.work, Move) else ()
+            )
             self.unreceived.update((node, task.step) for node in task.work.receivers)
 
 
@@ -134,8 +139,11 @@ class ExactMean:
     def enter(self, node: int) -> None:
         """Let a node begin, since it has no earlier work left."""
         if node not in self._entered:
+            if self._is_outdated:
+                self._begin()
             self._entered[node] = None
             self._reach(node, 0)
+            self._count_in(node)
 
     def leave(self, node: int) -> None:
         """Go on without a node."""
@@ -144,25 +152,35 @@ class ExactMean:
         attempt = self._attempt
         self._gone.add(node)
         if not (attempt.has_begun or self._holders):  # so no work is lost
-            self._begin()
+            self._is_outdated = True
+            if self._entered or attempt.members <= self._gone:
+                self._begin()
             return
         if attempt.unsent[node] and not self._holders:
             attempt.members.discard(node)
-            attempt.num_spare -= 1
-            attempt.is_spoiled |= node in attempt.movers
+            attempt.is_skipped |= not attempt.plan.is_enough(attempt.members, attempt.has_parts)
+            attempt.is_spoiled |= node in attempt.spoilers
         for step in range(len(attempt.plan.steps)):
             self._arrive(node, step)
+        self._count_in(node)
         self._finish(attempt, node)
 
     def _begin(self) -> None:
-        gone = frozenset(self._gone)
-        self._attempt = _Attempt(
-            self.protocol(gone, self._num_repetitions), frozenset(self.nodes) - {SERVER}, gone
-        )
+        gone, self._is_outdated = frozenset(self._gone), False
+        plan = self.protocol(gone, self._num_repetitions)
+        self._attempt = _Attempt(plan, frozenset(self.nodes) - {SERVER}, gone)
+        self._attempt.awaited.difference_update(self._entered)
         for node in self._entered:
             self._reach(node, 0)
         if not self._attempt.working:
             self._end()
+
+    def _count_in(self, node: int) -> None:
+        """Note that a node has entered or left; after the last one, let the others finish."""
+        attempt = self._attempt
+        attempt.awaited.discard(node)
+        while attempt.held and not attempt.awaited:
+            self.clock.at(self.clock.now, partial(self._finish, attempt), attempt.held.pop(0))
 
     def _reach(self, node: int, first: int) -> None:
         """Take a node through the steps from ``first`` on, until it has to wait."""
@@ -186,6 +204,7 @@ class ExactMean:
             return
         work, draw = task.work, self.round + (task.step + 1) * DRAWS_PER_STEP
         senders = [node for node in work.senders if node not in self._gone]
+        senders = [] if attempt.is_skipped else senders
         transfers = []
         if isinstance(work, Move) and senders and work.receiver not in self._gone:
             transfers = self.clock.drawn([work], self.nodes, draw)
@@ -196,8 +215,9 @@ class ExactMean:
             # Fewer members have larger parts.
             size = work.size * len(work.senders) // len(senders) if work.is_part else work.size
             transfers = self._bundles(senders, size, most, draw)
-        attempt.has_begun |= work.is_part
-        attempt.movers.update(senders if isinstance(work, Move) and work.is_part else ())
+        attempt.has_begun |= task.step >= attempt.plan.num_calls
+        attempt.has_parts |= work.is_part
+        attempt.spoilers.update(senders if isinstance(work, Move) and work.is_part else ())
         task.num_running = len(transfers)
         for transfer in transfers:
             transfer.is_part = work.is_part
@@ -239,7 +259,7 @@ class ExactMean:
 
     def _complete(self, task: _Task) -> None:
         attempt = self._attempt
-        if task.num_repeated and attempt.num_spare >= 0:
+        if task.num_repeated:
             task.num_repeated -= 1
             self._start(attempt, task)
             return
@@ -257,10 +277,14 @@ class ExactMean:
         """Note that a node has nothing left to wait for; after the last one, end or repeat."""
         if attempt is not self._attempt or node not in attempt.working:
             return
+        if attempt.awaited and node not in self._gone:
+            attempt.held.append(node)
+            return
         attempt.working.remove(node)
-        repeats = attempt.is_spoiled and attempt.num_spare >= 0
+        repeats = attempt.is_spoiled and not attempt.is_skipped
         repeats &= self._num_repetitions + 1 < MAX_PASSES
-        if node in attempt.plan.holders and node not in self._gone and not repeats:
+        is_holder = node in attempt.plan.holders or attempt.is_skipped
+        if is_holder and node not in self._gone and not repeats:
             self._holders.add(node)
             self.on_mean(node)
         if attempt.working:
@@ -276,7 +300,7 @@ class ExactMean:
         self.end = MeanEnd(
             self.members,
             frozenset(self._holders - self._gone),
-            is_skipped=self._attempt.num_spare < 0,
+            is_skipped=self._attempt.is_skipped,
             transfer_s=sum(map(mean_transfer_s, self._parts.values())),
             repeated_s=max(0.0, self.clock.now - self._repeated_at),
         )

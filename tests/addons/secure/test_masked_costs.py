@@ -11,8 +11,10 @@ from flwr.serverapp.strategy import FedAvg
 
 from flwr_gossip import Network, gossip_mod, serverless
 from flwr_gossip.addons.secure.groups import sums_of
-from flwr_gossip.addons.secure.sizes import sum_levels
+from flwr_gossip.addons.secure.sizes import MaskedMean, SumSizes, sum_levels
+from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.simulation import OnlineTrace
+from flwr_gossip.server_free.simulation.network.transfer_clock import TransferClock, play_mean
 from support.apps import over_grpc, play
 
 NODES, BYTES = 4, 100_000
@@ -130,3 +132,13 @@ def test_a_lost_sum_leaves_the_model_with_which_its_round_began(kind, rounds):
     start = np.random.default_rng(0).standard_normal(BYTES // 4, np.float32)
     assert np.array_equal(result.arrays["0"].numpy(), start) == (rounds == 1)
     assert {round: one.lost for round, one in result.secure_sums.items()} == {1: (0, 1, 2, 3)}
+
+
+@pytest.mark.parametrize(("num_left", "is_lost"), [(3, True), (4, False)])
+def test_a_sum_needs_a_majority_of_the_members_that_were_named(num_left, is_lost):
+    sizes = SumSizes({"0": np.ones(10, np.float32)}, Roles(), 0, None)
+    mean = MaskedMean(sizes, dict.fromkeys(range(7), 40), 7, has_roll_call=False)
+    trace = OnlineTrace({node: [(0, inf if node < num_left else 0.1)] for node in range(7)})
+    clock = TransferClock(Network(latency_s=0.1, availability=trace), 7, lambda _: None)
+    end, _ = play_mean(clock, mean.steps, range(7), 1)
+    assert (end.is_skipped, end.members) == (is_lost, set(range(num_left)))

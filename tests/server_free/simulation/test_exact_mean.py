@@ -102,6 +102,19 @@ def test_a_node_that_leaves_with_a_part_unsent_costs_a_timeout_and_a_repetition(
     assert second.start[[0, 1, 3]].tolist() == [12, 12, 12]
 
 
+@pytest.mark.parametrize("owner", [0, 3])
+@pytest.mark.parametrize("last_s", [inf, 30.0])
+def test_nobody_has_the_mean_before_all_have_trained(owner: int, last_s: float) -> None:
+    # An owner leaves while it trains. Node 16 trains until 40 s, if it stays for so long.
+    ends = {owner: 2.0, 16: last_s}
+    trace = OnlineTrace({node: [(0.0, ends.get(node, inf))] for node in range(17)})
+    compute_s = [40 if node in ends else 1 for node in range(17)]
+    _, second, _ = played(Network(compute_s=compute_s, availability=trace), complete(17))
+    assert second.start[[1, 4, 15]].tolist() == [min(40, last_s + 5)] * 3
+    assert {slot for _, _, slot in second.missing} == {n for n in ends if ends[n] < inf}
+    assert second.received[4] >= SIZE
+
+
 def test_the_mean_is_settled_once_a_node_has_it() -> None:
     # Node 0 has the mean at 3 s, leaves while it trains, and is given up at 3.5 + 5 s.
     _, second, _ = played(leaving(0, 3.5), complete(17))

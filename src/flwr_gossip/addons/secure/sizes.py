@@ -8,7 +8,7 @@ out in a *roll call* which of them have a model.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Set
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from itertools import chain
@@ -34,8 +34,8 @@ from .pooling import Heads, Input, group_of
 from .protocol import quorum_of
 from .updates import StartModel
 
-StepBytes = tuple[int, bool, int]
-"""The ``size``, ``is_part`` and ``num_repeated`` of a step; see :class:`.AllToAll`."""
+StepBytes = tuple[int, bool, int, bool]
+"""The fields of an :class:`.AllToAll` after its ``senders``."""
 
 ONLY_ZEROS = 1
 """The size of the update of a member with a model but no real input, as without examples."""
@@ -141,15 +141,14 @@ class MaskedMean(NamedTuple):
         hiding = frozenset(node for node in nodes if self.updates[node] > ONLY_ZEROS)
         body_bytes = max(self.updates.values(), default=0)
         if self.sizes.secure:
-            # A majority keeps a split network from getting two results. With only two real inputs,
-            # each member could subtract its own.
-            spare = min(len(with_model) - quorum_of(self.num_planned), len(hiding) - SMALLEST_GROUP)
-            sums = self.sizes.of_training(len(nodes), body_bytes) if spare >= 0 else []
-            return MeanSteps([[AllToAll(nodes, *step)] for step in sums], with_model, spare)
+            sums = self.sizes.of_training(len(nodes), body_bytes) if nodes else []
+            return MeanSteps(
+                [[AllToAll(nodes, *step)] for step in sums], with_model, self._may_hide
+            )
         steps: list[list[Move | AllToAll]] = [[*s] for s in _roll_call(nodes) if self.has_roll_call]
         if not hiding:
-            return MeanSteps(steps, frozenset(nodes), 0 if nodes else -1)
-        levels = sum_levels(hiding)
+            return MeanSteps(steps, frozenset(nodes), lambda members, _: bool(members))
+        num_calls, levels = int(len(steps) == 1), sum_levels(hiding)
         for level in levels:
             sums_by_group = [self._sums(stage, body_bytes) for stage in level]
             steps += map(list, zip(*sums_by_group, strict=True))
@@ -160,14 +159,28 @@ class MaskedMean(NamedTuple):
             steps[-3] += [Move(node, SERVER, last.size) for node in last.senders]
         elif self.read_bytes:
             steps.append([Move(sender, SERVER, self.read_bytes)])
-        needed = min(quorum_of(len(hiding)), SMALLEST_GROUP)
-        return MeanSteps(steps, hiding, len(hiding) - needed)
+        quorum = 1 if levels[1:] else quorum_of(len(hiding))
+
+        def is_enough(members: Set[int], has_parts: bool) -> bool:
+            return len(hiding & members) >= (min(quorum, SMALLEST_GROUP) if has_parts else quorum)
+
+        return MeanSteps(steps, hiding, is_enough, num_calls)
+
+    def _may_hide(self, members: Set[int], has_parts: bool) -> bool:
+        """Return whether a sum with ``secure`` goes on.
+
+        A majority keeps a split network from getting two results. With only two real inputs, each
+        member could subtract its own.
+        """
+        sizes = [self.updates[node] for node in members if self.updates[node]]
+        num_hiding = sum(size > ONLY_ZEROS for size in sizes)
+        return len(sizes) >= quorum_of(self.num_planned) and num_hiding >= SMALLEST_GROUP
 
     def _sums(self, stage: Stage, body_bytes: int) -> list[AllToAll]:
         size = self.sizes.rescaled(body_bytes, self.num_planned, len(stage.blocks))
         is_lowest = len(stage.blocks[0]) == 1
         sums = self.sizes.of_training(len(stage.members), max(1, size))
-        return [AllToAll(stage.members, *step, is_lowest) for step in sums]
+        return [AllToAll(stage.members, *step[:3], step[3] and is_lowest) for step in sums]
 
 
 def sum_levels(members: Collection[int]) -> list[Level]:
@@ -191,12 +204,13 @@ def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> list[Ste
     secret = bytes(SECRET_BYTES)
     secrets = dict.fromkeys(range(size), secret)
     body = (np.broadcast_to(np.uint8(0), ceil(body_bytes / size)),) if body_bytes else ()
+    release = Release(secret, secrets, dict.fromkeys(range(1, size), secret))
     return [
-        (_wire_bytes(Hello(secret, secret, True, (), about)), False, 0),
-        (_wire_bytes(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body), True, 1),
-        *([(_wire_bytes(Sum(secret), body), True, 2)] if body else []),
-        (_wire_bytes(Ack(secret, secret)), False, 0),
-        (_wire_bytes(Release(secret, secrets, dict.fromkeys(range(1, size), secret))), False, 0),
+        (_wire_bytes(Hello(secret, secret, True, (), about)), False, 0, True),
+        (_wire_bytes(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body), True, 1, True),
+        *([(_wire_bytes(Sum(secret), body), True, 2, True)] if body else []),
+        (_wire_bytes(Ack(secret, secret)), False, 0, True),
+        (_wire_bytes(release), False, 0, False),  # a sum can be opened without one member's
     ]
 
 
