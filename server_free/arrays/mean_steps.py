@@ -119,17 +119,21 @@ class AllReduce(NamedTuple):
         """Return the steps without the nodes that are ``gone``: up the trees, and down again."""
         if trees.needs_one_tree(num_passes, num_disputed=0):
             return self._replace(num_parts=1).steps(gone)
-        readers = [m.reader for m in self.members if m.reader is not None and m.reader not in gone]
-        if not readers:
+        readers = [member.reader for member in self.members if member.reader is not None]
+        places = {node: index for index, node in enumerate(readers) if node not in gone}
+        if not places:
             return MeanSteps([], frozenset())
-        top = trees.tree(tuple(self.speeds.get(node, 1.0) for node in readers), self.num_parts)
+        # A node that is gone keeps its place in the trees, but owns no part.
+        speeds = tuple(self.speeds.get(node, 1.0) * (node in places) for node in readers)
+        top = trees.tree(speeds, self.num_parts)
         up, down = ([list[Move]() for _ in range(top.level + 1)] for _ in range(2))
         for level, term, owner, count in trees.edges(top):
             pair = readers[term], readers[owner]
-            down[level].append(Move(*pair[::-1], count * self.part_bytes(self.mean_bytes)))
+            if pair[0] in places:
+                down[level].append(Move(*pair[::-1], count * self.part_bytes(self.mean_bytes)))
             if level:
                 up[level].append(Move(*pair, count * self.part_bytes(self.sum_bytes)))
-        places, place = {node: index for index, node in enumerate(readers)}, 0
+        place = min(places.values())
         for holder, reader, model_bytes, own_bytes in self.members:
             place = place if reader is None else places.get(reader, place)  # else a neighbour's
             if holder is not None and holder not in gone:
@@ -140,9 +144,9 @@ class AllReduce(NamedTuple):
                 if own_bytes and reader == readers[place]:
                     sizes[readers[place]] += own_bytes
                 up[0] += [Move(holder, node, size) for node, size in sizes.items()]
-        upload = Move(fastest_first(sorted(readers), self.speeds)[0], SERVER, self.read_bytes)
+        upload = Move(fastest_first(sorted(places), self.speeds)[0], SERVER, self.read_bytes)
         steps = [*up, *reversed(down), [upload] if self.read_bytes else []]
-        return MeanSteps(steps, frozenset(readers))
+        return MeanSteps(steps, frozenset(places))
 
     def part_bytes(self, size: int) -> int:
         """Return the size of one part of a model."""

@@ -71,7 +71,9 @@ class _Attempt:
         self.working = set(self.members)
         self.is_skipped = not plan.is_enough(self.members, False)
         self.is_spoiled = self.has_gap_at_server = self.has_begun = self.has_parts = False
-        self.spoilers: set[int] = set()  # they pass on others' parts, or have sent some of theirs
+        self.spoilers: set[int] = (
+            set()
+        )  # they pass on others' parts, or some of theirs have arrived
         self.unsent = Counter[int]()  # the tasks that a node's model depends on
         self.unreceived = Counter[tuple[int, int]]()  # by node and step
         self.tasks = defaultdict[tuple[int, int], list[_Task]](list)  # the same
@@ -217,7 +219,6 @@ class ExactMean:
             transfers = self._bundles(senders, size, most, draw)
         attempt.has_begun |= task.step >= attempt.plan.num_calls
         attempt.has_parts |= work.is_part
-        attempt.spoilers.update(senders if isinstance(work, Move) and work.is_part else ())
         task.num_running = len(transfers)
         for transfer in transfers:
             transfer.is_part = work.is_part
@@ -253,6 +254,7 @@ class ExactMean:
             task.num_repeated = task.work.num_repeated if isinstance(task.work, AllToAll) else 0
         elif transfer.is_part:
             self._parts[task.step].append(transfer)
+            attempt.spoilers.update(task.work.senders if isinstance(task.work, Move) else ())
         task.num_running -= 1
         if attempt is self._attempt and not task.num_running:
             self._complete(task)

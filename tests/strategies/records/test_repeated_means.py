@@ -51,9 +51,9 @@ def leaving(after_s, compute_s=1.0):
     "reads_mean", [True, pytest.param(False, marks=SLOW)], ids=["ordered", "planned"]
 )
 def test_a_node_that_leaves_during_a_mean_leads_to_one_line(reads_mean, caplog):
-    # The node is given up after 36 s, and the second pass ends 30 s later.
+    # The node is given up after 36 s. The first pass ends 20 s later, and the second takes 30 s.
     run(fedavg(), leaving(5), reads_mean=reads_mean)
-    assert percentages(caplog) == [round(100 * 30 / 66)]
+    assert percentages(caplog) == [round(100 * 30 / 86)]
 
 
 @SLOW
