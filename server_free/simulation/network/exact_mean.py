@@ -117,6 +117,7 @@ class ExactMean:
 
     def __post_init__(self) -> None:
         self.end: MeanEnd | None = None
+        self._attempt: _Attempt
         self._entered: dict[int, None] = {}
         self._gone: set[int] = set()
         self._holders: set[int] = set()
