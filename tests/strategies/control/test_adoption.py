@@ -75,11 +75,11 @@ def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None
     """Let ``clock`` both set the deadline for the nodes to join, and tell when it has passed."""
     gather = joining._gather
 
-    def gather_by_clock(*arguments: Any) -> Any:
+    def gather_by_clock(*arguments: Any, **options: Any) -> Any:
         with monkeypatch.context() as patch:
             patch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
             patch.setattr(Stopwatch, "now", lambda _: clock())
-            return gather(*arguments)
+            return gather(*arguments, **options)
 
     monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
@@ -247,7 +247,10 @@ def test_a_site_that_cannot_report_on_the_first_order_has_no_finite_epsilon(
             monkeypatch.setattr(
                 joining,
                 "_gather",
-                lambda *all: ([m for m in gather(*all)[0] if m.join_reply.partition != 1], []),
+                lambda *all, **named: (
+                    [m for m in gather(*all, **named)[0] if m.join_reply.partition != 1],
+                    [],
+                ),
             )
         else:
             sites.hosts[1] = stack.enter_context(PeerHost())

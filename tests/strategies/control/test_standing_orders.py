@@ -422,9 +422,9 @@ def test_a_member_that_makes_up_a_late_node_ends_no_segment(
 ) -> None:
     honest = reporter.interim_report
 
-    def lie(rounds: Any, usage: Any, with_names: bool) -> RecordDict:
+    def lie(rounds: Any, usage: Any) -> RecordDict:
         late = MissingModel(1, 1, 1, 0, 0, "late", "made up", "the other models")
-        return honest(rounds, replace(usage, missing=[late]), with_names)
+        return honest(rounds, replace(usage, missing=[late]))
 
     def wait_for_the_lie(node: int, round: int) -> None:
         wait_until(lambda: read_run(tmp_path).last_round >= min(round - 1, 2))
