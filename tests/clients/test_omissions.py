@@ -203,7 +203,9 @@ def test_the_choice_of_a_codec_counts_no_frozen_array(
 @pytest.mark.usefixtures("initial_from_server")
 def test_the_mean_that_simulated_nodes_share_counts_the_bytes_that_travel() -> None:
     found, head = (play(Gossip(**EXACT), app(), 9, 2, to_record(one)) for one in (MODEL, HEAD))
-    assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients
+    # Each node's share is rounded to whole bytes.
+    expected = pytest.approx(head.traffic.bytes_between_clients, abs=9)
+    assert found.traffic.bytes_between_clients == expected
 
 
 @pytest.mark.parametrize(

@@ -78,6 +78,7 @@ class _Attempt:
         self.unreceived = Counter[tuple[int, int]]()  # by node and step
         self.tasks = defaultdict[tuple[int, int], list[_Task]](list)  # the same
         self.num_for_server = 0
+        self.uploaders: set[int] = set()
         for step, works in enumerate(plan.steps):
             for work in works:
                 if len(ends := {*work.senders, *work.receivers}) > 1:
@@ -91,6 +92,7 @@ class _Attempt:
             self.tasks[node, task.step].append(task)
         if SERVER in task.work.receivers:  # no node waits for the server
             self.num_for_server += 1
+            self.uploaders.update(task.work.senders)
         else:
             self.unsent.update(task.work.senders if task.work.has_inputs else ())
             self.spoilers.update(
@@ -159,6 +161,7 @@ class ExactMean:
             if self._entered or attempt.members <= self._gone:
                 self._begin()
             return
+        attempt.has_gap_at_server |= node in attempt.uploaders
         if attempt.unsent[node] and not self._holders:
             attempt.members.discard(node)
             attempt.is_skipped |= not attempt.plan.is_enough(attempt.members, attempt.has_parts)
@@ -207,7 +210,8 @@ class ExactMean:
             return
         work, draw = task.work, self.round + (task.step + 1) * DRAWS_PER_STEP
         senders = [node for node in work.senders if node not in self._gone]
-        senders = [] if attempt.is_skipped else senders
+        if attempt.is_skipped or (attempt.has_gap_at_server and SERVER in work.receivers):
+            senders = []
         transfers = []
         if isinstance(work, Move) and senders and work.receiver not in self._gone:
             transfers = self.clock.drawn([work], self.nodes, draw)
@@ -268,7 +272,6 @@ class ExactMean:
             return
         if SERVER in task.work.receivers:
             attempt.num_for_server -= 1
-            attempt.has_gap_at_server |= not self._gone.isdisjoint(task.work.senders)
             return
         attempt.unsent.subtract(task.work.senders if task.work.has_inputs else ())
         for node in task.work.receivers:

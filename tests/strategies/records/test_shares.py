@@ -209,8 +209,7 @@ def test_a_large_average_on_a_rough_network_is_computed_and_listed_once(monkeypa
     holders = [{(one.round, one.holder) for one in r.missing_models} for r in (shared, alone)]
     assert holders[0] == holders[1]
     assert len(shared.missing_models) < len(alone.missing_models) / 3
-    # Some readers have got other models than most.
-    assert {one.used.endswith(FOR_ALL_NODES) for one in shared.missing_models} == {True, False}
+    assert {one.used.endswith(FOR_ALL_NODES) for one in shared.missing_models} == {True}
 
 
 @pytest.mark.slow
