@@ -263,6 +263,8 @@ def test_the_pasted_code_reaches_the_target_in_the_time_that_the_trial_says(
         result = run(entrant, goal=goal, num_rounds=50)
     arrival = result.arrival(goal)
     code = code_of(entrant, result.strategy, SETUP, arrival.round)
+    if name.endswith("for_devices"):  # it samples anew in each run, as the project's strategy does
+        code[-1] = f"{code[-1][:-1]}, seed=0)"
 
     pasted = simulated(write_app(tmp_path / "pasted", code, arrival.round, is_converted=True))
 
