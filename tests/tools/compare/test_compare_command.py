@@ -245,6 +245,20 @@ def test_a_target_that_is_met_in_a_single_round_counts(trials_of, tmp_path, best
 
 
 @pytest.mark.slow
+def test_only_a_model_with_its_final_shapes_reaches_the_target(trials_of, tmp_path):
+    project = write_app(tmp_path / "pull", rounds=8)
+    grows = '    if message.content["config"]["server-round"] == 5:\n        w = np.zeros(30_000)\n'
+    text = (project / "pull.py").read_text()
+    (project / "pull.py").write_text(text.replace("    arrays = Arr", f"{grows}    arrays = Arr"))
+    with trials_of(project, tmp_path) as run:
+        own = run(OWN)
+        goal = Goal("loss", 0.5, is_loss=True, first_round=own.first_round)  # as after round 2
+        arrival = run(SERVERLESS, goal=goal, num_rounds=8).arrival(goal)
+    assert [point.round for point in own.curve] == [0, 5, 6, 7, 8]
+    assert arrival and arrival.round == own.arrival(goal).round == 6
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "entrant"),
     [

@@ -99,7 +99,10 @@ class Race:
             log = f"\nIts output: {own.log}" if own.log.exists() else ""
             raise RunError(f"with a server, {result.error}{log}")
         if len(result.curve) < 2 or not (result.strategy and result.examples):
-            reason = result.client_error or "no trained model was evaluated"
+            reason = result.client_error or (
+                "no trained model was evaluated. If the app goes on from its own saved models, "
+                "move these away."
+            )
             raise RunError(f"with a server, the app does not train: {reason}\nSee {own.log}")
         strategy = result.strategy
         if self.has_added_wrapper:
@@ -155,7 +158,7 @@ def _goal(run: FinishedTrial, target: str | None) -> Goal:
         metric, value = parse_target(target, curves)
     if reason := wrong_direction(metric, [curves[metric]]):
         raise RunError(reason)
-    goal = Goal(metric, value, is_loss(metric))
+    goal = Goal(metric, value, is_loss(metric), run.result.first_round)
     arrival = run.result.arrival(goal)
     if arrival and arrival.round:
         return goal

@@ -61,6 +61,8 @@ class Goal(msgspec.Struct, frozen=True):
     metric: str
     value: float
     is_loss: bool
+    first_round: int = 0
+    """As in :class:`TrialResult`, of the run that sets the goal. Earlier rounds are not judged."""
 
     def is_met(self, metrics: dict[str, float]) -> bool:
         """Return whether an evaluation reaches the goal."""
@@ -174,6 +176,9 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
         The number of examples of each node that has trained.
     judge : str
         How the models were evaluated, in words.
+    first_round : int
+        The round in which the model got its final shapes, if after round 1. Earlier models do
+        another task, such as one with fewer classes, so the curve has only the initial one.
     through_server, between_clients : int
         The traffic of the whole run in bytes.
     local_updates : list of int
@@ -194,6 +199,7 @@ class TrialResult(msgspec.Struct, frozen=True, kw_only=True):
     examples: list[float] = []
     judge: str = ""
     curve: list[Point] = []
+    first_round: int = 0
     through_server: int = 0
     between_clients: int = 0
     local_updates: list[int] = []

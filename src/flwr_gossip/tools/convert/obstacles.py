@@ -55,8 +55,8 @@ _OWN_METHODS = (
     "also go into configure_round."
 )
 _SINGLE_MODELS = (
-    "This code seems to handle the models of single nodes. Their weighted mean, shapes and len() "
-    "work; any other use, such as a median, stops the run at that line."
+    "This code seems to handle the models of single nodes. Their weighted mean, shapes, len() and "
+    "np.isnan work; any other use, such as a median, stops the run at that line."
 )
 _WITHOUT_STEP = {"server_momentum": 0.0, "server_learning_rate": 1.0}
 

@@ -157,7 +157,8 @@ class _JudgedRun:
         self._probe = probe
         self._evaluators = evaluators
         self._evaluator: Evaluator | None = None
-        self._names: list[str] = []
+        self._shapes: dict[str, tuple[int, ...]] = {}  # of the latest model
+        self._first_round = trial.goal.first_round if trial.goal else 0
         self._metrics: dict[int, Metrics] = {}
         self._thread = get_ident()
         self._error: Exception | None = None
@@ -193,6 +194,7 @@ class _JudgedRun:
             examples=list(self._probe.examples.values()),
             judge=self._evaluator.description if self._evaluator else "",
             curve=curve,
+            first_round=self._first_round,
             through_server=last.bytes_through_server if last else 0,
             between_clients=last.bytes_between_clients if last else 0,
             local_updates=[updates[round] for round in range(1, max(updates, default=0) + 1)],
@@ -235,10 +237,14 @@ class _JudgedRun:
 
     def _evaluate_new(self) -> None:
         for round, model in self._probe.take():
-            self._names = list(model)
+            shapes = {name: array.shape for name, array in model.items()}
+            if round > 1 and [*shapes.values()] != [*self._shapes.values()]:
+                self._first_round = max(self._first_round, round)
+                self._metrics = {t: metrics for t, metrics in self._metrics.items() if not t}
+            self._shapes = shapes
             if self._evaluator is None:
                 self._evaluator, self._metrics[round] = self._evaluators.choose(model)
-            else:
+            elif round >= self._first_round:
                 self._metrics[round] = self._evaluator.evaluate(round, model)
 
     def _evaluate_final(self, run: Run) -> None:
@@ -251,10 +257,11 @@ class _JudgedRun:
         round = run.rounds[-1].round
         if (
             round not in self._metrics
+            and round >= self._first_round
             and not self._has_arrived()
-            and saved.keys() == {*self._names}
+            and saved.keys() == self._shapes.keys()
         ):
-            model = {name: saved[name] for name in self._names}
+            model = {name: saved[name] for name in self._shapes}
             self._metrics[round] = self._evaluator.evaluate(round, model)
 
     def _run_folder(self) -> Path:
