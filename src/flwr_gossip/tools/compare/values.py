@@ -55,7 +55,7 @@ OWN = Candidate()
 CONVERTED = Candidate(is_converted=True)
 
 
-class Goal(msgspec.Struct, frozen=True):
+class Goal(msgspec.Struct, frozen=True, omit_defaults=True):
     """The value of a metric that a run has to reach; a loss has to fall to it."""
 
     metric: str
