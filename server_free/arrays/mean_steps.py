@@ -77,8 +77,8 @@ class MeanSteps(NamedTuple):
     holders: Nodes
     is_enough: Callable[[Set[int], bool], bool] = lambda members, has_parts: True
     """Whether the mean goes on with these members, before or after they have exchanged parts."""
-    num_calls: int = 0
-    """The first steps, which only find out who is there. A dropout in them changes the others."""
+    first_binding_step: int = 0
+    """Until this step begins, the steps are planned anew without a node that leaves."""
 
     def received_bytes(self) -> Counter[int]:
         """Return node -> the bytes that it receives."""
@@ -128,11 +128,11 @@ class AllReduce(NamedTuple):
         top = trees.tree(speeds, self.num_parts)
         up, down = ([list[Move]() for _ in range(top.level + 1)] for _ in range(2))
         for level, term, owner, count in trees.edges(top):
-            pair = readers[term], readers[owner]
-            if pair[0] in places:
-                down[level].append(Move(*pair[::-1], count * self.part_bytes(self.mean_bytes)))
+            child, parent = readers[term], readers[owner]
+            if child in places:
+                down[level].append(Move(parent, child, count * self.part_bytes(self.mean_bytes)))
             if level:
-                up[level].append(Move(*pair, count * self.part_bytes(self.sum_bytes)))
+                up[level].append(Move(child, parent, count * self.part_bytes(self.sum_bytes)))
         place = min(places.values())
         for holder, reader, model_bytes, own_bytes in self.members:
             place = place if reader is None else places.get(reader, place)  # else a neighbour's

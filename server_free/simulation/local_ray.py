@@ -30,7 +30,7 @@ from flwr_gossip.server_free.support.offline_ray import offline_ray_variables
 _POLL_S = 0.5
 _LEAVING_S = 2.0
 """The time for the rest of ``ray.shutdown``, which still calls Ray once it has disconnected."""
-_OF_DRIVER = ("log_to_driver", "namespace", "configure_logging", "logging_format")
+_DRIVER_OPTIONS = ("log_to_driver", "namespace", "configure_logging", "logging_format")
 """The options of ``ray.init`` that concern this process, and not the Ray that is started."""
 _ADDRESS = "address="
 _LAUNCHER = f"""
@@ -56,7 +56,8 @@ def connect(options: Mapping[str, Any], runtime_env: dict[str, Any]) -> None:
             return
         launcher, address = _launch(options)
         try:
-            init(address=address, **{n: options[n] for n in _OF_DRIVER if n in options})
+            driver_options = {name: options[name] for name in _DRIVER_OPTIONS if name in options}
+            init(address=address, **driver_options)
         finally:
             watch = partial(_end_when_unused, launcher)
             threading.Thread(target=watch, name="flwr-gossip-ray", daemon=True).start()

@@ -71,9 +71,8 @@ class _Attempt:
         self.working = set(self.members)
         self.is_skipped = not plan.is_enough(self.members, False)
         self.is_spoiled = self.has_gap_at_server = self.has_begun = self.has_parts = False
-        self.spoilers: set[int] = (
-            set()
-        )  # they pass on others' parts, or some of theirs have arrived
+        # If one of these nodes leaves, some of the others may have parts that the rest lack.
+        self.spoilers: set[int] = set()
         self.unsent = Counter[int]()  # the tasks that a node's model depends on
         self.unreceived = Counter[tuple[int, int]]()  # by node and step
         self.tasks = defaultdict[tuple[int, int], list[_Task]](list)  # the same
@@ -95,9 +94,8 @@ class _Attempt:
             self.uploaders.update(task.work.senders)
         else:
             self.unsent.update(task.work.senders if task.work.has_inputs else ())
-            self.spoilers.update(
-                task.work.senders if task.step and isinstance(task.work, Move) else ()
-            )
+            if task.step and isinstance(task.work, Move):  # it passes on the parts of others
+                self.spoilers.update(task.work.senders)
             self.unreceived.update((node, task.step) for node in task.work.receivers)
 
 
@@ -120,6 +118,7 @@ class ExactMean:
     def __post_init__(self) -> None:
         self.end: MeanEnd | None = None
         self._attempt: _Attempt
+        self._is_outdated = False  # planning waits for the next node to enter, since it is costly
         self._entered: dict[int, None] = {}
         self._gone: set[int] = set()
         self._holders: set[int] = set()
@@ -222,7 +221,7 @@ class ExactMean:
             # Fewer members have larger parts.
             size = work.size * len(work.senders) // len(senders) if work.is_part else work.size
             transfers = self._bundles(senders, size, most, draw)
-        attempt.has_begun |= task.step >= attempt.plan.num_calls
+        attempt.has_begun |= task.step >= attempt.plan.first_binding_step
         attempt.has_parts |= work.is_part
         task.num_running = len(transfers)
         for transfer in transfers:

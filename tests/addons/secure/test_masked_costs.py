@@ -134,11 +134,11 @@ def test_a_lost_sum_leaves_the_model_with_which_its_round_began(kind, rounds):
     assert {round: one.lost for round, one in result.secure_sums.items()} == {1: (0, 1, 2, 3)}
 
 
-@pytest.mark.parametrize(("num_left", "is_lost"), [(3, True), (4, False)])
-def test_a_sum_needs_a_majority_of_the_members_that_were_named(num_left, is_lost):
+@pytest.mark.parametrize(("num_staying", "is_lost"), [(3, True), (4, False)])
+def test_a_sum_needs_a_majority_of_the_members_that_were_named(num_staying, is_lost):
     sizes = SumSizes({"0": np.ones(10, np.float32)}, Roles(), 0, None)
     mean = MaskedMean(sizes, dict.fromkeys(range(7), 40), 7, has_roll_call=False)
-    trace = OnlineTrace({node: [(0, inf if node < num_left else 0.1)] for node in range(7)})
+    trace = OnlineTrace({node: [(0, inf if node < num_staying else 0.1)] for node in range(7)})
     clock = TransferClock(Network(latency_s=0.1, availability=trace), 7, lambda _: None)
     end, _ = play_mean(clock, mean.steps, range(7), 1)
-    assert (end.is_skipped, end.members) == (is_lost, set(range(num_left)))
+    assert (end.is_skipped, end.members) == (is_lost, set(range(num_staying)))

@@ -34,9 +34,6 @@ from .pooling import Heads, Input, group_of
 from .protocol import quorum_of
 from .updates import StartModel
 
-StepBytes = tuple[int, bool, int, bool]
-"""The fields of an :class:`.AllToAll` after its ``senders``."""
-
 ONLY_ZEROS = 1
 """The size of the update of a member with a model but no real input, as without examples."""
 
@@ -76,8 +73,8 @@ class SumSizes:
         """Return the bytes that an update in a mean of ``size`` has in one of ``new_size``."""
         return body_bytes * self.body_bytes(new_size) // max(1, self.body_bytes(size))
 
-    def of_training(self, size: int, body_bytes: int) -> list[StepBytes]:
-        """Return the steps of a training's sums among ``size`` members."""
+    def of_training(self, size: int, body_bytes: int) -> list[AllToAll]:
+        """Return the steps of a training's sums among ``size`` members, without their senders."""
         update = _steps(size, self._about, self._head_words, body_bytes)
         if self.secure and self.secure.noise:
             return update
@@ -88,7 +85,9 @@ class SumSizes:
         sums = []
         if self.secure and not self.secure.site_metrics and len(nodes) >= SMALLEST_GROUP:
             sums = _steps(len(nodes), self._about, self._head_words, 0)
-        return MeanSteps([[AllToAll(sorted(nodes), *step)] for step in sums], frozenset(nodes))
+        return MeanSteps(
+            [[step._replace(senders=sorted(nodes))] for step in sums], frozenset(nodes)
+        )
 
     def fetched_bytes(
         self, members: Collection[int], called: Collection[int], omitted: Collection[str]
@@ -142,13 +141,14 @@ class MaskedMean(NamedTuple):
         body_bytes = max(self.updates.values(), default=0)
         if self.sizes.secure:
             sums = self.sizes.of_training(len(nodes), body_bytes) if nodes else []
-            return MeanSteps(
-                [[AllToAll(nodes, *step)] for step in sums], with_model, self._may_hide
-            )
+            in_one_group = [[step._replace(senders=nodes)] for step in sums]
+            return MeanSteps(in_one_group, with_model, self._is_enough_to_hide)
         steps: list[list[Move | AllToAll]] = [[*s] for s in _roll_call(nodes) if self.has_roll_call]
         if not hiding:
             return MeanSteps(steps, frozenset(nodes), lambda members, _: bool(members))
-        num_calls, levels = int(len(steps) == 1), sum_levels(hiding)
+        # With several levels, planning anew at each dropout would keep all groups in the roll call.
+        first_binding_step = 1 if len(steps) == 1 else 0
+        levels = sum_levels(hiding)
         for level in levels:
             sums_by_group = [self._sums(stage, body_bytes) for stage in level]
             steps += map(list, zip(*sums_by_group, strict=True))
@@ -164,9 +164,9 @@ class MaskedMean(NamedTuple):
         def is_enough(members: Set[int], has_parts: bool) -> bool:
             return len(hiding & members) >= (min(quorum, SMALLEST_GROUP) if has_parts else quorum)
 
-        return MeanSteps(steps, hiding, is_enough, num_calls)
+        return MeanSteps(steps, hiding, is_enough, first_binding_step)
 
-    def _may_hide(self, members: Set[int], has_parts: bool) -> bool:
+    def _is_enough_to_hide(self, members: Set[int], has_parts: bool) -> bool:
         """Return whether a sum with ``secure`` goes on.
 
         A majority keeps a split network from getting two results. With only two real inputs, each
@@ -180,7 +180,10 @@ class MaskedMean(NamedTuple):
         size = self.sizes.rescaled(body_bytes, self.num_planned, len(stage.blocks))
         is_lowest = len(stage.blocks[0]) == 1
         sums = self.sizes.of_training(len(stage.members), max(1, size))
-        return [AllToAll(stage.members, *step[:3], step[3] and is_lowest) for step in sums]
+        return [
+            step._replace(senders=stage.members, has_inputs=step.has_inputs and is_lowest)
+            for step in sums
+        ]
 
 
 def sum_levels(members: Collection[int]) -> list[Level]:
@@ -200,17 +203,20 @@ def _roll_call(nodes: Collection[int]) -> list[list[AllToAll]]:
 
 
 @lru_cache(maxsize=64)
-def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> list[StepBytes]:
+def _steps(size: int, about: bytes, num_words: int, body_bytes: int) -> list[AllToAll]:
     secret = bytes(SECRET_BYTES)
     secrets = dict.fromkeys(range(size), secret)
     body = (np.broadcast_to(np.uint8(0), ceil(body_bytes / size)),) if body_bytes else ()
+    part = Part(secret, bytes(WORD_BYTES * (1 + num_words)))
     release = Release(secret, secrets, dict.fromkeys(range(1, size), secret))
+    sums = AllToAll((), _wire_bytes(Sum(secret), body), is_part=True, num_repeated=2)
     return [
-        (_wire_bytes(Hello(secret, secret, True, (), about)), False, 0, True),
-        (_wire_bytes(Part(secret, bytes(WORD_BYTES * (1 + num_words))), body), True, 1, True),
-        *([(_wire_bytes(Sum(secret), body), True, 2, True)] if body else []),
-        (_wire_bytes(Ack(secret, secret)), False, 0, True),
-        (_wire_bytes(release), False, 0, False),  # a sum can be opened without one member's
+        AllToAll((), _wire_bytes(Hello(secret, secret, True, (), about))),
+        AllToAll((), _wire_bytes(part, body), is_part=True, num_repeated=1),
+        *([sums] if body else []),
+        AllToAll((), _wire_bytes(Ack(secret, secret))),
+        # A sum can be opened without one member's release.
+        AllToAll((), _wire_bytes(release), has_inputs=False),
     ]
 
 
