@@ -6,22 +6,31 @@ requests fail.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 from unittest.mock import patch
 
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message
 from flwr.serverapp import Grid
 
 from flwr_gossip.server_free.errors import ModError, WireError
-from flwr_gossip.server_free.flower_internals import REFUSES, ErrorCode, message_with, refuses_app
+from flwr_gossip.server_free.flower_internals import (
+    REFUSES,
+    ErrorCode,
+    is_flowers,
+    message_with,
+    refuses_app,
+)
 from flwr_gossip.server_free.flower_internals.joined_arrays import JOINED, joined, separated
 from flwr_gossip.server_free.messages import RECORD
 from flwr_gossip.server_free.sites.invited import invited_name
 from flwr_gossip.server_free.support.logs import format_list
 
 from .channel import Channel, is_own_grid
+
+T = TypeVar("T")
 
 
 def lowest_channel(grid: Grid, methods: Any) -> Channel:
@@ -34,7 +43,7 @@ class SuperLinkChannel(Channel):
 
     def push_messages(self, messages: Iterable[Message]) -> list[Any]:
         """Send messages, and return their ids, with None for a refused message."""
-        return super().push_messages(_outgoing(messages))
+        return _sent(super().push_messages, messages)
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> list[Message]:
         """Return the replies that have arrived."""
@@ -53,7 +62,7 @@ def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
     def send_and_receive(messages: Iterable[Message], **options: Any) -> list[Message]:
         messages, tried = list(messages), set()
         while True:
-            replies = [_incoming(reply) for reply in send(_outgoing(messages), **options)]
+            replies = [_incoming(reply) for reply in _sent(partial(send, **options), messages)]
             if len(messages) != 1 or not any(map(refuses_app, replies)):
                 return replies
             metadata = messages[0].metadata
@@ -65,6 +74,22 @@ def joining_first_model(grid: Grid) -> AbstractContextManager[object]:
             messages = [Message(messages[0].content, min(untried), metadata.message_type)]
 
     return patch.object(grid, "send_and_receive", send_and_receive)
+
+
+def _sent(send: Callable[[list[Message]], T], messages: Iterable[Message]) -> T:
+    """Call ``send`` with the messages, and again if an early reply has broken off their upload.
+
+    A site that refuses the app replies without the message's content. The SuperLink then deletes
+    that message, and rejects the rest of it. A second call uploads only what the others lack.
+    """
+    outgoing = _outgoing(messages)
+    for _ in outgoing:
+        try:
+            return send(outgoing)
+        except Exception as error:
+            if not is_flowers(error, "ObjectPushError"):
+                raise
+    return send(outgoing)
 
 
 def _outgoing(messages: Iterable[Message]) -> list[Message]:

@@ -98,7 +98,7 @@ def test_a_site_refuses_one_run_and_resumes_the_next(strategy="serverless"):
 
 
 MARKED = """
-import os
+import os, time
 import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
@@ -127,6 +127,12 @@ def work(message, context):
 
 @server.main()
 def main(grid, context):
+    if context.run_config["note"] == "b":  # the refusals come before the messages' contents
+        push = grid._runtime_client.PushObject
+        late = time.monotonic() + 6
+        grid._runtime_client.PushObject = lambda request: (
+            time.sleep(max(0, late - time.monotonic())) or push(request)
+        )
     make = FedAvg if context.run_config["plain"] else Gossip
     make(min_available_nodes=context.run_config["least"]).start(grid, ArrayRecord([np.zeros(4)]), 2)
     with open("results.json", "w") as file:
