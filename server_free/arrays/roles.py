@@ -25,6 +25,7 @@ including bools and integer counters, which can then become floats.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -83,6 +84,10 @@ _BATCH_NORM = [Role.STATISTICS, Role.STATISTICS, Role.COUNTERS]
 _MASKED = -1e9
 """Attention masks have numbers this low, or the minimum of their dtype. Weights do not."""
 
+_SMALL = (4096, 0.001)
+"""The smallest arrays are small, up to that many numbers in all or this share of the model."""
+_UNGUIDED = (8192, 0.01)
+
 _MIN_VARIANCE_SIZE = 8
 _SAMPLE_SIZE = 64
 
@@ -137,6 +142,10 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         The arrays whose roles the user has given by their full names.
     allows_log_zero : bool
         Whether any array of the model may have -inf, the logarithm of zero, which a mean keeps.
+    small : int
+        The size up to which no codec rounds an array, as that would save next to nothing.
+    unguided : int
+        The size up to which a masked sum gives all numbers of an array the limbs of its smallest.
     """
 
     found: dict[str, Role] = {}
@@ -147,6 +156,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     growing: dict[str, int] = {}
     named: frozenset[str] = frozenset()
     allows_log_zero: bool = False
+    small: int = 0
+    unguided: int = 0
 
     def of(self, name: str, array: Array) -> Role:
         """Return an array's role. An algorithm's state has the role of the array it belongs to."""
@@ -373,6 +384,8 @@ def find_roles(model: Model, patterns: Mapping[str, str], travelling: Sequence[s
         travelling=tuple(travelling),
         growing=_growing(model),
         named=frozenset(patterns.keys() & model.keys()),
+        small=_small_size(model, *_SMALL),
+        unguided=_small_size(model, *_UNGUIDED),
     )
     roles.check_values(model, "initial_arrays")
     return roles
@@ -473,6 +486,21 @@ def _growing(model: Model) -> dict[str, int]:
     shapes = "".join({(0,): "0", (1,): "1"}.get(model[name].shape, "-") for name in names)
     runs = (names[run.start() : run.end()] for run in re.finditer("1{0,3}00", shapes))
     return {name: model[name].size for run in runs for name in run}
+
+
+def _small_size(model: Model, numbers: int, share: float) -> int:
+    """Return the size up to which all arrays together fit into so many numbers, or this share.
+
+    Arrays of equal size may be tied, so either all of them are small or none is.
+    """
+    sizes = [array.size for array in model.values()]
+    budget = max(numbers, share * sum(sizes))
+    small = 0
+    for size, count in sorted(Counter(sizes).items()):
+        budget -= size * count
+        if budget >= 0:
+            small = size
+    return small
 
 
 def _may_be_variance(name: str, array: Array) -> bool:

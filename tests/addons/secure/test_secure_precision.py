@@ -6,7 +6,7 @@ import pytest
 from flwr_gossip.addons.secure.messages import MAX_WORDS
 from flwr_gossip.addons.secure.pooling import open_mean
 from flwr_gossip.addons.secure.updates import StartModel
-from flwr_gossip.server_free.arrays.roles import Roles
+from flwr_gossip.server_free.arrays.roles import Roles, find_roles
 from flwr_gossip.server_free.compression.quantizers import TAPERED_INT4, TAPERED_INT8
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.sections.secure_sums import Secure
@@ -19,12 +19,11 @@ def masked_mean(start, arrays, weights, update_bits=0):
     """Return the mean and its bits for each number; a ``start`` of None is no common one."""
     base = StartModel.unknown({"w": arrays[0]}) if start is None else StartModel({"w": start})
     members = [(node, {"w": array}, weights[node]) for node, array in enumerate(arrays)]
-    options = ExchangeOptions(secure=Secure(count_key="n", update_bits=update_bits))
+    roles = find_roles(base.model, {})
+    options = ExchangeOptions(roles=roles, secure=Secure(count_key="n", update_bits=update_bits))
     mean = open_mean(base, lambda: members, len(members), options, 1)["w"]
-    surveys = [base.survey(model, weight) for _, model, weight in members]
-    scale = base.scale(
-        list(map(sum, zip(*surveys, strict=True))), len(members), update_bits, Roles()
-    )
+    surveys = [base.survey(model, weight, update_bits, roles) for _, model, weight in members]
+    scale = base.scale(list(map(sum, zip(*surveys, strict=True))), len(members), update_bits, roles)
     return mean, sum(bits * length for bits, length in scale.places()[0].items()) / mean.size
 
 
@@ -157,4 +156,4 @@ def test_int4_spends_more_bits_on_changes_as_large_as_the_weights():
 
 def test_the_survey_of_thousands_of_arrays_fits_into_a_message():
     model = {str(index): np.ones(1) for index in range(16_000)}
-    assert len(StartModel(model).survey(model, 0.0)) < MAX_WORDS
+    assert len(StartModel(model).survey(model, 0.0, 0, Roles())) < MAX_WORDS

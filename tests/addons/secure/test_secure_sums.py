@@ -482,7 +482,9 @@ def test_a_false_sum_of_heads_gives_metrics_that_flower_can_send():
 def mean_of(start, trained, weights, update_bits=0, round=1):
     """Return the mean that members get without masks, and the scale of their sum."""
     base, members = StartModel(start), list(zip(trained, weights, strict=True))
-    survey = added_up([Vector(base.survey(*member)) for member in members]).head
+    survey = added_up(
+        [Vector(base.survey(*member, update_bits, Roles())) for member in members]
+    ).head
     scale = base.scale(survey, len(members), update_bits, Roles())
     bodies = [base.body(*member, scale, (0, round, n)) for n, member in enumerate(members)]
     total = added_up([Vector((), body) for body in bodies]).body
@@ -566,7 +568,7 @@ def test_frozen_arrays_keep_their_bits_and_masks_their_infinities():
 def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
     start, diverged = {"w": np.zeros(2)}, {"w": np.array([1.0, value])}
     with pytest.raises(ModelError, match="'w'"):
-        StartModel(start).survey(diverged, 1.0)
+        StartModel(start).survey(diverged, 1.0, 0, Roles())
     mean, _ = mean_of(start, [diverged, *[{"w": np.ones(2)}] * 3], [0, 1, 1, 1])
     np.testing.assert_allclose(mean["w"], 1.0)
 

@@ -34,7 +34,7 @@ def test_a_model_stays_a_difference_although_it_is_pruned_or_its_bias_passes_zer
     model = BASE | {"weight": np.float32(weight), "bias": np.float32([1e-5, -1e-5])}
     assert rounded_directly(model, BASE) == set()
     start = StartModel(BASE)
-    scale = start.scale(start.survey(model, 1.0), 3, 8, BY_NAME)
+    scale = start.scale(start.survey(model, 1.0, 8, BY_NAME), 3, 8, BY_NAME)
     assert not any(getattr(coding, "from_zero", False) for coding in scale.codings.values())
     mean = start.mean(start.body(model, 1.0, scale, (0, 1, 0)), 1.0, scale)
     assert not mean["weight"][model["weight"] == 0].any()
@@ -45,7 +45,7 @@ def test_a_variance_that_shrinks_leaves_a_model_a_difference():
     model = base | {"variance": base["variance"] / 10, "bias": np.float32([1e-5, -1e-5])}
     assert rounded_directly(model, base) == set()
     start = StartModel(base)
-    scale = start.scale(start.survey(model, 1.0), 3, 8, BY_NAME)
+    scale = start.scale(start.survey(model, 1.0, 8, BY_NAME), 3, 8, BY_NAME)
     assert not scale.codings["variance"].from_zero
 
 
@@ -55,7 +55,7 @@ def test_a_secure_sum_keeps_tiny_changes_and_zeros(update_bits):
     changes = {name: np.float32(1e-9 * RNG.normal(size=array.size)) for name, array in base.items()}
     changes["frozen"][:] = 0
     start = StartModel(base)
-    scale = start.scale(start.survey(changes, 2.0), 1, update_bits, BY_NAME)
+    scale = start.scale(start.survey(changes, 2.0, update_bits, BY_NAME), 1, update_bits, BY_NAME)
     mean = start.mean(start.body(changes, 2.0, scale, (0, 1, 0)), 2.0, scale)
     for name, change in changes.items():
         np.testing.assert_allclose(mean[name], change, rtol=0, atol=np.abs(change).max() / 100)

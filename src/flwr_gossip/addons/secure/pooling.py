@@ -201,6 +201,12 @@ class Heads:
             return _About(has_model=True)
 
 
+def update_bits_of(options: ExchangeOptions) -> int:
+    """Return the bits of the run's update codec under masks, or 0 without one."""
+    section = options.secure or options.masks
+    return section.update_bits if section else 0
+
+
 @dataclass(frozen=True, slots=True)
 class Bodies:
     """Encodes the updates of ``round``, which was trained from ``base``, and decodes their sum."""
@@ -215,9 +221,7 @@ class Bodies:
         base: StartModel, survey: Sequence[int], size: int, options: ExchangeOptions, round: int
     ) -> Bodies:
         """Return the encoder for up to ``size`` members; ``survey`` is the sum of their bounds."""
-        section = options.secure or options.masks
-        update_bits = section.update_bits if section else 0
-        scale = base.scale(survey, size, update_bits, options.roles)
+        scale = base.scale(survey, size, update_bits_of(options), options.roles)
         return Bodies(base, scale, options.seed, round)
 
     def body(self, node: int, trained: Model, weight: float) -> Body:
@@ -241,10 +245,11 @@ def open_mean(
     ``members`` returns each node with its model and its weight. It is called twice, so that it can
     read large models one at a time. Raises ``ModelError`` if a model has diverged.
     """
-    survey = base.survey(base.model, 0.0)
+    codec = update_bits_of(options), options.roles
+    survey = base.survey(base.model, 0.0, *codec)
     weights = []
     for _, trained, weight in members():
-        survey = tuple(map(operator.add, survey, base.survey(trained, weight)))
+        survey = tuple(map(operator.add, survey, base.survey(trained, weight, *codec)))
         weights.append(weight)
     bodies = Bodies.after_survey(base, survey, size, options, round)
     total = bodies.body(0, base.model, 0.0)

@@ -103,7 +103,7 @@ class SumSizes:
 
     @cached_property
     def _survey_words(self) -> int:
-        return len(self._base.survey(self.model, 0.0))
+        return len(self._base.survey(self.model, 0.0, self.update_bits, self.roles))
 
     @cached_property
     def _about(self) -> bytes:

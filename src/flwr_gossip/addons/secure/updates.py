@@ -26,7 +26,6 @@ changes or gradients are rounded directly; see :mod:`...server_free.compression.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -44,10 +43,6 @@ from flwr_gossip.server_free.support.rng import random_words
 from .codings import ALL, WIDE, Array, Floats, Limbs, Rounded, Subset, finite, spans
 from .masks import Body
 from .survey import FEW, WORDS, Findings, is_tight, magnitude, measure, word
-
-_SMALL_NUMBERS = 8192
-_SMALL_SHARE = 0.01
-"""The smallest arrays need no guide, up to that many numbers in all or this share of the model."""
 
 _HEADROOM = 1 + 2.0**-16  # for the rounding errors of a bound, and of all members' first limbs
 _FAR = 16  # a number 2^16 times the mean change is sent as a difference, lest floats round it
@@ -124,7 +119,9 @@ class StartModel:
     def _peaks(self) -> dict[str, float]:
         return {name: _peak(numbers) for name, numbers in self._flat.items()}
 
-    def survey(self, trained: Model, weight: float) -> tuple[int, ...]:
+    def survey(
+        self, trained: Model, weight: float, update_bits: int, roles: Roles
+    ) -> tuple[int, ...]:
         """Return a member's input to the survey; raises ``ModelError`` if it has diverged."""
         if not weight:
             return (0,) * (WORDS * len(self.model) + 1)
@@ -172,7 +169,6 @@ class StartModel:
                 if array.dtype.kind == "f"
             ]
         )
-        small = _small_size(self.model)
         codings: dict[str, Rounded | Limbs] = {}
         for name, array in self.model.items():
             findings = found[name]
@@ -181,13 +177,12 @@ class StartModel:
             rounded = None
             if update_bits and self._is_compressed(name, roles) and not findings.counts.infinite:
                 rounded = _rounded(findings, self._flat[name].size, size, update_bits, are_changes)
-            may_guide = array.size > small and roles.of(name, array) != Role.STATISTICS
+            may_guide = array.size > roles.unguided and roles.of(name, array) != Role.STATISTICS
             codings[name] = rounded or self._limbs(name, findings, survey[-1], size, may_guide)
         return Scale(codings, twins, non_negative)
 
     def usual_bytes(self, size: int, update_bits: int, roles: Roles) -> dict[str, int]:
         """Return each array's bytes in a body after an ordinary training of ``size`` members."""
-        small = _small_size(self.model)
         sizes = {}
         for name, array in self.model.items():
             if update_bits and self._is_compressed(name, roles):
@@ -197,7 +192,7 @@ class StartModel:
             elif array.real.itemsize > 4:
                 bits = 3 * WIDE
             else:
-                bits = WIDE if array.size > small else 2 * WIDE
+                bits = WIDE if array.size > roles.unguided else 2 * WIDE
             sizes[name] = self._flat[name].size * bits // 8
         return sizes
 
@@ -339,21 +334,6 @@ def _blocks(
             length += sizes.size
         blocks.append((span, subsets))
     return blocks, length
-
-
-def _small_size(model: Model) -> int:
-    """Return the size up to which arrays are small.
-
-    Arrays of equal size may be tied, so either all of them are small or none is.
-    """
-    sizes = [array.size for array in model.values()]
-    budget = max(_SMALL_NUMBERS, _SMALL_SHARE * sum(sizes))
-    small = 0
-    for size, count in sorted(Counter(sizes).items()):
-        budget -= size * count
-        if budget >= 0:
-            small = size
-    return small
 
 
 def _real(array: Array) -> Array:

@@ -79,11 +79,13 @@ class SecureGroup:
         survey: tuple[int, ...] = ()
         if not self.secure.noise:
             try:
-                survey = base.survey(trained, local_input.weight)
+                survey = base.survey(
+                    trained, local_input.weight, self.secure.update_bits, options.roles
+                )
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
                 local_input = NO_MODEL
-                survey = base.survey(start, 0.0)
+                survey = base.survey(start, 0.0, self.secure.update_bits, options.roles)
 
         key = digest("train", content_digest(start))
         planned = frozenset(active) - {VACANT}

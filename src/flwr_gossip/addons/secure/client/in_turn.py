@@ -52,7 +52,7 @@ class InTurnGroup:
         unsummed = Unsummed(content_digest(start), _config_of(records))
         if trained is not None and not self.secure.noise:
             try:
-                base.survey(trained, local_input.weight)
+                base.survey(trained, local_input.weight, self.secure.update_bits, options.roles)
             except ModelError as error:
                 training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
                 trained = None

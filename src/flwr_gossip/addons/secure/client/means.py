@@ -22,7 +22,7 @@ from flwr_gossip.addons.secure.groups import Nodes, Stage, sums_of
 from flwr_gossip.addons.secure.masks import Body, Vector
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
 from flwr_gossip.addons.secure.packed_sums import pack_opening, pack_part
-from flwr_gossip.addons.secure.pooling import Bodies
+from flwr_gossip.addons.secure.pooling import Bodies, update_bits_of
 from flwr_gossip.addons.secure.protocol import Group, Member, Opened, Skipped, SumParams
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.server_free.arrays.checksums import quick_digest
@@ -185,7 +185,8 @@ class _Addend:
         # Members of a block may have different means. The most complete one counts.
         ranked = sorted(abouts, key=lambda node: (len(abouts[node].missing), node), reverse=True)
         self._surveyed = {self._block(node): abouts[node] for node in ranked}
-        return self._base.survey(self.term.model, self._weight(group))
+        update_bits, roles = update_bits_of(self.options), self.options.roles
+        return self._base.survey(self.term.model, self._weight(group), update_bits, roles)
 
     def bodies(self, surveyed: Opened) -> Bodies:
         self._survey, size = surveyed.total.head, len(self._surveyed)
