@@ -308,7 +308,7 @@ class SegmentLoop:
         order, is_adopted = run.checkpointer.identified(order, records)
         run.apply(ProgressChange(order=order))
         if records.repeats:  # the checkpoint has the former form until this segment has ended
-            run.checkpointer.abandon_order()
+            run.checkpointer.abandon_order(has_new_form=True)
         renewal = None
         if times_s := run.planner.scheduler.renewal_s(self.policy):
             renewal = Renewal.of(

@@ -12,7 +12,7 @@ Unless the caller fixes the length, the first segment has two rounds. A later on
 minute or for 25 overheads, whichever is longer. If the caller can end a segment early, it gets a
 *standing order* instead: one with spare rounds for ten minutes, on which the nodes train if the
 ServerApp fails. That needs a timeout of at least eight minutes. None of these durations exceeds ten
-minutes, or a quarter of the timeout.
+minutes, or a quarter of the timeout. Under the default masks, each segment has one round.
 """
 
 from __future__ import annotations
@@ -54,15 +54,21 @@ class SegmentScheduler:
     """The round after which the run was resumed; 0 in a new run."""
     grows: bool = field(default=False, kw_only=True)
     """True if segments start short and grow, since each measures speeds that the next one uses."""
+    is_masked: bool = field(default=False, kw_only=True)
+    """True under the default masks. A resumed run must not repeat a masked sum, and could not go on
+    from the middle of a segment without all its sites."""
     seconds_per_round: float | None = None
     """The estimate from the newest segment; None until one has been recorded."""
     _overheads_s: list[float] = field(default_factory=list)  # of all segments so far
     _newest: tuple[int, float] = (1, 0.0)  # rounds and wall seconds of the newest segment
 
     @classmethod
-    def of(cls, plan: Plan, timeout_s: float, resumed: int = 0) -> SegmentScheduler:
+    def of(
+        cls, plan: Plan, timeout_s: float, resumed: int = 0, *, is_masked: bool = False
+    ) -> SegmentScheduler:
         """Return the scheduler for a plan."""
-        return cls(plan.num_rounds, timeout_s, resumed, grows=plan.algorithm.uses_speeds)
+        grows = plan.algorithm.uses_speeds
+        return cls(plan.num_rounds, timeout_s, resumed, grows=grows, is_masked=is_masked)
 
     def last_round(self, first: int, policy: Policy, *, is_short: bool = False) -> int:
         """Return the last round of the segment from ``first``; at most the run's last round.
@@ -74,7 +80,7 @@ class SegmentScheduler:
 
         With ``is_short``, the segment is no longer than a run's first, unless the length is fixed.
         """
-        if policy.by_round:
+        if policy.by_round or self.is_masked:
             return first
         is_standing = False
         if policy.length is not None:
@@ -141,7 +147,7 @@ class SegmentScheduler:
 
     def _has_standing_orders(self, policy: Policy) -> bool:
         """Return whether orders have spare rounds; half of one must cover a normal segment."""
-        is_free = policy.length is None and not policy.by_round
+        is_free = policy.length is None and not (policy.by_round or self.is_masked)
         return policy.stands and is_free and self._longest_s >= 2 * self._target_s
 
     def _normal_length(self, round_s: float) -> int:

@@ -13,6 +13,14 @@ from flwr_gossip.server_free.messages.reports import Report
 NAME = "resume"
 
 
+class StoredMean(msgspec.Struct, frozen=True, array_like=True):
+    """A model at a node's peer that is no failure notice; ``slot`` is that of its id."""
+
+    round: int
+    slot: int
+    missing_slots: tuple[int, ...]
+
+
 class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The work that a node has saved for earlier runs, and the models that its peer still has."""
 
@@ -35,12 +43,16 @@ class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """True if that order has ended with round ``last``, perhaps early."""
     has_failed: bool = False
     """True if the training of that round has failed."""
-    lacks_mean: bool = False
-    """True if it has ended that round without a masked mean, as it does without examples."""
+    means: list[StoredMean] = []
+    """Under the default masks, the means that its peer has, from the checkpoint's round on."""
     trained: list[int] = []
     """The rounds whose trained model its peer has."""
     ordered: list[tuple[int, int]] = []
     """The round and the number of each model that it keeps for a project's strategy."""
+
+    def has_mean(self, round: int) -> bool:
+        """Return whether the node has the masked mean of a planned round."""
+        return any(mean.round == round for mean in self.means)
 
 
 class SiteSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -165,7 +165,7 @@ class DeploymentSegments:
         self.needs_initial = True
         self._spec = spec
         self._plan = plan
-        self._scheduler = SegmentScheduler.of(plan, spec.timeout_s)
+        self._scheduler = SegmentScheduler.of(plan, spec.timeout_s, is_masked=spec.is_masked)
         self._network = network
         policy = replace(options.policy, length=spec.settings.rounds_per_message)
         if options.reads_mean:

@@ -10,6 +10,7 @@ it, so ``release=""`` marks an incomplete log.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace as with_fields
 from math import inf
@@ -18,7 +19,8 @@ import msgspec
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from flwr_gossip.addons.resume.section import SiteProgress
+from flwr_gossip.addons.resume.section import SiteProgress, StoredMean
+from flwr_gossip.clients.exchange.metadata import ModelMetadata
 from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.clients.outcomes import RoundOutcome, Usage
 from flwr_gossip.clients.seams import RoundSaver
@@ -28,7 +30,7 @@ from flwr_gossip.server_free.errors import GossipError, MailboxFull
 from flwr_gossip.server_free.flower_internals.packed_records import as_builtin
 from flwr_gossip.server_free.messages import PROTOCOL, MissingModel
 from flwr_gossip.server_free.messages.requests import SegmentRequest
-from flwr_gossip.server_free.peers.types import Kind, ModelId, Traffic
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
 from flwr_gossip.server_free.support.versions import plugin_version
 
 from .checkpoint_ref import CheckpointRef
@@ -37,6 +39,8 @@ from .state_store import RoundLog, page_slot
 
 PAGE_BYTES = 32 << 10
 """The index is written in each round, so its rounds move to a page once they are this large."""
+
+_MEAN_KINDS = (Kind.HALF_STEP, Kind.ORDERED)
 
 _Encoded = tuple[tuple[int, bytes], ...]
 
@@ -77,7 +81,7 @@ class SavedRounds(RoundSaver):
         if self._replayed:
             last = self._replayed[-1].outcome.round
             self._log = replace(stored, tail=tuple(pair for pair in stored.tail if pair[0] <= last))
-        entry = keeper.newest() if self._trains else keeper.after(request.last)
+        entry = keeper.newest() if self._replayed else keeper.after(request.first - 1)
         keeper.go_on_from(entry, request.first - 1)
 
     @property
@@ -157,12 +161,25 @@ class SavedRounds(RoundSaver):
             needs_all=feeds_back,
             is_at_end=latest is not None and latest.is_last,
             has_failed=latest is not None and latest.outcome.training.fault is not None,
-            lacks_mean=is_masked and latest is not None and latest.outcome.published is None,
+            means=list(self._means(sorted(inventory))) if is_masked else [],
             trained=sorted(
                 {id.round for id in inventory if id.kind in (Kind.HALF_STEP, Kind.PART)}
             ),
             ordered=sorted((id.round, id.slot) for id in inventory if id.kind == Kind.ORDERED),
         )
+
+    def _means(self, stored: Iterable[ModelId]) -> Iterator[StoredMean]:
+        """Yield the means among these models, from the checkpoint's round on."""
+        peer_client, signature = self._session.peer_client, self._request.run.signature
+        for id in stored:
+            if id.kind not in _MEAN_KINDS or id.round < peer_client.context.resumed:
+                continue
+            (message,) = peer_client.fetch([id], FetchTimeouts())
+            if isinstance(message, Missing):
+                continue
+            metadata = ModelMetadata.of(message, id.node, signature)
+            if metadata.failure is None:
+                yield StoredMean(id.round, id.slot, metadata.missing_slots or ())
 
     def _read(self, stored: RoundLog) -> list[_SavedRound] | None:
         """Return the rounds of a log up to the node's state; None if they are not all there."""

@@ -10,7 +10,8 @@ adopted, it registers once more as a later run. The peers then drop the later mo
 clients roll back to their states at the checkpoint. A refusal to resume comes before that, so it
 loses nothing.
 
-The rounds are not adopted if the resumed run asks for another config, model or set of nodes.
+The rounds are not adopted if the resumed run asks for another config, model or set of nodes. But a
+round whose masked mean any site has stored is always adopted.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Adoption:
         work_or_reason: FinishedWork | str = ""
         if order:
             plan = run.state.plan.with_live(order.first, order.live)
-            work_or_reason = finished_work(plan, order, survey, saved.examples, run.spec.settings)
+            work_or_reason = finished_work(plan, order, survey, saved.examples, run.spec)
         if isinstance(work_or_reason, FinishedWork):
             self._check_models(saved, work_or_reason)
             self.work = work_or_reason
@@ -84,7 +85,7 @@ class Adoption:
         contents += ".masked" if run.spec.is_masked else ""  # the sites store other models then
         live = plan.live_in(order.first) or tuple(range(plan.num_nodes))
         work, self.work = self.work, None
-        if work and saved and work.order.contents != contents:
+        if work and saved and work.order.contents != contents and not work.is_summed:
             self._go_back(saved, _difference(work.order, order))
             work = None
         if work:
@@ -169,7 +170,7 @@ class Adoption:
         weights, missing = saved_weights(
             state.plan, round, state.current, saved.examples, gone, survey
         )
-        if work and work.last > round + 1:
+        if work and (work.is_summed or work.last > round + 1):
             return  # the sites have gone on from these models, and their later ones are there
         if not lacks_most(weights, missing):
             return

@@ -12,6 +12,7 @@ sites have finished since are *adopted* (reused); see :mod:`.adoption`.
 - They are trained again if the new run orders another config, model or set of nodes, if most of
   those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
   died in the middle of a segment. The log gives the reason. A simulation always trains them again.
+- A masked round is trained again only if no site has its mean.
 - Sites that still train for the earlier run stop within two rounds, or three quick ones.
   ``join_timeout`` counts only from then on.
 - A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
@@ -185,7 +186,7 @@ class Checkpoint:
         return self._run_no
 
     def abandon_order(self) -> None:
-        """Let a resumed run train the current segment again, after an error or a masked sum."""
+        """Let a resumed run train the current segment again, after an error or a change of form."""
         with suppress(OSError):  # that error, or the segment's own, is the one to report
             self._append(Abandoned())
 

@@ -128,9 +128,11 @@ class RunCheckpointer(Checkpointer):
         """Roll back the unfinished order; return the run number that makes the peers drop it."""
         return self._checkpoint.go_back() if self._checkpoint else run_no + 1
 
-    def abandon_order(self) -> None:
-        """Let a resumed run train the current segment again."""
-        if self._checkpoint:
+    def abandon_order(self, has_new_form: bool = False) -> None:
+        """Let a resumed run train the current segment again, unless that repeats a masked sum."""
+        spec = self._run.spec if self._run else None
+        may_have_mean = spec and spec.is_masked and not (spec.orders_models or has_new_form)
+        if self._checkpoint and not may_have_mean:
             self._checkpoint.abandon_order()
 
     def weigh_equally(self) -> None:

@@ -95,7 +95,12 @@ class SavedRun:
 
     @property
     def examples(self) -> dict[int, float]:
-        """Node -> the weight of its latest training; empty unless the run weights by examples."""
+        """Node -> the weight of its latest training, if the run weights by examples.
+
+        It is empty under the default masks: each site has the whole mean, so all count alike.
+        """
+        if self.state.first_masked:
+            return {}
         return {node: size for part in self.state.contributions for _, node, size in part.sizes}
 
     def check(

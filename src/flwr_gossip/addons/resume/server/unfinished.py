@@ -16,8 +16,8 @@ from flwr_gossip.addons.resume.section import SiteProgress
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
 from flwr_gossip.server_free.support.logs import node_list
-from flwr_gossip.strategies.settings import Settings
 from flwr_gossip.strategies.values.order import SegmentOrder, UserRecords
+from flwr_gossip.strategies.values.spec import RunSpec
 
 from .weights import Weights, lacks_most, weights_of
 
@@ -34,10 +34,15 @@ class FinishedWork:
     """The latest round that any of them has finished."""
     behind: frozenset[int]
     """The nodes without which the others have gone on. They stay absent for this order."""
+    is_summed: bool = False
+    """True if a site has the masked mean of the order's only round, which must then be adopted.
+
+    A second sum that lacked one of its members would reveal that member's update.
+    """
 
 
 def finished_work(
-    plan: Plan, order: SegmentOrder, survey: Survey, examples: Weights, settings: Settings
+    plan: Plan, order: SegmentOrder, survey: Survey, examples: Weights, spec: RunSpec
 ) -> FinishedWork | str:
     """Return the work that can be adopted, or else why not; "" if nothing was finished.
 
@@ -45,10 +50,14 @@ def finished_work(
     model, and a slow node catches up by itself. With secure sums no node can catch up: it would
     wait for the messages of nodes that only replay the round.
     """
+    settings, is_masked = spec.settings, spec.is_masked and not spec.orders_models
+    present = {node: survey[node] for node in order.tasks if node in survey}
+    is_summed = any(progress.has_mean(order.first) for progress in present.values())
+    if is_masked and is_summed and order.first == order.last:
+        return FinishedWork(order, order.last, frozenset(), is_summed=True)
     may_be_stale = settings.max_staleness > 0
     if any(p.first >= order.first and p.order != order.id for p in survey.values()):
         return "the checkpoint lacks the instructions for some of them"
-    present = {node: survey[node] for node in order.tasks if node in survey}
     begun = {
         node: progress
         for node, progress in present.items()
@@ -70,8 +79,8 @@ def finished_work(
     if settings.secure and (lagging := list(_lagging(plan, order, done, last))):
         return f"the others have finished a secure sum, and {node_list(lagging)} cannot do so alone"
     # Under the default masks, a node that lags behind takes the mean of one that has finished.
-    finishers = [progress for progress in begun.values() if progress.last == last]
-    if all(p.lacks_mean for p in finishers) and list(_lagging(plan, order, done, last)):
+    has_mean = any(progress.has_mean(last) for progress in begun.values())
+    if is_masked and not has_mean and list(_lagging(plan, order, done, last)):
         return f"no site has finished the masked sum of round {last}"
     has_ended = all(node in begun and begun[node].is_at_end for node in done)
     if order.first < order.last and any(p.needs_all for p in begun.values()) and not has_ended:
@@ -132,6 +141,8 @@ def saved_weights(
         stored = (current.stored, current.number)
         is_there = any(stored in survey[node].ordered for node in current.holders if node in survey)
         return dict.fromkeys(current.holders, 1.0), set(() if is_there else current.holders)
+    if current is None and any(progress.has_mean(round) for progress in survey.values()):
+        return {}, set()  # each copy of a masked mean is the whole model
     active = plan.active(round)
     if current:
         weights: dict[int, float] = {}

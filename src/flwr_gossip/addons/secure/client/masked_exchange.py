@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from flwr_gossip.addons.secure.protocol import Skipped
 from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
 from flwr_gossip.clients.exchange.fallback import missing_models
+from flwr_gossip.clients.exchange.fetcher import without_waiting
 from flwr_gossip.clients.exchange.metadata import ModelMetadata, ReceivedMetadata
 from flwr_gossip.clients.exchange.publisher import Publisher
 from flwr_gossip.clients.exchange.validator import not_trained
@@ -60,7 +61,7 @@ class MaskedGroup:
         # Other nodes have finished this round for an earlier run. A second sum, without them,
         # would differ from theirs by their updates.
         if round <= context.adopted:
-            return Pooled(None, training)
+            return self._stored_mean(ModelId(round, slots[context.node], context.node), training)
         weight = training.examples if self.means.options.weighted_by else 1.0
         own = {} if training.rounded else {context.node: Lack.NOTHING}
         if trained is None or not weight:
@@ -88,6 +89,18 @@ class MaskedGroup:
         absent = sorted([*failed, *(slots[node] for node in missing)])
         training = replace(training, examples=total_weight / (len(nodes) - len(missing)))
         return Pooled(model, training, tuple(absent), tuple(failed))
+
+    def _stored_mean(self, id: ModelId, training: TrainingOutcome) -> Pooled:
+        """Return the mean that this node has published earlier, which may be the only copy."""
+        (message,) = self.means.peer_client.fetch([id], without_waiting(self.means.timeouts))
+        if isinstance(message, Missing):
+            return Pooled(None, training)
+        metadata = ModelMetadata.of(message, id.node, self.signature)
+        if metadata.failure is not None:
+            return Pooled(None, training)
+        mean = {spec.name: message[spec.name] for spec in self.signature}
+        training = replace(training, examples=metadata.examples or 0.0, rounded={})
+        return Pooled(mean, training, metadata.missing_slots, metadata.failed_slots)
 
 
 @dataclass(slots=True)
