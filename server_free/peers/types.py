@@ -78,6 +78,10 @@ class Kind(StrEnum):
     """
     TRAINED = "trained"
     """A trained model that waits for a masked sum. Only the node's own clients can read it."""
+    START = "start"
+    """The model that it was trained from, unless the peer has that already. It is private too."""
+    SEALED = "sealed"
+    """The total of a masked sum that only the ServerApp's key opens. It is private too."""
     MIXED = "mixed"
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"
@@ -125,7 +129,7 @@ see :meth:`.Trainings.drop`.
 SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)
 """The kinds that a node publishes during a reduction, before it has a model of their round."""
 
-OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY, Kind.TRAINED)
+OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY, Kind.TRAINED, Kind.START, Kind.SEALED)
 """The kinds that a peer serves only to the clients on its own machine."""
 
 

@@ -13,9 +13,12 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from flwr_gossip.server_free.arrays.layouts import Names
+from flwr_gossip.server_free.arrays.models import Signature
 
 INITIAL_NUMBER = 0
 
+AT_SERVER = -2
+"""The number of a checkpoint's model that no node has. The checkpoint has its arrays."""
 
 COPIES = 2
 """How many nodes of a deployment store a model that cannot be recomputed, in case one fails."""
@@ -43,11 +46,21 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
         return max(self.arrived - self.round, round - self.arrived)
 
 
+class Sealed(msgspec.Struct, frozen=True):
+    """The copies of a masked sum that its members cannot read; see :mod:`.sealed_sums`."""
+
+    slot: int
+    """The slot in their ids."""
+    key: str
+    """What opens them, in hex; "" in an order to nodes that may not read the mean."""
+    holders: tuple[int, ...]
+
+
 class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A model that the nodes have, or can compute. The default is the initial model."""
 
     number: int = INITIAL_NUMBER
-    """Identifies the model within a training."""
+    """Identifies the model within a training. A node that knows it can fetch the model."""
     round: int = 0
     weights: dict[int, float] = {}
     """In a mean: slot -> the weight of its trained model of ``round``. Otherwise empty."""
@@ -71,11 +84,19 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     They belong to the mean, since the strategy may have others by the time that it is computed.
     """
+    sealed: Sealed | None = None
+    """In a mean: its sealed sum, which is stored under ``round``."""
+    arrays: frozenset[str] = frozenset()
+    """In a sealed mean of only some arrays: their names. Only the ServerApp ever opens it."""
 
     @property
     def included_slots(self) -> set[int]:
         """The slots whose trained models are in this mean."""
         return {slot for slot, weight in self.weights.items() if weight}
+
+    def summed(self, signature: Signature) -> Signature:
+        """Return the arrays of a model that are in this mean."""
+        return tuple(spec for spec in signature if not self.arrays or spec.name in self.arrays)
 
     def without(self, slots: Collection[int]) -> ModelAtNodes:
         """Return this mean without ``slots``. If no slot remains, the mean cannot be computed."""
@@ -116,12 +137,21 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     change_from: int = -1
     """The node that may send the mean as a delta from the round's start, which the server has.
 
-    Under masks, all members of that node's last sum send their parts, and it sends their keys.
+    Of a sealed sum, it sends the header, and all members of its last sum send their parts.
     """
     start_digest: str = ""
-    """Under masks: the digest of that start. Members with another one send no parts."""
+    """For a sealed sum: the digest of that start. If the node has another one, it sends that."""
+    seal: str = ""
+    """If set, the averagers store their sum sealed with this public key, in hex, and no model."""
+    discarded: tuple[tuple[int, int], ...] = ()
+    """The round and the slot of each sealed sum that the nodes may drop."""
     update_places: dict[int, int] = {}
     """Node -> the buffer (:attr:`Update.place`) for its new update, if it is to store it."""
+
+    @property
+    def is_sealed(self) -> bool:
+        """True if the nodes only compute or send a sealed sum, and get no model."""
+        return bool(self.seal or (self.model.sealed and not self.model.sealed.key))
 
     @property
     def is_initial(self) -> bool:

@@ -90,6 +90,8 @@ class Masks(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The precision of a node's update, if it is compressed."""
     is_simulated: bool = False
     """True if the nodes share one peer, and so add up the same integers without masks."""
+    in_one_sum: bool = False
+    """True if many nodes must not add up in groups, whose means they would see."""
 
 
 class Unsummed(msgspec.Struct, frozen=True):
@@ -126,11 +128,3 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True if members with very different numbers of examples had equal weight."""
     unsummed: Unsummed | None = None
     """Set only in a simulation without masks, whose ServerApp then fills in the other fields."""
-
-
-def is_read_in_parts(body_bytes: int, model_bytes: int) -> bool:
-    """Return whether the ServerApp gets the integers of a masked sum, instead of the mean.
-
-    They arrive earlier, but are much larger than the model for dtypes such as float16 and float64.
-    """
-    return 0 < body_bytes <= 1.25 * model_bytes

@@ -116,6 +116,8 @@ class RunSpec:
     """The number of nodes without which a project's strategy would not begin a round."""
     has_optimizer: bool = False
     """True if a project's strategy has one of Flower's server optimizers, wherever it steps."""
+    has_own_means: bool = False
+    """True if a project's code may take means that it sends to nobody, or changes first."""
     first_masked: int = 0
     """The first round of the training whose updates are masked by default; 0 if they are not."""
     noise: SharedNoise | None = None
@@ -206,7 +208,12 @@ class RunSpec:
         if not self.is_masked:
             return None
         update_bits = UPDATE_BITS[self.settings.codec]
-        return Masks(first=self.first_masked, update_bits=update_bits, is_simulated=is_simulated)
+        return Masks(
+            first=self.first_masked,
+            update_bits=update_bits,
+            is_simulated=is_simulated,
+            in_one_sum=self.has_own_means,
+        )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:
         """Return the specification of the training that has adopted another form."""

@@ -52,7 +52,8 @@ from .resource_cache import ResourceCache
 T = TypeVar("T")
 SHORT_WAIT_S, LONG_WAIT_S = 0.1, 1.0
 """The local peer is notified of a wait after a fifth of ``ceiling_s``, within these bounds."""
-_CACHED_KINDS = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.ORDERED, Kind.TRAINED)
+_MEANS = (Kind.ORDERED, Kind.SEALED)
+_CACHED_KINDS = (Kind.HALF_STEP, Kind.PRIVATE, Kind.BASE, Kind.PART, Kind.TRAINED, *_MEANS)
 """Excludes the sums of a mean: a peer that is short of memory evicts sums that it has delivered."""
 
 
@@ -83,10 +84,10 @@ class PublishedMessages:
         self._messages: dict[ModelId, Model] = {}
 
     def add(self, id: ModelId, message: Model) -> None:
-        """Cache a message; first clear the cache if it has an older round or an ``ORDERED`` id."""
+        """Cache a message; first clear the cache if it has an older round or a mean."""
         if id.kind not in _CACHED_KINDS or not id.round:
             return
-        if any(old.round < id.round or old.kind == Kind.ORDERED for old in self._messages):
+        if any(old.round < id.round or old.kind in _MEANS for old in self._messages):
             self.close()
         views = ReadOnlyModel((name, read_only(array[...])) for name, array in message.items())
         views.metadata = raw_metadata_of(message)

@@ -483,11 +483,14 @@ class TrainingState:
         needs these models any more.
 
         Parts stay if they are kept or belong to the checkpoint. Sums can be recomputed from the
-        parts, so they stay only for their pending readers.
+        parts, so they stay only for their pending readers. A sealed sum has none.
         """
         dropped = []
         for id in ids:
             entry = self._rounds.get(id.round, {}).get(id)
+            if entry is not None and id.kind == Kind.SEALED:
+                self._discard(id)
+                dropped.append(id)
             if entry is None or id.kind not in (Kind.PART, Kind.AVERAGE, Kind.MASKED):
                 continue
             if id.kind == Kind.PART:
@@ -557,6 +560,8 @@ class TrainingState:
             if round in (0, self.checkpoint):
                 continue
             for id, entry in list(self._rounds.get(round, {}).items()):
+                if id.kind == Kind.ORDERED and round == self._round_of_sealed_start():
+                    continue
                 if entry.keep or (round in early_rounds and round > last_unneeded.get(id.kind, 0)):
                     continue
                 # A reader that has asked for a later round has gone on without this model.
@@ -574,6 +579,13 @@ class TrainingState:
                     self._discard(id)
                     dropped.append(id)
         return dropped + (self.drop(self._is_read_sum) if low_memory else [])
+
+    def _round_of_sealed_start(self) -> int:
+        """Return the earlier round with the start of the checkpoint's sealed sum; 0 without one."""
+        if all(id.kind != Kind.SEALED for id in self._rounds.get(self.checkpoint, ())):
+            return 0
+        earlier = (id for id in self.ids() if id.kind == Kind.ORDERED)
+        return max((id.round for id in earlier if id.round < self.checkpoint), default=0)
 
     def _is_read_sum(self, id: ModelId) -> bool:
         """Return whether this is a delivered partial sum of a mean. The mean itself has slot 0."""

@@ -7,6 +7,9 @@ loses all of these, they add the same numbers, so all nodes end with the same bi
 
 Blocks are as small as they may be without a further level. A dropout makes its whole block repeat
 the sum, during which the next one may drop out.
+
+The members of a block see its mean. So a strategy with means of its own, which may differ by one
+node or get noise afterwards, has them added ``in_one_sum``.
 """
 
 from __future__ import annotations
@@ -27,10 +30,10 @@ class Stage(NamedTuple):
     blocks: tuple[Nodes, ...]
 
 
-def blocks_of(nodes: Nodes) -> tuple[Nodes, ...]:
+def blocks_of(nodes: Nodes, in_one_sum: bool = False) -> tuple[Nodes, ...]:
     """Return the blocks whose means make up the mean of ``nodes``: single nodes if they are few."""
     size = 1
-    while size * MOST_MEMBERS < len(nodes):
+    while size * MOST_MEMBERS < len(nodes) and not in_one_sum:
         size *= MOST_MEMBERS
     count = -(-len(nodes) // size)
     if size == MOST_MEMBERS:
@@ -38,9 +41,9 @@ def blocks_of(nodes: Nodes) -> tuple[Nodes, ...]:
     return tuple(nodes[index::count] for index in range(count))
 
 
-def sums_of(nodes: Nodes, node: int) -> list[Stage]:
+def sums_of(nodes: Nodes, node: int, in_one_sum: bool = False) -> list[Stage]:
     """Return the sums through which ``node`` gets the mean of ``nodes``, in their order."""
-    blocks = blocks_of(nodes)
+    blocks = blocks_of(nodes, in_one_sum)
     if len(blocks) == len(nodes):
         return [Stage(nodes, blocks)]
     own = next(block for block in blocks if node in block)

@@ -9,6 +9,7 @@ the first depend on the *context*, a hash that identifies the attempt::
     X25519 secret of two members    -> pair secret
     pair secret                     -> the pair's mask, and its opener
     token and all openers           -> own mask
+    that, and the X25519 secret of the member and a seal -> own mask in a sealed sum
 """
 
 from __future__ import annotations
@@ -23,6 +24,14 @@ from .masks import Vector
 def public_key_of(secret: bytes) -> bytes:
     """Return a member's public key, which is the same in all attempts of a sum."""
     return masks.public_key(_private_key(secret))
+
+
+def sealed_mask(own_mask: bytes, private: bytes, public: bytes) -> bytes:
+    """Return the key of a member's own mask in a sealed sum; see :mod:`.sealed_sums`.
+
+    The member passes its private key and the seal. A reader passes the seal's key and the member's.
+    """
+    return masks.derive(own_mask + masks.shared_secret(private, public), "sealed mask", b"")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,10 +68,12 @@ class AttemptKeys:
         material = b"".join([token, *(openers[node] for node in sorted(openers))])
         return masks.derive(material, "own mask", self.context)
 
-    def masked(self, vector: Vector) -> Vector:
+    def masked(self, vector: Vector, secret: bytes, seal: bytes) -> Vector:
         """Return ``vector`` with the self-mask and the pairs' masks; its body changes in place."""
         keys = self._derive_for_pairs("mask")
         own_key = self.own_mask(self.token, self.openers())
+        if seal:
+            own_key = sealed_mask(own_key, _private_key(secret), seal)
         return masks.masked(
             vector,
             added=[own_key, *(key for other, key in keys.items() if other > self.node)],

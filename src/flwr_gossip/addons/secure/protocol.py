@@ -111,6 +111,10 @@ class SumParams:
     """True if one real input is enough."""
     counts_quorum: bool = False
     """True if the quorum is a majority of those that do not decline, and at most 3 in a retry."""
+    seal: bytes = b""
+    """A public key without whose private key nobody can read the sum; see :mod:`.sealed_sums`."""
+    is_rough: bool = False
+    """True if the inputs say so little that two members may repeat a sum which they could read."""
 
     @staticmethod
     def of_mean(planned: frozenset[int]) -> SumParams:
@@ -197,6 +201,8 @@ class Opened(NamedTuple):
     total: Vector
     own_masks: Mapping[int, bytes]
     """Each member -> the key of its own mask. They open the sums of this attempt's parts."""
+    public_keys: Mapping[int, bytes] = {}
+    """Set for a sealed sum, whose ``total`` still has the own masks and the leading word."""
 
 
 class Skipped(NamedTuple):
@@ -305,7 +311,8 @@ class Member:
     def _send_parts(self, group: Group) -> StepMessages:
         unmasked = self.input_for(group)
         # The sum of the leading ones shows whether the masks have come off.
-        vector = self._keys.masked(Vector((1, *unmasked.head), unmasked.body))
+        counted = Vector((1, *unmasked.head), unmasked.body)
+        vector = self._keys.masked(counted, self.secret, self.params.seal)
         self._partition = Partition.of(vector.body, group.members)
         parts = {node: self._partition.part(vector.body, node) for node in group.members}
         self._accumulator = Vector(
@@ -391,6 +398,9 @@ class Member:
             else:
                 openers = {other: release.openers[node] for other, release in releases.items()}
             keys[node] = self._keys.own_mask(tokens[node], openers)
+        if self.params.seal:
+            public_keys = {node: hello.key for node, hello in self._hellos.items()}
+            return Opened(self._group(), self._accumulator, keys, public_keys)
         total = masks.masked(self._accumulator, added=(), subtracted=keys.values())
         if total.head[0] != len(self._hellos):
             return Skipped("the masks did not cancel, so a member has sent a false message")
@@ -428,7 +438,7 @@ class Member:
             return Skipped("the others did not hear from this node, and went on without it")
         if reason := params.shortage(members, hiding):
             return Skipped(reason)
-        if self.exposed_with is not None and len(members) < SMALLEST_GROUP:
+        if self.exposed_with is not None and len(members) < SMALLEST_GROUP and not params.is_rough:
             gone = node_list(params.planned - members)
             return Skipped(f"{gone} dropped out so late that a second sum could reveal an update")
         return None

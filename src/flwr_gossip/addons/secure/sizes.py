@@ -55,6 +55,7 @@ class SumSizes:
     roles: Roles
     update_bits: int
     secure: Secure | None
+    in_one_sum: bool = False
     _array_bytes: dict[int, dict[str, int]] = field(default_factory=dict)  # by number of terms
 
     def body_bytes(self, size: int, omitted: Collection[str] = ()) -> int:
@@ -64,7 +65,7 @@ class SumSizes:
         """
         if self.secure and self.secure.noise:  # frozen and tied arrays get noise too
             return NoisyBodies(self._base, self.secure.noise, max(2, size)).scale.nbytes
-        size = size if self.secure else min(size, MOST_MEMBERS)
+        size = size if self.secure or self.in_one_sum else min(size, MOST_MEMBERS)
         if size not in self._array_bytes:
             self._array_bytes[size] = self._base.usual_bytes(size, self.update_bits, self.roles)
         return sum(n for name, n in self._array_bytes[size].items() if name not in omitted)
@@ -148,7 +149,7 @@ class MaskedMean(NamedTuple):
             return MeanSteps(steps, frozenset(nodes), lambda members, _: bool(members))
         # With several levels, planning anew at each dropout would keep all groups in the roll call.
         first_binding_step = 1 if len(steps) == 1 else 0
-        levels = sum_levels(hiding)
+        levels = sum_levels(hiding, self.sizes.in_one_sum)
         for level in levels:
             sums_by_group = [self._sums(stage, body_bytes) for stage in level]
             steps += map(list, zip(*sums_by_group, strict=True))
@@ -186,10 +187,10 @@ class MaskedMean(NamedTuple):
         ]
 
 
-def sum_levels(members: Collection[int]) -> list[Level]:
+def sum_levels(members: Collection[int], in_one_sum: bool = False) -> list[Level]:
     """Return the sums of all ``members`` of a mean under the default masks, level by level."""
     nodes: Nodes = tuple(sorted(members))
-    blocks = blocks_of(nodes)
+    blocks = blocks_of(nodes, in_one_sum)
     if len(blocks) == len(nodes):
         return [[Stage(nodes, blocks)]] if nodes else []
     lower = [list(chain(*level)) for level in zip(*map(sum_levels, blocks), strict=True)]

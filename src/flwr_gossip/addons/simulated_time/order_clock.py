@@ -63,7 +63,6 @@ from flwr_gossip.server_free.sections.model_orders import (
     MOST_HOLDERS,
     ModelAtNodes,
 )
-from flwr_gossip.server_free.sections.secure_sums import is_read_in_parts
 from flwr_gossip.server_free.simulation.network import transfer_clock
 from flwr_gossip.server_free.simulation.network.app_timeline import broadcast_s
 from flwr_gossip.server_free.simulation.network.description import add_work
@@ -513,8 +512,7 @@ class OrderClock(NodeOffers):
         updates = dict.fromkeys(sizes, max(ONLY_ZEROS + 1, body_bytes))
         work = MaskedMean(messages, updates, len(sizes), has_roll_call=False)
         whole_bytes = self.spec.model_bytes
-        in_parts = self._as_change and is_read_in_parts(body_bytes, whole_bytes)
-        return MeanWork(sizes, whole_bytes=whole_bytes, as_change=in_parts, masked=work)
+        return MeanWork(sizes, whole_bytes=whole_bytes, as_change=self._as_change, masked=work)
 
     def _train(
         self,

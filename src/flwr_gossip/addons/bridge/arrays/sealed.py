@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, NoReturn
 from weakref import WeakValueDictionary
@@ -26,6 +26,7 @@ from .deferred import record_of
 Weights = Mapping[int, float]
 """The index of a reply in its round -> its weight."""
 
+_ARRAYS_OF_A_LAYER = 2
 
 _HEADER_BYTES = sys.getsizeof([]) - [].__sizeof__()
 """``sys.getsizeof`` adds these for the garbage collector, but not to the size of ``bytes``."""
@@ -63,6 +64,12 @@ class TrainedModels:
     unchecked: Unchecked = field(default_factory=Unchecked)
     sums: WeakValueDictionary[int, Any] = field(default_factory=WeakValueDictionary)
     """The symbolic sums that the project's code may still read, by ``id()``."""
+    order_arrays: Callable[[Weights, Collection[str]], Any] | None = None
+    """Like ``order_mean``, if the nodes can average only some arrays; the others may be empty."""
+    read: dict[object, set[str]] = field(default_factory=dict)
+    """For each set of weights, in the order of their first use: the arrays that code has read."""
+    expected: Sequence[set[str]] = ()
+    """The values of ``read`` in the previous round."""
     _cached_means: dict[object, dict[str, np.ndarray]] = field(default_factory=dict)
     _is_over: bool = False
 
@@ -70,27 +77,51 @@ class TrainedModels:
         """Return the placeholders for the arrays of reply ``index``."""
         return [SealedTensor(self, index, Spec(*spec)) for spec in self.forms[index][1]]
 
-    def mean(self, weights: Weights) -> Any:
-        """Return a weighted mean as a lazy collection of arrays."""
+    def mean(self, weights: Weights, arrays: Collection[str] = ()) -> Any:
+        """Return a weighted mean as a lazy collection of arrays; by default, of all of them."""
         if self._is_over:
             self.stop(f"averages replies of round {self.round} after later ones were sent")
         if not all(0 <= weight < math.inf for weight in weights.values()):
             self.stop("gives a reply a weight that is negative or not finite")
         if not any(weights.values()):
             raise ZeroDivisionError("the weights of the replies add up to zero")
-        return self.order_mean({index: weight for index, weight in weights.items() if weight})
+        weights = {index: weight for index, weight in weights.items() if weight}
+        if arrays and self.order_arrays:
+            return self.order_arrays(weights, arrays)
+        return self.order_mean(weights)
 
     def array(self, weights: Weights, spec: Spec) -> np.ndarray:
         """Return one array of the mean with these weights."""
         key = shares_of(weights)
-        if key not in self._cached_means:
-            self._cached_means[key] = from_record(record_of(self.mean(weights)))
-        mean = self._cached_means[key]
-        if any(len(self.forms[index][1]) != len(mean) for index in weights):
-            self.stop("averages replies by hand that have other arrays than the model")
-        if spec.name not in mean or mean[spec.name].shape != spec.shape:
+        self.read.setdefault(key, set()).add(spec.name)
+        cached = self._cached_means.setdefault(key, {})
+        if spec.name not in cached:
+            arrays = self._arrays_to_sum(weights) if self.order_arrays else set()
+            mean = from_record(record_of(self.mean(weights, arrays)))
+            if any(len(self.forms[index][1]) != len(mean) for index in weights):
+                self.stop("averages replies by hand that have other arrays than the model")
+            cached |= {name: array for name, array in mean.items() if not arrays or name in arrays}
+        if spec.name not in cached or cached[spec.name].shape != spec.shape:
             self.stop("averages replies by hand whose arrays differ in names or order")
-        return mean[spec.name]
+        return cached[spec.name]
+
+    def _arrays_to_sum(self, weights: Weights) -> set[str]:
+        """Return the arrays that code will probably read with these weights; none for all.
+
+        Code reads a mean before it has shown the next array's weights, and each sum is an order. So
+        the previous round is the guide. Without one, a few arrays with the round's only weights
+        stand for the whole model.
+        """
+        key = shares_of(weights)
+        position, read = list(self.read).index(key), self.read[key]
+        if not self.expected and len(self.read) == 1 and len(read) > _ARRAYS_OF_A_LAYER:
+            return set()
+        arrays = read.union(*self.expected[position : position + 1])
+        for pending in list(self.sums.values()):
+            if shares_of({index: abs(w) for index, w in pending.weights.items() if w}) == key:
+                arrays.add(pending.spec.name)
+        arrays -= self._cached_means[key].keys()
+        return set() if all(spec[0] in arrays for spec in self.forms[min(weights)][1]) else arrays
 
     def close(self) -> None:
         """Compute the means that code has kept, since the nodes are about to drop the models."""

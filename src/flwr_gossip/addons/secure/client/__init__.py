@@ -13,7 +13,7 @@ out. All later steps, which save, publish and report, never see the node's own.
 
 By default, ``serverless`` has the masks without the ledger, the rules and the pooled metrics:
 
-- :mod:`.masked_exchange` decides when a real site sums, and what it publishes.
+- :mod:`.masked_exchange` and :mod:`.ordered_mean` decide when a real site sums, and what it stores.
 - :mod:`.means` runs the sums of one mean, whose inputs are in :mod:`.terms`.
 - :mod:`.open_mean` computes the same numbers in a simulation.
 """

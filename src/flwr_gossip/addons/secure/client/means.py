@@ -9,21 +9,20 @@ takes its own model for the mean.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from functools import partial
 from typing import Annotated, NamedTuple
 
 import msgspec
 import numpy as np
 
 from flwr_gossip.addons.secure.groups import Nodes, Stage, sums_of
-from flwr_gossip.addons.secure.masks import Body, Vector
+from flwr_gossip.addons.secure.masks import Body, Vector, head_bytes
 from flwr_gossip.addons.secure.messages import Pass, SumMessage
-from flwr_gossip.addons.secure.packed_sums import pack_opening, pack_part
 from flwr_gossip.addons.secure.pooling import Bodies, update_bits_of
 from flwr_gossip.addons.secure.protocol import Group, Member, Opened, Skipped, SumParams
+from flwr_gossip.addons.secure.sealed_sums import Header, SealedSum, pack_part
 from flwr_gossip.addons.secure.updates import StartModel
 from flwr_gossip.server_free.arrays.checksums import quick_digest
 from flwr_gossip.server_free.arrays.models import Model
@@ -31,11 +30,14 @@ from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient
 from flwr_gossip.server_free.peers.types import FetchTimeouts
 from flwr_gossip.server_free.schedules import SMALLEST_GROUP
-from flwr_gossip.server_free.sections.secure_sums import Node, is_read_in_parts
+from flwr_gossip.server_free.sections.secure_sums import Node
 
 from .sums import digest, masked_mean
 from .terms import Term
-from .transport import Purpose, Transport
+from .transport import SURVEYS, Purpose, Transport
+
+_HEAVY_LOSS = 4
+"""A survey is repeated if it had more than this many times the weight that is left."""
 
 
 class _About(msgspec.Struct, frozen=True, array_like=True):
@@ -47,10 +49,10 @@ class _About(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Mean(NamedTuple):
-    """A mean, and a function that serializes what opens its parts; see :mod:`..packed_sums`."""
+    """A mean; if it is ``sealed``, its term has no model."""
 
     term: Term
-    pack: Callable[[], bytes]
+    sealed: SealedSum | None
 
 
 class Lack(IntEnum):
@@ -65,11 +67,14 @@ Roll = dict[int, Lack]
 
 
 class Reader(NamedTuple):
-    """The ServerApp, which wants the parts of the last sum of ``opener`` if it knows their base."""
+    """The ServerApp, which wants the parts of the last sum of ``sender``."""
 
-    opener: int
-    base: str
+    sender: int
     send_part: Callable[[bytes], None]
+
+    def send(self, part: Body) -> None:
+        """Send the masked sum of this node's part."""
+        self.send_part(pack_part(part))
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,14 +87,13 @@ class MaskedMeans:
     given_up: Callable[[], Set[int]]
 
     def mean(
-        self, round: int, nodes: Nodes, term: Term, reader: Reader | None = None
+        self, round: int, nodes: Nodes, term: Term, reader: Reader | None = None, seal: bytes = b""
     ) -> Mean | Skipped:
         """Return the mean of the terms of ``nodes``, all of which must make this call."""
-        node = self.peer_client.context.node
-        stages = sums_of(nodes, node)
+        stages = self._stages(nodes)
         # With blocks, the members must agree on who belongs to which.
         is_divided = len(stages) > 1
-        label = digest(round, term.lengths(self.options.roles), nodes if is_divided else ())
+        label = digest(round, term.lengths(self.options.roles), nodes if is_divided else (), seal)
         for level, stage in enumerate(stages):
             transport = self._transport(round, Purpose.UPDATE, level)
             if is_divided:  # the means of blocks are no secret
@@ -98,21 +102,37 @@ class MaskedMeans:
             else:
                 params = SumParams.of_mean(frozenset(nodes))
                 transport = replace(transport, given_up=self.given_up)
-            addend = _Addend(node, stage, term, self.options, round)
-            if reader and level == len(stages) - 1 and reader.opener in stage.members:
-                addend.reader = reader
-                transport = replace(transport, on_sum=addend.send_part)
-            end, _, model = masked_mean(addend, replace(params, label=label), transport)
-            if isinstance(end, Skipped):
+            if stage is stages[-1]:
+                params = replace(params, seal=seal)
+                if reader and reader.sender in stage.members:
+                    transport = replace(transport, on_sum=reader.send)
+            mean = self._sum(stage, term, replace(params, label=label), transport)
+            if isinstance(mean, Skipped):
                 self.decline(round, nodes, level + 1)
-                return end
-            term = addend.result(end, model or {})
-            pack = partial(addend.packed, end, term.model)
-        return Mean(term, pack)
+                break
+            term = mean.term
+        return mean
+
+    def _sum(
+        self, stage: Stage, term: Term, params: SumParams, transport: Transport
+    ) -> Mean | Skipped:
+        """Return the mean of one stage, surveyed anew if most of the weight has dropped out."""
+        for survey in range(SURVEYS):
+            addend = _Addend(
+                self.peer_client.context.node, stage, term, self.options, transport.round
+            )
+            end, _, model = masked_mean(addend, params, replace(transport, survey=survey))
+            if not addend.remaining:
+                break
+            least = min(SMALLEST_GROUP, len(addend.remaining))
+            params = replace(params, planned=addend.remaining, quorum=least, counts_quorum=False)
+        if isinstance(end, Skipped):
+            return end
+        return Mean(addend.result(end, model or {}), addend.sealed(end) if params.seal else None)
 
     def decline(self, round: int, nodes: Nodes, first_level: int = 0) -> None:
         """Stay out of the sums from ``first_level`` on, so that nobody waits for this node."""
-        for level in range(first_level, len(sums_of(nodes, self.peer_client.context.node))):
+        for level in range(first_level, len(self._stages(nodes))):
             self._transport(round, Purpose.SURVEY, level).decline()
 
     def roll_call(self, round: int, nodes: Nodes, own: Roll) -> Roll:
@@ -122,7 +142,7 @@ class MaskedMeans:
         The mean is divided only among the nodes with a term, since the sum of a block with few
         terms would show them.
         """
-        groups = [stage.members for stage in sums_of(nodes, self.peer_client.context.node)]
+        groups = [stage.members for stage in self._stages(nodes)]
         heard = own | self._hear(round, 0, own, groups[0], set(groups[0]))
         if len(groups) == 1:
             return heard
@@ -148,6 +168,10 @@ class MaskedMeans:
                     heard[node] = Lack(lack)
         return heard
 
+    def _stages(self, nodes: Nodes) -> list[Stage]:
+        in_one_sum = bool(self.options.masks and self.options.masks.in_one_sum)
+        return sums_of(nodes, self.peer_client.context.node, in_one_sum)
+
     def _transport(self, round: int, purpose: Purpose, level: int) -> Transport:
         return Transport(self.peer_client, self.timeouts, round, purpose, level)
 
@@ -164,7 +188,8 @@ class _Addend:
     term: Term
     options: ExchangeOptions
     round: int
-    reader: Reader | None = None
+    remaining: frozenset[int] = frozenset()
+    """The members that have given the sum up, since their weight is too small for its scale."""
     _base: StartModel = field(init=False)
     _survey: tuple[int, ...] = ()
     _surveyed: dict[Nodes, _About] = field(default_factory=dict)  # by block
@@ -190,21 +215,14 @@ class _Addend:
 
     def bodies(self, surveyed: Opened) -> Bodies:
         self._survey, size = surveyed.total.head, len(self._surveyed)
-        bodies = Bodies.after_survey(self._base, self._survey, size, self.options, self.round)
-        if self.reader:  # all members decide alike
-            bases = {about.base for about in _abouts(surveyed.group).values()}
-            model_bytes = sum(array.nbytes for array in self._base.model.values())
-            is_known = self._base.is_common and bases == {self.reader.base}
-            if not (is_known and is_read_in_parts(bodies.scale.nbytes, model_bytes)):
-                self.reader = None
-        return bodies
+        return Bodies.after_survey(self._base, self._survey, size, self.options, self.round)
 
     def vector(self, group: Group, bodies: Bodies) -> Vector:
         block = self._block(self.node)
         return Vector((), bodies.body(block[0], self.term.model, self._weight(group)))
 
     def total_weight(self, opened: Opened) -> float:
-        return math.fsum(self._surveyed[block].weight for block in self._adders(opened.group))
+        return self._total(self._adders(opened.group))
 
     def record(self, member: Member) -> None:
         """Store nothing: without a ledger, only this client knows what it has sent."""
@@ -219,17 +237,18 @@ class _Addend:
             )
         return Term(mean, self._base, self.total_weight(opened), tuple(sorted(missing)))
 
-    def send_part(self, part: Body) -> None:
-        """Send the masked sum of this node's part to the ServerApp, if that can use it."""
-        if self.reader:
-            self.reader.send_part(pack_part(part))
-
-    def packed(self, opened: Opened, mean: Model) -> bytes:
-        """Return what opens the parts that the ServerApp has got; empty if it has got none."""
-        if not self.reader:
-            return b""
-        size, weight = len(self._surveyed), self.total_weight(opened)
-        return pack_opening(mean, self._survey, size, weight, opened.own_masks)
+    def sealed(self, end: Opened) -> SealedSum:
+        """Return the result of a sealed sum."""
+        header = Header(
+            survey=head_bytes(self._survey),
+            size=len(self._surveyed),
+            weight=self.total_weight(end),
+            head=head_bytes(end.total.head),
+            own_masks=dict(end.own_masks),
+            public_keys=dict(end.public_keys),
+            is_common=self._base.is_common,
+        )
+        return SealedSum(header, end.total.body)
 
     def _block(self, node: int) -> Nodes:
         return next(block for block in self.stage.blocks if node in block)
@@ -252,7 +271,15 @@ class _Addend:
             return "a member has sent an invalid weight"
         if self._survey and not self._adders(group):
             return "all members with a model have dropped out"
+        if self._survey and _HEAVY_LOSS * self._total(self._adders(group)) < self._total(
+            self._surveyed
+        ):
+            self.remaining = frozenset(group.members)
+            return "the members with most of the weight have dropped out"
         return ""
+
+    def _total(self, blocks: Iterable[Nodes]) -> float:
+        return math.fsum(self._surveyed[block].weight for block in blocks)
 
 
 def _abouts(group: Group) -> dict[int, _About]:

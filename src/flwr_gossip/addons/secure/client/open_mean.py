@@ -116,7 +116,8 @@ class OpenMean:
 
     def _mean(self, round: int, nodes: Nodes, term_of: Callable[[int], Term]) -> Term:
         """Return the mean of ``nodes``. Their models are read anew each time: they may be large."""
-        blocks = blocks_of(nodes)
+        masks = self.options.masks
+        blocks = blocks_of(nodes, bool(masks and masks.in_one_sum))
         if len(blocks) < len(nodes):
             term_of = {block[0]: self._mean(round, block, term_of) for block in blocks}.__getitem__
         ids = [block[0] for block in blocks]

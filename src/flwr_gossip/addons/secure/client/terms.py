@@ -1,7 +1,7 @@
 """The terms of a mean under the default masks, and how they wait at a peer until it is computed.
 
 A term is encoded relative to its *base*, the model from which it was trained. If a mean is computed
-after the training, as in a server-directed run or a simulation, the peer stores that model too.
+after the training, as in a simulation, the peer stores that model too.
 """
 
 from __future__ import annotations
@@ -44,18 +44,25 @@ class Term(NamedTuple):
 
     def lengths(self, roles: Roles) -> list[int]:
         """Return the lengths of the growing vectors, in which all terms of a sum must agree."""
-        return [self.model[name].size for name in roles.growing]
+        return [self.model[name].size for name in roles.growing if name in self.base.model]
+
+
+def mean_of_slots(models: Mapping[int, Model], weights: Mapping[int, float], roles: Roles) -> Model:
+    """Return the mean of the models that one node has trained in a round."""
+    first, total = min(weights), math.fsum(weights.values())
+    if len(models) == 1:
+        return models[first]
+    return mix(models, {slot: weight / total for slot, weight in weights.items()}, first, roles)
 
 
 class StoredTerms(NamedTuple):
-    """Stores and reads the two models of a term; the trained ones have this ``kind``."""
+    """Stores the start of a simulated node's training, and reads its term."""
 
     peer_client: PeerClient
     fetcher: Fetcher
     timeouts: FetchTimeouts
     signature: Signature
     roles: Roles
-    kind: Kind
 
     def publish_start(
         self, slot: int, round: int, start: Model, trained: Model, metadata: ModelMetadata
@@ -67,25 +74,12 @@ class StoredTerms(NamedTuple):
         id = ModelId(round, slot, context.node, Kind.BASE)
         self.peer_client.publish(id, message, (), keep=round == context.last)
 
-    def start(self, round: int, slot: int, node: int) -> ValidModel:
-        """Return the model with which a training began; raises ``PeerError`` if it is gone."""
-        return self._read(ModelId(round, slot, node, Kind.BASE))
-
-    def term(
-        self, round: int, node: int, weights: Mapping[int, float], start: ValidModel | None = None
-    ) -> Term:
-        """Return the term of a node, given its slots' weights; it may have trained several.
-
-        Pass the ``start`` of its first slot if that was read: only one read comes from the cache.
-        """
-        models = {slot: self._read(ModelId(round, slot, node, self.kind)).model for slot in weights}
-        first, total = min(weights), math.fsum(weights.values())
-        trained = models[first]
-        if len(models) > 1:
-            shares = {slot: weight / total for slot, weight in weights.items()}
-            trained = mix(models, shares, first, self.roles)
-        start = start or self.start(round, first, node)
-        return Term.of(trained, start.model, total, self.signature)
+    def term(self, round: int, node: int, weights: Mapping[int, float]) -> Term:
+        """Return the term of a node, given its slots' weights; it may have trained several."""
+        models = {slot: self._read(ModelId(round, slot, node)).model for slot in weights}
+        start = self._read(ModelId(round, min(weights), node, Kind.BASE)).model
+        trained = mean_of_slots(models, weights, self.roles)
+        return Term.of(trained, start, math.fsum(weights.values()), self.signature)
 
     def _read(self, id: ModelId) -> ValidModel:
         answer = self.fetcher.fetch(id, without_waiting(self.timeouts))

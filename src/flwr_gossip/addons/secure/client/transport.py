@@ -25,6 +25,8 @@ from flwr_gossip.server_free.support.logs import log, sanitize
 
 _STEPS = len(Step)
 _LEVELS = 8
+SURVEYS = 4
+"""How often the members of one sum may begin it."""
 _NODES = 1 << 20
 
 
@@ -41,6 +43,7 @@ class Purpose(IntEnum):
 class Transport:
     """Carries one sum; ``level`` counts those of a large mean, see :mod:`..groups`.
 
+    ``survey`` counts the earlier surveys of this sum.
     ``given_up`` returns the nodes that do not count for the quorum unless they take part.
     ``on_sum`` gets the part that this member has added up, still masked, in each attempt.
     """
@@ -50,6 +53,7 @@ class Transport:
     round: int
     purpose: Purpose
     level: int = 0
+    survey: int = 0
     given_up: Callable[[], Set[int]] = frozenset
     on_sum: Callable[[Body], None] = lambda part: None
 
@@ -151,6 +155,6 @@ class Transport:
         """Return the id of the message for ``reader``; only parts differ from reader to reader."""
         order = self.peer_client.context.members.version  # no other order of the run has it
         exchange = (order * len(Purpose) + self.purpose) * _LEVELS + self.level
-        number = exchange * ATTEMPTS * _STEPS + position
+        number = (exchange * SURVEYS + self.survey) * ATTEMPTS * _STEPS + position
         addressee = reader if position % _STEPS == Step.PARTS else 0
         return ModelId(self.round, number * _NODES + addressee, sender, Kind.MASKED)

@@ -57,7 +57,8 @@ def sum_sizes(spec: RunSpec) -> SumSizes | None:
     """Return the sizes of the messages of a run's masked sums, if it has any."""
     if spec not in _SIZES and (masks := spec.secure(in_turn=False) or spec.masks(False)):
         model, roles = from_record(spec.initial.shared), spec.initial.roles
-        _SIZES[spec] = SumSizes(model, roles, masks.update_bits, spec.secure(in_turn=False))
+        secure = spec.secure(in_turn=False)
+        _SIZES[spec] = SumSizes(model, roles, masks.update_bits, secure, spec.has_own_means)
     return _SIZES.get(spec)
 
 

@@ -8,6 +8,7 @@ store it for others.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
@@ -21,15 +22,18 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import PeerClient
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, MOST_HOLDERS
 from flwr_gossip.server_free.support.logs import RateLimitedLog, node_list, sanitize
 
+if TYPE_CHECKING:
+    from flwr_gossip.addons.secure.client.ordered_mean import OrderedMean
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True)
 class DirectedExchange:
-    """Carries out one ``model_order`` at this node."""
+    """Carries out one ``model_order`` at this node; ``masked`` has a real site's masked sums."""
 
     model_order: ReceivedModelOrder
     plan: Plan
@@ -38,6 +42,8 @@ class DirectedExchange:
     fetcher: Fetcher
     log: RateLimitedLog
     options: ExchangeOptions
+    masked: OrderedMean | None = None
+    _stored_at: ModelId | None = None  # where this node's peer has the order's model
 
     def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
         """Return the model for the work after ``round``, or raise ``PeerError`` if it is lost.
@@ -45,17 +51,40 @@ class DirectedExchange:
         With ``closes``, the round's own holders average together, instead of the next round's.
         """
         order, upload = self.model_order
-        is_replica = self.peer_client.context.node in order.keepers
+        model, node = order.model, self.peer_client.context.node
+        is_replica = node in order.keepers and not order.is_sealed
         last = round + trains  # the order's last round
-        mixed = self._fetch_from_any(last, with_records=trains or is_replica)
+        self._drop([ModelId(*at, node, Kind.SEALED) for at in order.discarded])
+        # A node that has failed in an order may count as a holder without having opened its sum.
+        mixed = None if node in model.holders else self._unsealed()
+        mixed = mixed or self._fetch_from_any(last, trains or is_replica) or self._unsealed()
         if mixed is None:
             mixed = self._compute(
                 compute, MixingScope.HOLDERS if closes else MixingScope.NEXT_HOLDERS
             )
         mixed = structs.replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
-        if is_replica:
-            self._store(mixed, order.upload or order.model.number, last)
+        number = order.upload or model.number
+        if is_replica and self._stored_at != self._id(last, number):
+            self._store(mixed, number, last)
+        if self.masked:
+            self.masked.start_at = self._stored_at or (INITIAL if order.is_initial else None)
         return mixed
+
+    def _unsealed(self) -> Mixed | None:
+        """Open this node's sealed sum of the model, if it has one, and store the model instead."""
+        model, mixed = self.model_order.order.model, self.masked.unsealed() if self.masked else None
+        if mixed and model.sealed and model.sealed.key:
+            self._store(mixed, model.number, model.round)
+            self._drop([replace(self._id(model.round, model.sealed.slot), kind=Kind.SEALED)])
+        return mixed
+
+    def _drop(self, sealed: list[ModelId]) -> None:
+        """Have the peer drop sealed sums, which it does for a message that replaces them."""
+        if sealed:
+            self.peer_client.publish(replace(sealed[-1], slot=0, kind=Kind.MASKED), {}, (), sealed)
+
+    def _id(self, round: int, number: int) -> ModelId:
+        return ModelId(round, number, self.peer_client.context.node, Kind.ORDERED)
 
     def _fetch_from_any(self, last: int, with_records: bool) -> Mixed | None:
         """Try this node's parent in the broadcast tree, then the holders; None if all fail."""
@@ -74,6 +103,7 @@ class DirectedExchange:
             if isinstance(answer, Mixed):
                 if answer.missing_slots and model.holders:  # that node had to recompute it
                     continue
+                self._stored_at = id if holder == node else None
                 return answer
             self.log.warning(f"gossip: no model from node {holder}: {sanitize(answer.reason, 300)}")
         return None
@@ -104,7 +134,7 @@ class DirectedExchange:
         model = order.model
         if model.number == INITIAL_NUMBER:
             return compute(0, 0, MixingScope.ALONE)
-        if not model.weights:
+        if model.sealed or not model.weights:
             raise PeerError(
                 f"no node has delivered the model that the strategy has sent; it was at "
                 f"{node_list(model.holders)}. Check that this peer can reach theirs."
@@ -131,9 +161,7 @@ class DirectedExchange:
         """Store a replica of the model at this node's peer."""
         main = {name: array for name, array in mixed.model.items() if travels_alone(name)}
         extra = {name: array for name, array in mixed.model.items() if name not in main}
-        id = ModelId(round, number, self.peer_client.context.node, Kind.ORDERED)
-        masks = self.options.masks
-        is_summed = self.options.secure or (masks and not masks.is_simulated)
+        id, is_summed = self._id(round, number), self.options.secure or self.masked
         if is_summed and not (mixed.is_average or self.model_order.upload):
             # No model has arrived, so `mixed` is a fallback. It must not pass for the mean, which
             # other nodes may have.
@@ -148,3 +176,4 @@ class DirectedExchange:
             missing_slots=mixed.metadata.missing_slots,
         )
         self.peer_client.publish(id, metadata.attached_to(main, ()), (), keep=True)
+        self._stored_at = id

@@ -8,7 +8,7 @@ nodes cannot reproduce is refused with a ``PlanError``.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,6 +16,7 @@ from typing import Any
 from weakref import WeakSet, WeakValueDictionary
 
 from flwr.app import ArrayRecord, RecordDict
+from msgspec import structs
 
 from flwr_gossip.addons.bridge.arrays.deferred import is_unread
 from flwr_gossip.addons.bridge.arrays.sealed import TrainedModels, Weights, shares_of
@@ -29,16 +30,17 @@ from flwr_gossip.server_free.arrays.weighting import is_examples
 from flwr_gossip.server_free.compression.codec import NONE, Codec
 from flwr_gossip.server_free.errors import ModelError, PeerError
 from flwr_gossip.server_free.flower_internals import metrics_of, record_with
-from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import AT_SERVER, ModelAtNodes
 from flwr_gossip.strategies.loop.evaluating import Evaluated, add_evaluation
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.outcome import MixingChange, ModelChange, ProgressChange
 
+from .access import ModelRef
 from .directed_steps import Cohort, DirectedSteps, Silent
 from .known_models import KnownModels
-from .model_store import ModelRef
+from .model_orders import is_masked
 from .server_steps import STEPS_AT_NODES, NodeSteps, server_optimizer
 from .step_watch import check_optimizer, check_replies, is_optimizer_step
 from .summed_models import SummedModels
@@ -121,8 +123,14 @@ class DirectedRounds(Rounds):
         # Flower's loop passes its model to the run, but a user's loop does not. In that case, the
         # model sent or averaged last becomes the current model at the end of the round.
         self._last_used: Any = None
-        if run.state.current is not None:
-            self._current = self._known.content(self._store.add(run.state.current), self._is_old)
+        if current := run.state.current:
+            is_saved = current.number == AT_SERVER
+            ref = (
+                self._store.add(None, run.state.result.arrays)
+                if is_saved
+                else self._store.add(current)
+            )
+            self._current = self._known.content(ref, self._is_old)
             self._replaced = initial
 
     @property
@@ -138,8 +146,10 @@ class DirectedRounds(Rounds):
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Have the addressed nodes train, once per message, and return each message's reply."""
         run = self._run
+        expected: list[set[str]] = []
         if self._trained:
             self._trained.close()
+            expected = list(self._trained.read.values())
         self._trained = None
         if sent and not self._strategy.optimizer:
             self._known.follow_first(sent[0].model)
@@ -183,6 +193,8 @@ class DirectedRounds(Rounds):
         non_finite = {slot: reply.non_finite for slot, reply in replied.items()}
         unchecked = unchecked_in(run.spec, trained, non_finite)
         models = self._trained = TrainedModels(round, forms, order_mean, self._refusals, unchecked)
+        if is_masked(run):
+            models.order_arrays, models.expected = order_mean, expected
         return [
             Reply.of(trained[slots[index]], models, slots[index])
             if slots.get(index) in trained
@@ -306,7 +318,10 @@ class DirectedRounds(Rounds):
             return set()
         weights = {slot: float(count) for slot, count in counts.items() if count}
         mean = ModelAtNodes(round=round, weights=weights, names=self._run.state.names)
-        ref = self._add_mean(mean)
+        ref, info = self._add_mean(mean), self._strategy.strategy_info
+        # Flower's own code hands this mean out, unless a callback changes it in place before that.
+        if not (info.may_average or info.setting.has_callbacks or info.setting.has_on_round):
+            self._store.readers.add(ref, (), is_global=not info.may_change_mean)
         lost = self._store.sum_now(ref)
         if lost == weights.keys():
             return set(trained)  # replies without examples have no mean either
@@ -338,7 +353,7 @@ class DirectedRounds(Rounds):
             self._node_steps.release()
         if self._trained:
             self._trained.close()
-        self._store.fetch_kept(without=())
+        self._store.fetch_kept(without=self._store.single_replies())
 
     def _admit(self, sent: Sequence[Sent], timeout_s: float, trains: bool) -> None:
         """Update the roster if messages address a new node (-1) or an absent one.
@@ -371,15 +386,23 @@ class DirectedRounds(Rounds):
         settings = self._run.spec.settings
         if settings.secure if trains else settings.pools_metrics:
             self._check_summable(set(refs.values()), round, trains)
+        is_global = len(set(refs.values())) == 1 and self._is_current(next(iter(refs.values())))
         batches: dict[Hashable, list[_Batch]] = {}
         for node, index in sorted((roster.node_of(m.node_id), i) for i, m in enumerate(sent)):
             if node in roster.live:
                 ref = refs[id(sent[index].model)]
+                self._store.readers.add(ref, [node], is_global)
                 group = batches.setdefault((ref, sent[index].keys), [])
                 if all(node in batch.indices for batch in group):
                     group.append(_Batch(ref, {}))
                 next(b for b in group if node not in b.indices).indices[node] = index
         return [batch for group in batches.values() for batch in group]
+
+    def _is_current(self, ref: ModelRef) -> bool:
+        """Return whether this is the model of Flower's loop; a project's loop has none."""
+        if self._strategy.strategy_info.has_own_loop or not is_masked(self._run):
+            return False
+        return self._known.is_model_of(self._current, ref)
 
     def _check_forms(self, sent: Iterable[ModelRef], round: int) -> None:
         """Refuse several models at once if any of them needs another form than the nodes have."""
@@ -438,7 +461,14 @@ class DirectedRounds(Rounds):
             action = "goes on with a model that the nodes cannot take"
             self._refusals.refuse(action, round, f"The reason: {str(error).rstrip('.')}.")
 
-    def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
+    def _order_mean(
+        self,
+        round: int,
+        names: Names,
+        means: _Means,
+        weights: Weights,
+        arrays: Collection[str] = (),
+    ) -> Any:
         """Return a lazy mean of the round's models; called when the strategy averages replies."""
         self._strategy.check_mean(self._refusals, round)
         at_nodes = self._steps.mean(round, weights, names)
@@ -446,6 +476,11 @@ class DirectedRounds(Rounds):
             action = "gives the replies other weights than their examples"
             self._refusals.refuse(action, round, _BY_EXAMPLES)
         key = shares_of(weights)
+        if arrays and key not in means and not self._strategy.optimizer:
+            aliases = dict(self._run.state.layout(self._run.spec).with_names(names).names)
+            summed = frozenset(aliases.get(name, name) for name in arrays)
+            ref = self._add_mean(structs.replace(at_nodes, arrays=summed))
+            return self._known.content(ref, self._is_old)
         ref = means[key] = means.get(key) or self._add_mean(at_nodes)
         self._unchanged.add(ref)
         if self._strategy.optimizer:

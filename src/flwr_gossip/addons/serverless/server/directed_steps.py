@@ -17,6 +17,7 @@ for its model in the mean. :class:`.LateSites` decides all that, and this module
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -31,7 +32,7 @@ from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.messages import ReplyForm
 from flwr_gossip.server_free.plans import VACANT, occupied_slots, with_turn
-from flwr_gossip.server_free.sections.model_orders import ModelAtNodes, ModelOrder
+from flwr_gossip.server_free.sections.model_orders import AT_SERVER, ModelAtNodes, ModelOrder
 from flwr_gossip.strategies.loop.evaluating import Evaluated, evaluate_at_nodes
 from flwr_gossip.strategies.loop.preparation import readmit
 from flwr_gossip.strategies.loop.segments import SegmentLoop
@@ -54,8 +55,11 @@ from flwr_gossip.strategies.values.outcome import (
     ServedModel,
 )
 
-from .model_store import ModelRef, ModelStore
+from .access import ModelRef
+from .model_store import ModelStore
 from .uploads import shared_form
+
+_USUAL_EXPONENT = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +183,10 @@ class DirectedSteps:
             return None
         self._averaged = frozenset(all_weights)
         self._run.apply(NodeChange(contributions=(Contributions(weights={round: all_weights}),)))
+        if self._run.spec.is_masked:  # the integers of a sum are precise only for usual weights
+            _, exponent = math.frexp(max(all_weights.values()))
+            if abs(exponent) > _USUAL_EXPONENT:
+                all_weights = {slot: math.ldexp(w, -exponent) for slot, w in all_weights.items()}
         mean = ModelAtNodes(round=round, weights=all_weights, names=names)
         return attendance.with_stand_ins(mean, self._start) if attendance else mean
 
@@ -215,11 +223,18 @@ class DirectedSteps:
 
     def make_resumable(self, ref: ModelRef) -> None:
         """Make this the model from which a resumed run continues; call before a checkpoint."""
-        self._run.apply(ModelOrderChange(current=self.store.for_resume(ref)))
+        self.store.take_form(ref)
+        current = self.store.for_resume(ref)
+        if current.number == AT_SERVER:
+            self._run.remember(self._served(ref))
+        self._run.apply(ModelOrderChange(current=current))
 
     def serve(self, ref: ModelRef) -> None:
         """Fetch a model to the ServerApp, and make it the run's result so far."""
         self.store.take_form(ref)
+        self._run.apply(self._served(ref))
+
+    def _served(self, ref: ModelRef) -> ModelChange:
         record, initial, state = self.store.record(ref), self._run.spec.initial, self._run.state
         if self.store.is_initial(ref):  # its shapes need not be those of the run
             digest = content_digest(initial.layout.arranged(from_record(initial.shared)))
@@ -233,7 +248,7 @@ class DirectedSteps:
                 arrays=record,
                 sent_bytes=initial.sent_bytes(model),
             )
-        self._run.apply(ModelChange(served=served))
+        return ModelChange(served=served)
 
     def finish(self, ref: ModelRef) -> None:
         """Make this model the run's result, let the sites save it, and record which lack it."""
@@ -258,6 +273,7 @@ class DirectedSteps:
             return set()
         # Sites that are absent now get it later from any node that has taken part in this order.
         nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
+        self.store.readers.add(ref, nodes, is_global=True)
         averagers = self.store.make_ready(ref, nodes, trains=False)
         model = self.store.order(ref, nodes, trains=False, averagers=averagers)
         tasks = dict.fromkeys(nodes, EvaluationTask(slot=0, evaluate=False))

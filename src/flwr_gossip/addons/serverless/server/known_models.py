@@ -25,7 +25,8 @@ from flwr_gossip.server_free.flower_internals import content_of
 from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.strategies.values.initial import InitialModel
 
-from .model_store import ModelRef, ModelStore
+from .access import ModelRef
+from .model_store import ModelStore
 from .uploads import needed_shapes
 
 
@@ -79,6 +80,13 @@ class KnownModels:
         needed_shapes(record, run)
         self._recent.append(self.store.add(None, record))
         return self._recent[-1]
+
+    def is_model_of(self, content: Any, ref: ModelRef) -> bool:
+        """Return whether a content has the numbers of this model, without fetching either."""
+        if is_unread(content):
+            return content.model is ref
+        record = self.store.records.get(ref)
+        return record is not None and has_numbers_of(record_of(content), record)
 
     def begin_round(self, sent: Sequence[ModelRef]) -> None:
         """Forget all but the ``sent`` models, and fetch the others if user code has kept them."""

@@ -1,29 +1,32 @@
 """Rebuilds a mean at the ServerApp from its round's start, under masks or with an update codec.
 
 The nodes compute such a mean from the starting model and a *change*: compressed averages, or the
-integers of a masked sum. If the ServerApp has that starting model, it gets only the change; see
-:mod:`.compression.changes` and :mod:`.packed_sums`. Otherwise, as after a resume or an unread mean,
-a node sends the full model.
+integers of a sealed sum. If the ServerApp has that starting model, it gets only the change; see
+:mod:`.compression.changes` and :mod:`.sealed_sums`. Otherwise, as after a resume or an unread mean,
+a node sends the full model, or the start together with the sealed sum.
 """
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from flwr_gossip.addons.secure.packed_sums import unpack_sum
+from flwr_gossip.addons.secure.sealed_sums import unpack_sum
 from flwr_gossip.server_free.arrays.checksums import quick_digest
-from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.models import Model, check_signature
 from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.compression.changes import unpack_mean
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.sections.model_orders import INITIAL_NUMBER, ModelAtNodes
+from flwr_gossip.server_free.sections.model_orders import ModelAtNodes
 from flwr_gossip.server_free.support.logs import warn_once
 from flwr_gossip.strategies.nodes.messenger import Answers
 from flwr_gossip.strategies.values.spec import RunSpec
 
 _UNUSABLE = "The parts of the mean of round %d cannot be used, so the server fetches it whole: %s"
+
+Start = Callable[[], Model]
+"""Returns a round's starting model in the form that the nodes have."""
 
 
 def has_mean_changes(spec: RunSpec) -> bool:
@@ -35,31 +38,25 @@ def has_mean_changes(spec: RunSpec) -> bool:
 
 @dataclass(slots=True)
 class MeanChanges:
-    """Caches the base model for the next change, which takes the memory of one model."""
+    """Remembers the starting models of the latest round that the ServerApp has."""
 
-    _latest: dict[int, Model] = field(default_factory=dict)  # by number; at most one
-    _start: dict[int, Model] = field(default_factory=dict)  # by round; at most one
+    _round: int = 0
+    _starts: Mapping[int, Start] = field(default_factory=dict)  # by slot
     _warned: set[str] = field(default_factory=set)
 
-    def add_model(self, spec: RunSpec, number: int, model: Model) -> None:
-        """Remember a model that the ServerApp has sent or received, since nodes may train it."""
-        self._latest = {number: model} if has_mean_changes(spec) else {}
-
-    def add_round(self, spec: RunSpec, round: int, trained: Set[int]) -> None:
-        """Remember a round's start, given the numbers of the models that were ``trained`` in it."""
-        if trained == {INITIAL_NUMBER}:
-            self.add_model(spec, INITIAL_NUMBER, from_record(spec.initial.shared))
-        is_known = bool(trained) and trained == self._latest.keys()
-        self._start = {round: self._latest[min(trained)]} if is_known else {}
-        self._latest = {}
+    def add_round(self, spec: RunSpec, round: int, starts: Mapping[int, Start]) -> None:
+        """Remember a round's known ``starts``. Slots with the same model have the same function."""
+        self._round, self._starts = round, starts if has_mean_changes(spec) else {}
 
     def can_rebuild(self, mean: ModelAtNodes) -> bool:
-        """Return whether this mean can be rebuilt from a change."""
-        return bool(mean.weights) and not mean.stand_ins and mean.round in self._start
+        """Return whether the ServerApp has the one model from which all of a mean was trained."""
+        starts = {self._starts.get(slot) for slot in mean.included_slots}
+        is_known = len(starts) == 1 and None not in starts
+        return is_known and not mean.stand_ins and mean.round == self._round
 
-    def start_digest(self, mean: ModelAtNodes) -> str:
-        """Return the digest of the start from which a mean can be rebuilt."""
-        return quick_digest(self._start[mean.round])
+    def start_digest(self, spec: RunSpec, mean: ModelAtNodes) -> str:
+        """Return the digest of a mean's start, or "" if that is unknown."""
+        return quick_digest(self._start(spec, mean)) if self.can_rebuild(mean) else ""
 
     def rebuild(
         self, spec: RunSpec, mean: ModelAtNodes, answers: Answers, sender: int
@@ -68,19 +65,31 @@ class MeanChanges:
 
         After an invalid change, this mean has to be sent whole.
         """
-        change = answers.reports[sender].change
-        if change is None or mean.round not in self._start:
+        change, roles = answers.reports[sender].change, spec.initial.roles
+        if change is None or not (mean.sealed or self.can_rebuild(mean)):
             return None
-        start, masks = self._start[mean.round], spec.masks(is_simulated=False)
+        start, masks = self._start(spec, mean), spec.masks(is_simulated=False)
         try:
-            if masks:
+            if masks and mean.sealed:
                 parts = {n: r.part for n, r in answers.reports.items() if r.part is not None}
-                model = unpack_sum(change, parts, start, masks.update_bits, spec.initial.roles)
+                sealed, sent = unpack_sum(change, parts, mean.summed(spec.signature))
+                model = sealed.mean(mean.sealed.key, sent or start, masks.update_bits, roles)
+                check_signature(roles.ungrown(model), mean.summed(spec.signature), "it")
             else:
                 model = unpack_mean(change, start, from_record(spec.initial.shared))
-            spec.initial.roles.check_values(model, "it")
+            roles.check_values(model, "it")
         except (WireError, ModelError) as error:
-            self._start = {}
+            self._starts = {}
             warn_once(self._warned, _UNUSABLE, _UNUSABLE, mean.round, error)
             return None
         return model
+
+    def _start(self, spec: RunSpec, mean: ModelAtNodes) -> Model:
+        """Return the arrays of a mean's start, or else those of the initial model."""
+        is_known = self.can_rebuild(mean)
+        model = (
+            self._starts[min(mean.included_slots)]()
+            if is_known
+            else from_record(spec.initial.shared)
+        )
+        return {array.name: model[array.name] for array in mean.summed(spec.signature)}

@@ -41,6 +41,11 @@ def is_concurrent(run: TrainingRun) -> bool:
     return run.runtime.deployed and not run.runtime.sequential
 
 
+def is_masked(run: TrainingRun) -> bool:
+    """Return whether real sites mask their updates by default."""
+    return run.spec.is_masked and run.runtime.deployed
+
+
 def num_copies(run: TrainingRun) -> int:
     """Return how many nodes store a model that they could not compute again."""
     return COPIES if run.runtime.deployed else 1
@@ -83,16 +88,17 @@ def order_for(
     averagers: tuple[int, ...] = (),
 ) -> ModelOrder:
     """Return the order by which ``nodes`` get a model from its holders, or from the averagers."""
+    openers = set(model.sealed.holders if model.sealed else ()).intersection(nodes)
     sources = set(averagers or model.holders) - {VACANT}
     parents: dict[int, int] = {}
     if is_concurrent(run):
-        receivers = [node for node in nodes if node not in sources]
+        receivers = [node for node in nodes if node not in sources and node not in openers]
         parents = passing_tree(sorted(sources), receivers, has_it=not averagers)
     # All averagers store their averages: if these differ, the ServerApp may pick any of them.
     replicas = {*parents.values(), *averagers} - {VACANT}
-    if trains:
+    if trains and not (is_masked(run) and model.holders):  # masked sums need the room
         replicas.update(nodes[:NUM_REPLICAS])
-    elif run.runtime.deployed:  # most of them will train this model next
+    elif run.runtime.deployed and not trains:  # most of them will train this model next
         replicas.update(node for node in nodes if node not in model.holders)
     return ModelOrder(
         model=model, averagers=averagers, parents=parents, keepers=frozenset(replicas)

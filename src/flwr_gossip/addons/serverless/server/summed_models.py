@@ -11,7 +11,8 @@ from weakref import WeakSet
 from flwr_gossip.server_free.arrays.models import content_digest
 from flwr_gossip.server_free.flower_internals import from_record
 
-from .model_store import ModelRef, ModelStore
+from .access import ModelRef
+from .model_store import ModelStore
 
 
 @dataclass

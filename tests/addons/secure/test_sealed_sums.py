@@ -1,4 +1,4 @@
-"""The ServerApp gets a masked mean in parts while real peers add it up, and nothing but a mean."""
+"""The ServerApp gets a sealed sum in parts while real peers add it up, and nothing but a mean."""
 
 from contextlib import contextmanager, nullcontext
 from math import inf
@@ -15,11 +15,13 @@ from flwr_gossip.addons.secure import groups
 from flwr_gossip.addons.secure.client import means
 from flwr_gossip.addons.secure.client.transport import Purpose
 from flwr_gossip.addons.secure.protocol import Step
+from flwr_gossip.addons.serverless.server import mean_changes
 from flwr_gossip.addons.serverless.server.model_store import ModelStore
 from flwr_gossip.clients import assembly
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.messages import PART_RECORD
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
+from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import OnlineTrace
 from support.apps import CrashingApp, by_flower, over_grpc, play
 from support.secure_sites import tls_peers
@@ -94,7 +96,7 @@ def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
         arrivals() as found,
     ):
         result = run(over_grpc(hosts), codec=codec)
-    assert found == {1: ["model"], 2: in_parts(NODES), 3: in_parts(NODES)}
+    assert found == {1: ["change"], 2: in_parts(NODES), 3: in_parts(NODES)}
     assert ahead == [has_leases] * 2 * NODES
     for grid in ({}, on()):
         simulated = run(grid, codec=codec)
@@ -103,16 +105,17 @@ def test_the_server_reads_a_mean_in_parts(hosts, codec, has_leases):
         assert 0 < result.traffic.bytes_through_server - through < 4 * SIZE
 
 
-def test_a_site_reads_nothing_back_from_its_own_peer(hosts):
-    is_own, fetch = [], NodePeers.fetch
+def test_a_site_reads_only_its_start_back_from_its_own_peer(hosts):
+    own, fetch = set(), NodePeers.fetch
 
     def note(peers, wanted, *others):
-        is_own.append(wanted.id.round and wanted.id.node == peers._context.node)
+        if wanted.id.round and wanted.id.node == peers._context.node:
+            own.add((wanted.id.round, wanted.id.kind))
         return fetch(peers, wanted, *others)
 
     with patch.object(NodePeers, "fetch", note):
         run(over_grpc(hosts), rounds=2)
-    assert is_own and not any(is_own)
+    assert own == {(1, Kind.ORDERED)}
 
 
 def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_the_model(hosts):
@@ -143,7 +146,7 @@ def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_th
 
     with arrivals() as found:
         real = digest(over_grpc(hosts))
-    assert found == {1: ["model"], **dict.fromkeys((2, 3, 4), in_parts(NODES))}
+    assert found == dict.fromkeys((1, 2, 3, 4), in_parts(NODES))
     assert real == digest({})
 
 
@@ -155,19 +158,20 @@ def test_a_simulation_counts_the_bytes_of_the_parts(codec, share):
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f8"])
-def test_a_sum_that_is_larger_than_its_mean_stays_at_the_sites(hosts, dtype):
+def test_other_floats_are_sealed_too(hosts, dtype):
     with arrivals() as found:
-        run(over_grpc(hosts), rounds=2, dtype=dtype)
-    assert found == {1: ["model"], 2: ["model"]}
+        result = run(over_grpc(hosts), rounds=2, dtype=dtype)
+    assert found == {1: ["change"], 2: in_parts(NODES)}
+    assert result.digest == run({}, rounds=2, dtype=dtype).digest
 
 
-def test_sites_with_another_start_than_the_servers_send_no_parts(hosts):
-    with (
-        patch("flwr_gossip.addons.serverless.server.mean_changes.quick_digest", lambda _: "other"),
-        arrivals() as found,
-    ):
-        run(over_grpc(hosts), rounds=2)
-    assert found == {1: ["model"], 2: ["model"]}
+def test_a_site_sends_its_start_if_the_server_has_another_one(hosts):
+    usual = run(over_grpc(hosts), rounds=2)
+    with patch("flwr_gossip.addons.serverless.server.mean_changes.quick_digest", lambda _: "other"):
+        result = run(over_grpc(hosts), rounds=2)
+    assert result.digest == usual.digest
+    further = result.traffic.bytes_through_server - usual.traffic.bytes_through_server
+    assert further == pytest.approx(2 * 4 * SIZE, rel=0.05)
 
 
 def test_only_one_sum_of_the_last_level_goes_to_the_server(monkeypatch, tmp_path):
@@ -192,29 +196,30 @@ def test_after_a_wrong_part_the_server_fetches_the_mean(hosts, damage, caplog):
     pack_part = means.pack_part
     with patch.object(means, "pack_part", lambda p: damage(pack_part(p))), arrivals() as found:
         run(over_grpc(hosts))
-    assert found[2] == sorted([*in_parts(NODES), "model"])
+    assert found[2] == ["change", *in_parts(NODES)]
     assert caplog.text.count("so the server fetches it whole") == 1
 
 
 def test_the_server_gets_the_keys_of_the_last_attempt_only(hosts):
-    openings, pack_opening = [], means.pack_opening
+    openings, unpack = [], mean_changes.unpack_sum
 
     def note(*arguments):
-        openings.append(set(arguments[-1]))
-        return pack_opening(*arguments)
+        sealed, start = unpack(*arguments)
+        openings.append(set(sealed.header.own_masks))
+        return sealed, start
 
     # All four have sent their parts of the first attempt by then.
     death = Death(3, 2, Purpose.UPDATE, Step.ACK, has_sent=False)
-    with dying([death], hosts), patch.object(means, "pack_opening", note), arrivals() as found:
+    with dying([death], hosts), patch.object(mean_changes, "unpack_sum", note):
         run(over_grpc(hosts), rounds=2)
-    assert (found[2], openings) in [(in_parts(3), [{0, 1, 2}]), (["model", *["part"] * 3], [])]
+    assert openings == [{0, 1, 2, 3}, {0, 1, 2}]
 
 
 def test_the_server_fetches_the_mean_if_a_site_dies_with_its_part(hosts):
     death = Death(3, 2, Purpose.UPDATE, Step.RELEASE, has_sent=False)
     with dying([death], hosts), arrivals() as found:
         run(over_grpc(hosts))
-    assert "model" in found[2]
+    assert found[2].count("change") == 2
 
 
 def test_reading_a_mean_costs_each_site_one_more_part():

@@ -1,0 +1,173 @@
+"""A real site's masked sums in a server-directed run, whose strategy chooses the weights later.
+
+A node keeps its trained model at its peer, which serves it to nobody else, until an order names a
+mean. The result is the mean itself, or a sealed sum (:mod:`..sealed_sums`).
+
+Both are decoded relative to the *start*, the model from which the node has trained. Its peer
+usually has that model already, so a trained model and a sealed sum only name it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from flwr_gossip.addons.secure.protocol import Skipped
+from flwr_gossip.addons.secure.sealed_sums import SealedSum
+from flwr_gossip.clients.exchange.averaging import Averaging, Mixed, MixingScope, SentModel
+from flwr_gossip.clients.exchange.fallback import missing_models
+from flwr_gossip.clients.exchange.fetcher import without_waiting
+from flwr_gossip.clients.exchange.metadata import ModelMetadata, ReceivedMetadata
+from flwr_gossip.clients.exchange.publisher import Publisher
+from flwr_gossip.server_free.arrays.checksums import quick_digest
+from flwr_gossip.server_free.arrays.models import Model, raw_metadata_of, with_metadata
+from flwr_gossip.server_free.errors import GossipError, PeerError
+from flwr_gossip.server_free.messages import OTHER_MODELS, MissingModel, Replacement
+from flwr_gossip.server_free.peers.types import FAILED, Kind, Missing, ModelId
+from flwr_gossip.server_free.plans import VACANT, Source
+from flwr_gossip.server_free.sections.model_orders import ModelOrder
+from flwr_gossip.server_free.sections.secure_sums import LEFT_OUT, SUM_SKIPPED
+
+from .group_mean import publish_whole
+from .masked_exchange import left_out
+from .means import MaskedMeans, Mean, Reader
+from .terms import Term, mean_of_slots
+
+_START_AT = "start-at"
+"""The metadata key for the id under which the node's peer has the start."""
+
+
+@dataclass(slots=True)
+class OrderedMean(Averaging):
+    """An :class:`.Averaging` whose only mean is that of the ``order``, among its averagers."""
+
+    order: ModelOrder
+    means: MaskedMeans
+    publisher: Publisher
+    send_part: Callable[[bytes], None]
+    start_at: ModelId | None = None
+    """The id of the order's model at this node's peer, if that has it."""
+    _pack: Callable[[], bytes] = bytes
+
+    def keep_start(
+        self, slot: int, round: int, start: Model, trained: Model, metadata: ModelMetadata
+    ) -> None:
+        """Store the model with which a training began, unless the peer has it."""
+        if self.start_at is None:
+            self.start_at = self._id(round, slot, Kind.START)
+            model = {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
+            self.publisher.peer_client.publish(self.start_at, model, (), keep=True)
+
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, metadata: ModelMetadata
+    ) -> SentModel:
+        """Store the model for this node alone, and publish only that it has been trained."""
+        id, own = self._id(round, slot, Kind.TRAINED), ModelMetadata(start=metadata.start)
+        self.publisher.peer_client.publish(id, self._annotated(h, own), (), keep=True)
+        metadata = replace(metadata, frozen=frozenset())
+        return publish_whole(self.publisher, slot, round, {}, private, metadata)
+
+    def average(self, slot: int, round: int, scope: MixingScope) -> Mixed:
+        """Return the mean; or this node's start if the sum is sealed, or lacks all models."""
+        order, node = self.order, self.means.peer_client.context.node
+        own = {s: order.model.weights[s] for s, n in enumerate(order.averagers) if n == node}
+        if round != order.model.round or not own:
+            raise PeerError(f"it has no part in a masked mean of round {round}.")
+        models = {own_slot: self._read(self._id(round, own_slot, Kind.TRAINED)) for own_slot in own}
+        signature, weight = self.publisher.parts.signature, math.fsum(own.values())
+        start = self._start_of(models[min(own)])
+        digest = ModelMetadata.of(models[min(own)], node, signature).start
+        trained = mean_of_slots(models, own, self.means.options.roles)
+        term = Term.of(trained, start, weight, order.model.summed(signature))
+        nodes = tuple(sorted(set(order.averagers) - {VACANT}))
+        reader = Reader(order.change_from, self.send_part) if order.seal else None
+        mean = self.means.mean(round, nodes, term, reader, bytes.fromhex(order.seal))
+        added = set() if isinstance(mean, Skipped) else set(nodes).difference(mean.term.missing)
+        missing = self._missing(slot, added, mean)
+        if isinstance(mean, Mean) and mean.sealed:
+            self._keep(mean.sealed, term, start, tuple(entry.slot for entry in missing))
+        metadata = ModelMetadata(examples=weight, start=digest)
+        return Mixed(
+            dict(start if isinstance(mean, Skipped) or mean.sealed else mean.term.model),
+            round + 1,
+            missing=missing,
+            is_average=bool(added),
+            received_metadata=ReceivedMetadata({ModelId(round, slot, node): metadata}),
+        )
+
+    def unsealed(self) -> Mixed | None:
+        """Return the order's mean from this node's sealed sum, or None if that is impossible.
+
+        Without the key, return the start instead, and let :meth:`packed` return the sum.
+        """
+        model, options = self.order.model, self.means.options
+        node, signature = self.means.peer_client.context.node, self.publisher.parts.signature
+        if not (model.sealed and node in model.sealed.holders and options.masks):
+            return None
+        with suppress(GossipError):  # the ServerApp asks another member
+            stored = self._read(self._id(model.round, model.sealed.slot, Kind.SEALED))
+            sealed, start = SealedSum.of_model(stored), self._start_of(stored)
+            if not model.sealed.key:
+                self._pack = partial(self._packed, sealed, start, is_in_parts=False)
+                return Mixed(dict(start), next_round=0)
+            mean = sealed.mean(model.sealed.key, start, options.masks.update_bits, options.roles)
+            absent = ModelMetadata.of(stored, node, signature).missing_slots
+            return Mixed(dict(mean), next_round=0, metadata=ModelMetadata(missing_slots=absent))
+        return None
+
+    def packed(self, mean: Model) -> bytes:
+        """Return the sealed sum for the ServerApp; no bytes if this node has none."""
+        return self._pack()
+
+    def _packed(self, sealed: SealedSum, start: Model, is_in_parts: bool) -> bytes:
+        signature = self.order.model.summed(self.publisher.parts.signature)
+        start = {spec.name: start[spec.name] for spec in signature}
+        is_needed = sealed.header.is_common and quick_digest(start) != self.order.start_digest
+        return sealed.packed(start if is_needed else None, is_in_parts)
+
+    def _keep(self, sealed: SealedSum, term: Term, start: Model, absent: tuple[int, ...]) -> None:
+        """Store a sealed sum, and prepare the ServerApp's copy."""
+        grown = {n: a.size for n, a in term.base.model.items() if a.shape != start[n].shape}
+        sealed = sealed._replace(header=replace(sealed.header, grown=grown))
+        id = self._id(self.order.model.round, self.order.model.number, Kind.SEALED)
+        message = self._annotated(sealed.to_model(), ModelMetadata(missing_slots=absent))
+        self.means.peer_client.publish(id, message, (), keep=True)
+        self._pack = partial(self._packed, sealed, start, is_in_parts=True)
+
+    def _missing(self, slot: int, added: set[int], mean: Mean | Skipped) -> list[MissingModel]:
+        """Return the order's models that are not in the sum."""
+        model, peer_client = self.order.model, self.means.peer_client
+        not_arrived, active = [], self.publisher.plan.active(model.round)
+        for other in sorted(model.included_slots):
+            if active[other] not in added:
+                id = ModelId(model.round, other, active[other])
+                answer = left_out(peer_client, id, has_failed=False)
+                if isinstance(mean, Skipped) and answer.reason.endswith(LEFT_OUT):
+                    answer = Missing(id, FAILED, f"{SUM_SKIPPED}: {mean.reason}")
+                not_arrived.append((Source(other, id.node, 0.0), answer))
+        node = peer_client.context.node
+        return missing_models(not_arrived, node, slot, Replacement(OTHER_MODELS))
+
+    def _annotated(self, message: Model, metadata: ModelMetadata) -> Model:
+        start_at = {_START_AT: msgspec.json.encode(self.start_at).decode()}
+        return with_metadata(metadata.attached_to(message, ()), **start_at)
+
+    def _start_of(self, message: Model) -> Model:
+        self.start_at = msgspec.json.decode(raw_metadata_of(message)[_START_AT], type=ModelId)
+        start = self._read(self.start_at)
+        return {spec.name: start[spec.name] for spec in self.publisher.parts.signature}
+
+    def _read(self, id: ModelId) -> Model:
+        (answer,) = self.publisher.peer_client.fetch([id], without_waiting(self.means.timeouts))
+        if isinstance(answer, Missing):
+            raise PeerError(f"its peer has lost a model of round {id.round}: {answer.reason}.")
+        return answer
+
+    def _id(self, round: int, slot: int, kind: Kind) -> ModelId:
+        return ModelId(round, slot, self.means.peer_client.context.node, kind)
