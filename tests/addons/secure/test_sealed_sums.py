@@ -115,7 +115,8 @@ def test_a_site_reads_only_its_start_back_from_its_own_peer(hosts):
 
     with patch.object(NodePeers, "fetch", note):
         run(over_grpc(hosts), rounds=2)
-    assert own == {(1, Kind.ORDERED)}
+    # In round 1, the ServerApp has asked for the sum in an order of its own.
+    assert own == {(1, Kind.SEALED), (1, Kind.ORDERED)}
 
 
 def test_the_parts_give_all_kinds_of_arrays_also_after_the_server_has_changed_the_model(hosts):

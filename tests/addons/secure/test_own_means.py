@@ -1,0 +1,151 @@
+"""Real sites add up just what a strategy's own means need, with any weights and dropouts."""
+
+import math
+from collections import Counter
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from flwr_gossip import gossip_mod, serverless
+from flwr_gossip.addons.secure.client.means import MaskedMeans
+from flwr_gossip.addons.secure.client.transport import Purpose
+from flwr_gossip.addons.secure.protocol import Step
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from support.apps import CrashingApp, over_grpc, play
+from support.secure_stage import Death, dying
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
+
+NODES, SIZE = 4, 6000
+NAMES = [f"{layer}.{kind}" for layer in ("first", "second", "head") for kind in ("weight", "bias")]
+START = dict(zip(NAMES, np.random.default_rng(0).standard_normal((6, SIZE), "f4"), strict=True))
+
+
+def trained(model, node, round):
+    changes = 1e-2 * np.random.default_rng([node, round]).standard_normal((6, SIZE), "f4")
+    return {name: model[name] + change for name, change in zip(NAMES, changes, strict=True)}
+
+
+def mean_of(model, round, weights):
+    models = [trained(model, node, round) for node in range(len(weights))]
+    return {name: np.average([one[name] for one in models], 0, weights) for name in NAMES}
+
+
+def run(strategy, grid, rounds=1, examples=(10, 20, 30, 40), **options):
+    app = CrashingApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message, context):
+        node, round = context.node_config["partition-id"], message.content["config"]["server-round"]
+        arrays = to_record(trained(from_record(message.content["arrays"]), node, round))
+        metrics = MetricRecord({"num-examples": examples[node], "node": node})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+
+    strategy = serverless(strategy(fraction_evaluate=0), folder="", **options)
+    return play(strategy, app, len(examples), rounds, to_record(START), grid=grid)
+
+
+@contextmanager
+def summed_arrays():
+    """Yield round -> the arrays of each sum in which node 0 has been."""
+    found, mean = {}, MaskedMeans.mean
+
+    def note(means, round, nodes, term, *others):
+        if means.peer_client.context.node == 0:
+            found.setdefault(round, []).append(list(term.base.model))
+        return mean(means, round, nodes, term, *others)
+
+    with patch.object(MaskedMeans, "mean", note):
+        yield found
+
+
+def by_hand(weight_of):
+    """Return a strategy that reads each array's mean before it turns to the next one."""
+
+    class ByHand(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            contents = {reply.content["metrics"]["node"]: reply.content for reply in replies}
+            model = {}
+            for name in NAMES:
+                weights = {node: weight_of(name, node) for node in contents}
+                terms = (w * contents[n]["arrays"][name].numpy() for n, w in weights.items())
+                model[name] = np.array(sum(terms) / sum(weights.values()))
+            return to_record(model), None
+
+    return ByHand
+
+
+@pytest.mark.parametrize("codec", ["none", "update:int8"])
+def test_layers_with_their_own_weights_are_summed_once(hosts, codec):
+    strategy = by_hand(lambda name, node: 1 + node * len(name.partition(".")[0]))
+    with summed_arrays() as found:
+        result = run(strategy, over_grpc(hosts), rounds=3, codec=codec)
+    assert Counter(name for arrays in found[1] for name in arrays) == Counter(NAMES)
+    assert found[2] == found[3] == [NAMES[:2], NAMES[2:4], NAMES[4:]]
+    assert result.digest == run(strategy, {}, rounds=3, codec=codec).digest
+
+
+def test_a_whole_mean_by_hand_is_one_sum_and_needs_no_upload(hosts, caplog):
+    strategy = by_hand(lambda name, node: 1 + node)
+    with summed_arrays() as found:
+        result = run(strategy, over_grpc(hosts), rounds=3)
+    assert found == {1: [NAMES[:1], NAMES[1:2], NAMES], 2: [NAMES], 3: [NAMES]}
+    assert "sends a model that the nodes do not have" not in caplog.text
+    assert result.digest == run(strategy, {}, rounds=3).digest
+
+
+@pytest.mark.parametrize("factor", [1e-200, 1e-44, 1e40, 1e200])
+def test_weights_may_have_any_magnitude(hosts, factor):
+    class ByLoss(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            replies = list(replies)
+            for metrics in (reply.content["metrics"] for reply in replies):
+                metrics["num-examples"] = factor * math.exp(-metrics["node"])
+            return super().aggregate_train(server_round, replies)
+
+    expected = mean_of(START, 1, np.exp(-np.arange(NODES)))
+    for grid in ({}, over_grpc(hosts)):
+        for name, array in from_record(run(ByLoss, grid).arrays).items():
+            np.testing.assert_allclose(array, expected[name], rtol=3e-7, atol=1e-9)
+
+
+class Directed(FedAvg):
+    pass
+
+
+@pytest.mark.parametrize("strategy", [FedAvg, Directed])
+@pytest.mark.parametrize("step", [Step.HELLO, Step.PARTS, Step.ACK])
+def test_the_scale_of_a_heavy_site_leaves_with_it(hosts, strategy, step):
+    with dying([Death(3, 1, Purpose.UPDATE, step, has_sent=False)], hosts) as pending:
+        result = run(strategy, over_grpc(hosts), 1, (10, 10, 10, 10**4), codec="update:int4")
+    assert not pending
+    expected = mean_of(START, 1, [1, 1, 1])
+    for name, array in from_record(result.arrays).items():
+        error, step = array - expected[name], expected[name] - START[name]
+        assert np.linalg.norm(error) < 0.2 * np.linalg.norm(step)
+
+
+@pytest.mark.parametrize("strategy", [FedAvg, Directed])
+def test_two_of_three_sites_go_on_after_a_death_in_the_survey(hosts, strategy):
+    with dying([Death(2, 1, Purpose.SURVEY, Step.ACK, has_sent=False)], hosts) as pending:
+        result = run(strategy, over_grpc(hosts[:3]), 1, (10, 20, 30))
+    assert not pending
+    expected = mean_of(START, 1, [10, 20])
+    for name, array in from_record(result.arrays).items():
+        np.testing.assert_allclose(array, expected[name], rtol=3e-7, atol=1e-9)
+
+
+def test_a_single_reply_that_is_only_kept_stays_at_its_site(hosts):
+    class KeepsOne(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            replies = sorted(replies, key=lambda reply: reply.content["metrics"]["node"])
+            self.kept, _ = super().aggregate_train(server_round, replies[:1])
+            return super().aggregate_train(server_round, replies)
+
+    with summed_arrays() as found:
+        run(KeepsOne, over_grpc(hosts))
+    assert found == {1: [NAMES]}
